@@ -14,7 +14,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_log::channel::{Rejection, RequestId};
-use raftkv_log::cluster::{ClusterId, Member, PeerUrl};
+use raftkv_log::cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
 use raftkv_log::transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, PeerCheck, PeerRejection, Peers, find_duplicate,
@@ -137,6 +137,8 @@ pub struct PeerTable {
     unlisted: BTreeMap<u64, u64>,
     /// The accepted process of each peer.
     accepted: BTreeMap<u64, Handshake>,
+    /// The summary of the log in this process's handshakes.
+    log: Option<LogSummary>,
     /// How often a peer was dropped.
     dropped: u64,
     /// The newest boot of each peer, and the frames received from it.
@@ -209,6 +211,10 @@ impl Peers for SimulatedPeers {
 
     fn set_leader(&self, leader: u64) {
         self.with(|world| world.peer_table(self.id).leader = leader);
+    }
+
+    fn set_log_summary(&self, log: Option<LogSummary>) {
+        self.with(|world| world.peer_table(self.id).log = log);
     }
 
     fn set_cluster_id(&self, cluster_id: ClusterId) {
@@ -603,6 +609,7 @@ impl World {
     ) {
         let Some(other) = self.process(peer_host, peer_generation) else { return };
         let process = other.process.clone();
+        let log = other.peer_table.log;
         let (directory_id, boot) = (process.directory_id, process.boot);
         if self.process(id, generation).is_none() {
             return;
@@ -613,7 +620,7 @@ impl World {
         }
         let dropped = self.peer_table(id).dropped;
         let (reply, response) = oneshot::channel();
-        if !self.send_event(id, generation, Event::CheckPeer { peer, process, reply }) {
+        if !self.send_event(id, generation, Event::CheckPeer { peer, process, log, reply }) {
             return;
         }
         let world = self.shared();
@@ -633,6 +640,8 @@ impl World {
                 PeerCheck::OtherDirectory => Some(PeerRejection::OtherDirectory),
                 PeerCheck::NotAMember => Some(PeerRejection::NotAMember),
                 PeerCheck::Removed => Some(PeerRejection::Removed),
+                PeerCheck::Evicted => Some(PeerRejection::Evicted),
+                PeerCheck::Diverged => Some(PeerRejection::Diverged),
             };
             then(&mut world, rejection);
         });

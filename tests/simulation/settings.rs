@@ -24,6 +24,8 @@ pub struct Settings {
     pub snapshot_interval: Duration,
     pub snapshot_keep: usize,
     pub request_timeout: Duration,
+    /// Zero turns it off. Only a supervised host can return after an eviction.
+    pub dead_voter_timeout: Duration,
     pub election_ticks: usize,
     /// Lengths of two queues, which an operator cannot change.
     pub requests_max: usize,
@@ -39,6 +41,7 @@ impl Default for Settings {
             snapshot_interval: Duration::ZERO,
             snapshot_keep: 2,
             request_timeout: Duration::from_secs(5),
+            dead_voter_timeout: Duration::ZERO,
             election_ticks: 10,
             requests_max: 256,
             peer_events_max: 256,
@@ -49,12 +52,18 @@ impl Default for Settings {
 impl Settings {
     /// Returns the options with which a process is wired.
     pub fn wire_options(&self, opened: &Opened<Store>, profile: Profile, seed: u64, data_dir: &DataDir) -> WireOptions {
-        let Settings { election_ticks, request_timeout, requests_max, peer_events_max, .. } = *self;
+        let Settings { election_ticks, request_timeout, dead_voter_timeout, requests_max, peer_events_max, .. } = *self;
         let defaults = WireOptions::new(opened, profile, seed, data_dir.metrics.clone());
         // The sizes are small, like the simulated segments.
         let (reserve_bytes, message_bytes_max) = (LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX);
-        let node =
-            node::Settings { election_ticks, request_timeout, reserve_bytes, message_bytes_max, ..defaults.node };
+        let node = node::Settings {
+            election_ticks,
+            request_timeout,
+            dead_voter_timeout,
+            reserve_bytes,
+            message_bytes_max,
+            ..defaults.node
+        };
         WireOptions { node, requests_max, peer_events_max, ..defaults }
     }
 
@@ -66,6 +75,7 @@ impl Settings {
             snapshot_interval: Duration::from_secs(pick(rng, &[0, 0, 0, 3, 20])),
             snapshot_keep: pick(rng, &[1, 2, 3]),
             request_timeout: Duration::from_secs(pick(rng, &[2, 5])),
+            dead_voter_timeout: Duration::ZERO,
             election_ticks: pick(rng, &[10, 10, 15]),
             requests_max: pick(rng, &[4, 256]),
             peer_events_max: pick(rng, &[4, 32, 256]),

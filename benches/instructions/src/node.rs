@@ -12,7 +12,7 @@ use raftkv_kv::Service;
 use raftkv_kv::Store;
 use raftkv_kv::testing::caller;
 use raftkv_log::channel::{self, Leadership, RequestId};
-use raftkv_log::cluster::{ClusterId, Member, PeerUrl, Profile, bootstrap_hash};
+use raftkv_log::cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use raftkv_log::node::Policy;
 use raftkv_log::replica::data_dir::{DataDir, Opened};
 use raftkv_log::replica::wiring::{WireOptions, Wired, wire};
@@ -161,6 +161,8 @@ impl Peers for NoPeers {
     }
 
     fn set_leader(&self, _leader: u64) {}
+
+    fn set_log_summary(&self, _: Option<LogSummary>) {}
 
     fn set_cluster_id(&self, _store: ClusterId) {}
 

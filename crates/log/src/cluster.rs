@@ -49,6 +49,30 @@ impl Member {
     }
 }
 
+/// A member that the cluster has removed automatically. Its machine may rejoin under a new ID.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Evicted {
+    /// Its ID and its last URLs.
+    pub member: Member,
+    /// Its directory ID, if the log had one.
+    pub directory_id: Option<u64>,
+}
+
+/// Lets a peer compare its log with that of an evicted member, which exchanges no raft messages.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogSummary {
+    /// The index of the last entry that the member has applied to its membership.
+    pub applied: u64,
+    /// The hash of the log through that entry.
+    pub applied_hash: u64,
+    /// The index of the last entry. It may be committed without the member knowing that.
+    pub last: u64,
+    /// The term of the last entry.
+    pub last_term: u64,
+    /// The hash of the whole log.
+    pub last_hash: u64,
+}
+
 /// Formats the URLs of one member, separated by `+`.
 pub fn format_urls(urls: &[PeerUrl]) -> String {
     urls.iter().map(PeerUrl::to_string).collect::<Vec<_>>().join("+")

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterId, Member, PeerUrl};
+use crate::cluster::{ClusterId, Evicted, Member, PeerUrl};
 
 /// The state of the process at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,12 +66,20 @@ pub struct ClusterView {
     pub voters: Vec<u64>,
     /// The directory ID of each member that is known to have started.
     pub directories: BTreeMap<u64, u64>,
+    /// The removed members that may rejoin, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evicted: Vec<Evicted>,
 }
 
 impl ClusterView {
     /// Returns the member that has one of these URLs.
     pub fn member_at(&self, urls: &[PeerUrl]) -> Option<&Member> {
         self.members.iter().find(|member| member.is_at(urls))
+    }
+
+    /// Returns the last evicted member that had one of these URLs.
+    pub fn evicted_at(&self, urls: &[PeerUrl]) -> Option<&Evicted> {
+        self.evicted.iter().rfind(|evicted| evicted.member.is_at(urls))
     }
 
     /// Returns the directory ID of the reporting member.

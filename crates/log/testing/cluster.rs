@@ -13,7 +13,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::channel::{Rejection, RequestId};
-use crate::cluster::{ClusterId, Member, PeerUrl, Profile, bootstrap_hash};
+use crate::cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use crate::node::Policy;
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
@@ -231,6 +231,8 @@ impl Peers for MemoryPeers {
     }
 
     fn set_leader(&self, _: u64) {}
+
+    fn set_log_summary(&self, _: Option<LogSummary>) {}
 
     fn set_cluster_id(&self, _: ClusterId) {}
 

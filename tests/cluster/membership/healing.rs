@@ -7,14 +7,14 @@ use crate::harness::*;
 use crate::membership::startup::{ids, must_have_data, must_wait, start_with_data};
 
 /// Starts a member, and checks that it exits with this message.
-fn must_exit(node: &mut Node, message: &str) {
+pub fn must_exit(node: &mut Node, message: &str) {
     node.start();
     assert_eq!(node.wait().code(), Some(1), "{}", node.log());
     assert!(node.log().lines().last().unwrap().contains(message), "{}", node.log());
 }
 
 /// Flips a bit in the first frame of a member's log, and lets the member notice it.
-fn corrupt(node: &mut Node) {
+pub fn corrupt(node: &mut Node) {
     node.kill();
     let segment = node.dir.join("wal/0000000000000001.wal");
     let mut bytes = fs::read(&segment).unwrap();
@@ -24,12 +24,12 @@ fn corrupt(node: &mut Node) {
 }
 
 /// Removes a member, even if it was the leader a moment ago.
-fn remove(through: &Node, id: &str) {
+pub fn remove(through: &Node, id: &str) {
     through.put_with_retries("leader", "elected");
     must_run(&["member", "remove", id, "--endpoints", &through.endpoint()]);
 }
 
-fn has_set_aside(node: &Node) -> bool {
+pub fn has_set_aside(node: &Node) -> bool {
     node.dir.join("set-aside/identity").exists()
 }
 

@@ -26,7 +26,7 @@ fn members(node: &Node) -> Vec<Value> {
     node.status().unwrap()["members"].as_array().unwrap().clone()
 }
 
-fn voters(node: &Node) -> Vec<u64> {
+pub fn voters(node: &Node) -> Vec<u64> {
     members(node).iter().filter(|member| member["votes"] == true).map(|member| member["id"].as_u64().unwrap()).collect()
 }
 

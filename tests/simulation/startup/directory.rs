@@ -30,6 +30,8 @@ pub enum Defect {
     /// The cluster knows the member by another directory ID.
     Unknown,
     Removed,
+    /// The cluster has removed its member as a dead voter.
+    Evicted,
     /// Its cluster was lost, and recovered on another host.
     Replaced,
     /// It bootstrapped a second cluster, because it could not detect the first.
@@ -45,7 +47,7 @@ pub enum Defect {
 impl Defect {
     /// Whether the member rejoins without an operator.
     pub fn heals(self) -> bool {
-        matches!(self, Defect::Corrupt | Defect::RolledBack | Defect::Outgrown)
+        matches!(self, Defect::Corrupt | Defect::RolledBack | Defect::Outgrown | Defect::Evicted)
     }
 }
 

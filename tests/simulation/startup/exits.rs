@@ -33,6 +33,7 @@ impl World {
             Stopped::OtherDirectory { .. } => ("Other directory", Cause::Unsafe(Defect::Unknown)),
             Stopped::Superseded { .. } => ("Superseded", Cause::Unsafe(Defect::Copy)),
             Stopped::Removed => ("Removed", Cause::Unsafe(Defect::Removed)),
+            Stopped::Evicted => ("Evicted", Cause::Unsafe(Defect::Evicted)),
             Stopped::Replaced { .. } => ("Replaced", Cause::Unsafe(Defect::Replaced)),
             Stopped::Displaced { .. } => ("Displaced", Cause::Unsafe(Defect::Stray)),
             Stopped::OtherCluster { .. } => ("Other cluster", Cause::Unusable(Defect::Restored)),

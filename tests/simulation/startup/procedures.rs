@@ -4,6 +4,7 @@
 
 use std::error::Error;
 use std::path::Path;
+use std::time::Duration;
 
 use raftkv_kv::Store;
 use raftkv_kv::store::State;
@@ -16,6 +17,7 @@ use raftkv_log::wal::disk_memory::MemoryDisk;
 use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::snapshot::SnapshotReader;
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
+use tokio::time::sleep;
 
 use super::client::check_read;
 use super::flags::{Mistake, Style};
@@ -31,7 +33,7 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
     let (choice, is_leader, has_no_seeds) = {
         let mut world = lock(world);
         let is_leader = world.host(host).directory.view.as_ref().is_some_and(|view| view.leader == view.id);
-        (world.rng.u32(0..10), is_leader, world.deployment.style == Style::Join && host == 1)
+        (world.rng.u32(0..11), is_leader, world.deployment.style == Style::Join && host == 1)
     };
     match choice {
         0 => serve_without_being_dialed(world, host).await,
@@ -49,6 +51,7 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
             lock(world).set_defect(host, defect);
             wait_until_moved_aside(world, host).await;
         }
+        10 => replace_dead_machine(world, host, other).await,
         _ => {}
     }
     lock(world).deployment.interrupts_starts = true;
@@ -95,6 +98,45 @@ async fn remove(world: &Shared, host: u64, other: u64) {
     lock(world).set_defect(host, Defect::Removed);
     operator.reconfigure(Change::Remove(member)).await.expect("a healthy cluster removes a member");
     wait_until_moved_aside(world, host).await;
+}
+
+/// A machine dies, and returns much later. In a cluster of three, a successor joins meanwhile.
+async fn replace_dead_machine(world: &Shared, host: u64, other: u64) {
+    const TIMEOUT: Duration = Duration::from_secs(30);
+    /// Enough for the election of a new leader, which starts the timeout again.
+    const DELAY_MAX: Duration = Duration::from_secs(15);
+    lock(world).restart_with_dead_voter_timeout(TIMEOUT);
+    wait_until_all_serve(world).await;
+    let size = lock(world).member_hosts().len();
+    let dead = lock(world).process_mut(host).member;
+    let voters = |world: &World| world.hosts[&other].directory.view.as_ref().expect("the host serves").voters.clone();
+    let expect_voters = |count: usize, has_dead: bool| {
+        let mut world = lock(world);
+        let voters = voters(&world);
+        let is_expected = voters.len() == count && voters.contains(&dead) == has_dead;
+        world.oracle.expect(is_expected, || format!("member {dead} is dead: expected {count} voters, not {voters:?}"));
+    };
+    lock(world).note(format_args!("the machine of host {host} dies"));
+    lock(world).keep_stopped(host);
+    sleep(TIMEOUT - Duration::from_secs(1)).await;
+    expect_voters(size, true);
+    sleep(DELAY_MAX).await;
+    if size == 3 {
+        expect_voters(3, true);
+        lock(world).add_machine(4);
+        wait_for(world, "the successor votes", |world| world.hosts[&4].directory.is_voter()).await;
+        sleep(DELAY_MAX).await;
+    }
+    if size == 5 {
+        expect_voters(5, true);
+    } else {
+        expect_voters(3, false);
+        lock(world).set_defect(host, Defect::Evicted);
+    }
+    lock(world).restart(host);
+    wait_until_all_serve(world).await;
+    lock(world).restart_with_dead_voter_timeout(Duration::ZERO);
+    wait_until_all_serve(world).await;
 }
 
 /// The host gets a directory that was created for its member ID, but that the cluster does not
@@ -275,6 +317,14 @@ impl World {
     fn set_defect(&mut self, host: u64, defect: Defect) {
         self.note(format_args!("the directory of host {host} has a defect: {defect:?}"));
         self.host(host).directory.defect = Some(defect);
+    }
+
+    fn restart_with_dead_voter_timeout(&mut self, timeout: Duration) {
+        self.settings.dead_voter_timeout = timeout;
+        for host in self.member_hosts() {
+            self.host(host).settings.dead_voter_timeout = timeout;
+            self.restart(host);
+        }
     }
 
     fn roll_back(&mut self, host: u64, earlier: MemoryDisk, defect: Defect) {

@@ -132,9 +132,13 @@ impl Membership<'_> {
         self.reconfigure(Change::Add(member)).await
     }
 
-    /// Removes an existing member.
+    /// Removes an existing member, or keeps an evicted one from rejoining.
     pub async fn remove_member(&self, id: u64) -> Result<u64, ChangeFailure> {
-        self.existing_member(id).await?;
+        let reject = |rejection| self.0.now(ChangeFailure::Rejected(rejection));
+        let report = self.0.service.log.report().await.map_err(reject)?;
+        if !matches!(report, Report::Member(view) if view.evicted.iter().any(|evicted| evicted.member.id == id)) {
+            self.existing_member(id).await?;
+        }
         self.reconfigure(Change::Remove(id)).await
     }
 

@@ -23,6 +23,9 @@ pub enum Change {
     Join(JoinRequest),
     /// Removes a member. Its ID is never used again.
     Remove(u64),
+    /// Removes a dead voter, whose machine may rejoin under a new ID. Only the leader itself
+    /// proposes this.
+    Evict(u64),
     /// Makes a learner that has caught up a voter.
     Promote(u64),
     /// Transfers leadership to a voter. The log has no record of it.
@@ -63,6 +66,7 @@ impl Change {
             | Change::Move(Member { id, .. })
             | Change::Join(JoinRequest { id, .. })
             | Change::Remove(id)
+            | Change::Evict(id)
             | Change::Promote(id)
             | Change::Lead(id) => *id,
         }
@@ -71,7 +75,7 @@ impl Change {
     /// Returns the ID of the member that this change removes.
     pub fn removed(&self) -> Option<u64> {
         match self {
-            Change::Remove(id) => Some(*id),
+            Change::Remove(id) | Change::Evict(id) => Some(*id),
             Change::Join(request) => request.replaces,
             Change::Add(_) | Change::Move(_) | Change::Promote(_) | Change::Lead(_) => None,
         }
@@ -88,6 +92,7 @@ impl fmt::Display for Change {
             }
             Change::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
             Change::Remove(id) => write!(f, "remove member {id}"),
+            Change::Evict(id) => write!(f, "evict member {id}"),
             Change::Promote(id) => write!(f, "promote member {id} to voter"),
             Change::Lead(id) => write!(f, "make member {id} the leader"),
         }

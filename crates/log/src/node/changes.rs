@@ -2,19 +2,19 @@
 //!
 //! A client may send a change to any member, which forwards it to the leader. The leader validates
 //! and proposes one change at a time. The client gets its response once its member learns of the
-//! commit. The leader also promotes learners automatically when they have caught up.
+//! commit. The leader also promotes learners that have caught up, and evicts dead voters.
 //!
 //! A leadership transfer takes the same path, but leaves no log entry.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use raft::eraftpb::ConfState;
+use raft::eraftpb::{ConfChangeType, ConfState};
 use raftkv_net::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::call::{Call, to_json};
 use super::core::Core;
@@ -409,6 +409,27 @@ impl Changes {
             {
                 debug!(%error, "cannot propose a member profile; retrying on the next tick");
             }
+        }
+    }
+
+    /// Evicts a voter that has been silent for `timeout_ticks` under this leader. 0 turns this off.
+    ///
+    /// Only an even number of voters shrinks, because only that lowers the quorum: four voters need
+    /// three, and three need two. Call it after [`Changes::tick`].
+    pub fn evict_dead_voter(&mut self, core: &mut Core, timeout_ticks: u64, now: u64) {
+        let voters = &core.conf_state().voters;
+        let may_shrink = voters.len() >= 4 && voters.len().is_multiple_of(2);
+        if timeout_ticks == 0 || !may_shrink || !core.may_change() || self.in_flight.is_some() {
+            return;
+        }
+        let last_up = self.last_up.iter().filter(|(id, _)| voters.contains(id));
+        let dead = last_up.filter(|(_, tick)| now - **tick >= timeout_ticks);
+        let Some((&id, _)) = dead.min_by_key(|(_, tick)| **tick) else { return };
+        let logged = LoggedChange { request: self.next_request(), change: Change::Evict(id) };
+        if check_liveness(&mut self.liveness_check, &logged.change, core, now) == Liveness::Majority
+            && core.propose_change(logged.to_raft(ConfChangeType::RemoveNode, id)).is_ok()
+        {
+            warn!(id, "evicting a dead voter to lower the quorum; its machine may rejoin under a new ID");
         }
     }
 

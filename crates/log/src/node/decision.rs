@@ -23,6 +23,11 @@ impl Members {
             Change::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
             Change::Add(member) | Change::Move(member) => self.validate_addition(member, logged, conf_state),
             Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
+            Change::Evict(_) => Err(ChangeFailure::Invalid("only the leader itself evicts a member".to_owned())),
+            // Raft has nothing to remove, but the entry keeps the machine from rejoining.
+            Change::Remove(id) if self.evicted(*id).is_some() => {
+                Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, *id)))
+            }
             // Removal is idempotent, because the response to an earlier request may have been lost.
             Change::Remove(id) if self.is_removed(*id) => Ok(Decision::AlreadyApplied(*id)),
             Change::Remove(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),

@@ -193,6 +193,6 @@ impl<A: Send + 'static> Node<A> {
         }
         self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
         // A removed member stops here, after publishing everything up to its removal.
-        if self.is_removed() { Err(Stopped::Removed) } else { Ok(()) }
+        if self.is_removed() { Err(self.removal()) } else { Ok(()) }
     }
 }

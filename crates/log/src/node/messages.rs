@@ -15,7 +15,7 @@ use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use crate::clock::Timestamp;
-use crate::cluster::Process;
+use crate::cluster::{LogSummary, Process};
 use crate::metrics::Reason;
 use crate::transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
 use crate::wal::Append;
@@ -90,7 +90,7 @@ impl<A: Send + 'static> Node<A> {
                 let outcomes = self.append_forwarded(from, &proposals);
                 channel::respond(reply, outcomes);
             }
-            Event::CheckPeer { peer, process, reply } => self.check_peer(peer, process, reply),
+            Event::CheckPeer { peer, process, log, reply } => self.check_peer(peer, process, log, reply),
             Event::Accepted { peer, leader } => {
                 self.members.vote_guard.accepted(peer, leader);
                 self.write_directory_ids();
@@ -121,6 +121,8 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::Rejected { peer, rejection: PeerRejection::Superseded } => return Err(Stopped::Superseded { peer }),
             Event::Rejected { rejection: PeerRejection::Removed, .. } => return Err(Stopped::Removed),
+            Event::Rejected { rejection: PeerRejection::Evicted, .. } => return Err(self.reported_eviction()),
+            Event::Rejected { peer, rejection: PeerRejection::Diverged } => return Err(Stopped::Diverged { peer }),
             Event::Rejected { peer, rejection: PeerRejection::Replaced } => return Err(Stopped::Replaced { peer }),
             Event::Rejected { peer, rejection } => debug!(peer, ?rejection, "rejected by a peer"),
         }
@@ -360,7 +362,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Checks the directory ID in a handshake. A new one is persisted before the response is sent.
-    fn check_peer(&mut self, peer: u64, process: Process, reply: oneshot::Sender<PeerCheck>) {
+    fn check_peer(&mut self, peer: u64, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck>) {
         let directory_id = process.directory_id;
         match self.members.check_process(peer, process) {
             DirectoryCheck::Known | DirectoryCheck::New => {
@@ -382,7 +384,7 @@ impl<A: Send + 'static> Node<A> {
                 }
                 channel::respond(reply, PeerCheck::OtherDirectory);
             }
-            DirectoryCheck::Removed => channel::respond(reply, PeerCheck::Removed),
+            DirectoryCheck::Removed => channel::respond(reply, self.check_removed(peer, log)),
             // The leader knows all members, but a follower may have missed a join. It must accept
             // the new member's messages to catch up. Raft ignores responses from non-members.
             DirectoryCheck::NotAMember if self.core.is_leader() => channel::respond(reply, PeerCheck::NotAMember),

@@ -19,6 +19,7 @@
 //! | `commits` | the commit channel, commit notifications |
 //! | `reads` | linearizable reads |
 //! | `members` | the membership, directory IDs and profiles |
+//! | `eviction` | whether a removed member may rejoin |
 //! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
 //! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
 //!
@@ -34,6 +35,7 @@ pub mod core;
 mod decision;
 mod durable_log;
 mod election;
+mod eviction;
 mod failure_detector;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/node/fuzzing.rs"]
@@ -127,6 +129,8 @@ pub struct Settings {
     /// Seeds the randomized election timeouts, which makes simulation runs reproducible.
     pub seed: u64,
     pub request_timeout: Duration,
+    /// The silence after which the leader may evict a voter. Zero turns this off.
+    pub dead_voter_timeout: Duration,
     /// Log space reserved for terms and votes on a full disk.
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
@@ -217,6 +221,8 @@ pub enum Stopped {
          it again"
     )]
     Removed,
+    #[error("the cluster has evicted this member. The next start sets the files aside, and rejoins under a new ID")]
+    Evicted,
     #[error(
         "entry {index} is of a kind that this version of raftkv does not know: a newer version wrote it. Upgrade this \
          member"
@@ -244,6 +250,7 @@ impl Stopped {
             Stopped::Replaced { .. } => Some(Mark::Replaced),
             Stopped::Displaced { .. } => Some(Mark::Displaced),
             Stopped::Removed => Some(Mark::Removed),
+            Stopped::Evicted => Some(Mark::Evicted),
             Stopped::ServiceGone(_)
             | Stopped::CorruptState { .. }
             | Stopped::Preempted { .. }
@@ -356,7 +363,7 @@ impl<A: Send + 'static> Node<A> {
     /// Handles events until the node has stopped, or `until` holds after an iteration.
     async fn serve(&mut self, stop: &CancellationToken, until: fn(&Self) -> bool) -> Result<(), Stopped> {
         if self.is_removed() {
-            return Err(Stopped::Removed);
+            return Err(self.removal());
         }
         let mut ticks = tokio::time::interval(self.settings.tick);
         // Skip missed ticks after a pause. Otherwise the node would start an election before it
@@ -426,6 +433,9 @@ impl<A: Send + 'static> Node<A> {
             self.election.tick(&mut self.core, &self.members);
         }
         self.changes.tick(&mut self.core, &self.members, &self.election, now);
+        let dead_voter_ticks = timer::ticks(self.settings.dead_voter_timeout, self.settings.tick);
+        self.changes.evict_dead_voter(&mut self.core, dead_voter_ticks, now);
+        self.peers.set_log_summary(self.log_summary());
         self.snapshotter.tick(&mut self.core, now);
         self.snapshotter.snapshot_stuck_members(&mut self.core, &self.election, self.commits.published(), now);
         let (header, up) = (self.header(), self.election.live_voters(&self.core, now));

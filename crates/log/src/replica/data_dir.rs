@@ -182,9 +182,10 @@ impl DataDir {
     }
 
     /// Returns why the member cannot set its files aside, and what the operator must do.
-    pub fn set_aside_obstacle(&self) -> Result<Option<String>, wal::Error> {
-        if self.has_set_aside()? {
-            let copy = self.path.join(SET_ASIDE);
+    pub fn set_aside_obstacle(&self, mark: Mark) -> Result<Option<String>, wal::Error> {
+        let copy = self.path.join(SET_ASIDE);
+        // An eviction says nothing about the disk.
+        if self.has_set_aside()? && mark != Mark::Evicted && Mark::list(self.disk.as_ref(), &copy)? != [Mark::Evicted] {
             return Ok(Some(format!(
                 "{} has files from an earlier fault; check the disk, then move or delete them",
                 copy.display()
@@ -208,6 +209,15 @@ impl DataDir {
             identity.map(|identity| identity.directory_id),
             cluster_id.or_else(|| self.salvage::<S>().ok()?.cluster_id()),
         ))
+    }
+
+    /// Makes room for [`DataDir::set_aside`]: appends `boot` to the name of an earlier copy.
+    pub fn rename_set_aside(&self, boot: u64) -> Result<(), wal::Error> {
+        if self.has_set_aside()? {
+            self.disk.rename(&self.path.join(SET_ASIDE), &self.path.join(format!("{SET_ASIDE}-{boot}")))?;
+            self.disk.sync_dir(&self.path)?;
+        }
+        Ok(())
     }
 
     /// Moves the member's files and its marks to [`SET_ASIDE`], or completes an interrupted move.
@@ -340,7 +350,7 @@ impl DataDir {
         let (wal, recovered) =
             Wal::create(disk.clone(), &self.log(), initial_members, now_micros, self.metrics.clone())?;
         let identity = identity.record_log(disk.as_ref(), &self.path)?;
-        // After a crash before this copy, the next start discards the unused log and creates it again.
+        // After a crash before this copy, the next start creates the unused log again.
         identity.save(disk.as_ref(), &self.log().dir)?;
         let snapshots = Arc::new(Snapshots::open(disk, &self.path)?.checked_by(Applier::<S>::check_snapshot));
         let meta = Meta { cluster_id, ..Meta::bootstrap(initial_members) };

@@ -31,6 +31,9 @@ pub struct Options {
     pub election_ticks: usize,
     /// How long a request may wait for a leader and for its commit.
     pub request_timeout: Duration,
+    /// The leader evicts a voter that has been silent for this long, if the number of voters is
+    /// even and at least four. The default is 5 minutes, and zero turns this off.
+    pub dead_voter_timeout: Duration,
     /// When to take snapshots, and how many to keep.
     pub snapshots: Policy,
     /// Among equally healthy voters, the one with the highest priority leads. The default is 1.
@@ -93,6 +96,7 @@ impl Options {
             tick: Duration::from_millis(100),
             election_ticks: 10,
             request_timeout: Duration::from_secs(5),
+            dead_voter_timeout: Duration::from_secs(300),
             snapshots: Policy::default(),
             leader_priority: 1,
             tls: Tls::default(),

@@ -13,7 +13,7 @@ use super::IO_TIMEOUT;
 use super::header::Packet;
 use super::rejection::PeerRejection;
 use crate::channel::{Change, ChangeReply, Rejection, RequestId};
-use crate::cluster::{PeerUrl, Process};
+use crate::cluster::{LogSummary, PeerUrl, Process};
 use crate::discovery::ClusterView;
 
 /// An event for the node.
@@ -66,7 +66,7 @@ pub enum Event {
     ///
     /// The transport accepts the peer once the node has recorded the directory ID and returned
     /// [`PeerCheck::Known`]. Otherwise, it asks again when the peer reconnects.
-    CheckPeer { peer: u64, process: Process, reply: oneshot::Sender<PeerCheck> },
+    CheckPeer { peer: u64, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
     /// The peer accepted this member, and the inbound stream is open. `leader` is the peer's
     /// current leader, or 0 for none.
     Accepted { peer: u64, leader: u64 },
@@ -82,8 +82,8 @@ pub enum Event {
     ConnectionRefused { peer: u64 },
     /// The peer rejected this member. Sent after each connection attempt.
     ///
-    /// `OtherDirectory`, `Superseded`, `NotAMember` and `Removed` come from the verified peer. The
-    /// other rejections can come from any process at the peer's address.
+    /// [`PeerRejection::is_from_peer`] tells whether it comes from the verified peer, or from any
+    /// process at the peer's address.
     Rejected { peer: u64, rejection: PeerRejection },
 }
 
@@ -97,6 +97,10 @@ pub enum PeerCheck {
     OtherDirectory,
     NotAMember,
     Removed,
+    /// The peer was removed automatically, and may rejoin under a new ID.
+    Evicted,
+    /// The peer was evicted, and its log contradicts this member's.
+    Diverged,
 }
 
 /// Sends events to the node.

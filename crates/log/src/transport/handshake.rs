@@ -11,9 +11,12 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request};
+use parking_lot::Mutex;
 
 use super::rejection::{PeerRejection, RequestError};
-use crate::cluster::{ClusterId, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids};
+use crate::cluster::{
+    ClusterId, LogSummary, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids,
+};
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of proposals.
@@ -47,6 +50,7 @@ const DIRECTORY_ID: HeaderName = HeaderName::from_static("x-raft-directory-id");
 const BOOT: HeaderName = HeaderName::from_static("x-raft-boot");
 const URLS: HeaderName = HeaderName::from_static("x-raft-peer-urls");
 const LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
+const LOG: HeaderName = HeaderName::from_static("x-raft-log");
 
 /// This member, as it identifies itself to peers.
 pub struct LocalIdentity {
@@ -58,6 +62,8 @@ pub struct LocalIdentity {
     replaces: Vec<ClusterId>,
     sender: Sender,
     urls: HeaderValue,
+    /// The log as of the node's last tick.
+    pub log: Mutex<Option<LogSummary>>,
 }
 
 /// The process that sends a request or a response, and its profile.
@@ -66,17 +72,20 @@ pub struct Sender {
     pub incarnation: Incarnation,
     /// JSON. Most receivers know it already, and do not parse it.
     profile: HeaderValue,
+    /// Only a request for a stream has it.
+    pub log: Option<LogSummary>,
 }
 
 impl Sender {
     fn new(process: &Process) -> Self {
         let incarnation = Incarnation { directory_id: process.directory_id, boot: process.boot };
-        Sender { incarnation, profile: format_profile(&process.profile) }
+        Sender { incarnation, profile: format_profile(&process.profile), log: None }
     }
 
     fn of(headers: &HeaderMap, incarnation: Incarnation) -> Self {
         let profile = headers.get(PROFILE).cloned().unwrap_or(HeaderValue::from_static("{}"));
-        Sender { incarnation, profile }
+        let log = headers.get(LOG).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
+        Sender { incarnation, profile, log }
     }
 
     /// Parses the sender's profile and returns its process.
@@ -118,7 +127,7 @@ impl LocalIdentity {
         let cluster_id = OnceLock::new();
         let sender = Sender::new(process);
         let urls = format_urls(urls);
-        LocalIdentity { id, bootstrap_hash, cluster_id, replaces: Vec::new(), sender, urls }
+        LocalIdentity { id, bootstrap_hash, cluster_id, replaces: Vec::new(), sender, urls, log: Mutex::default() }
     }
 
     /// Sets the replaced clusters, whose members are told to stop.
@@ -163,6 +172,12 @@ impl LocalIdentity {
         self.insert_sender(headers);
         headers.insert(TO, to.into());
         headers.insert(URLS, self.urls.clone());
+        if path == STREAM
+            && let Some(log) = *self.log.lock()
+        {
+            let json = serde_json::to_vec(&log).expect("a summary is plain data");
+            headers.insert(LOG, HeaderValue::try_from(json).expect("a summary is ASCII"));
+        }
         request
     }
 
@@ -359,6 +374,15 @@ mod tests {
     fn request_names_its_sender() {
         let requester = identity(2, 9).check_request(&request(&identity(1, 9), 2)).unwrap();
         assert_eq!((requester.id, requester.sender.process(), requester.urls.len()), (1, Ok(process()), 2));
+    }
+
+    #[test]
+    fn stream_request_has_the_latest_log_summary() {
+        let sender = identity(1, 9);
+        for log in [None, Some(LogSummary { last: 7, last_hash: u64::MAX, ..LogSummary::default() })] {
+            *sender.log.lock() = log;
+            assert_eq!(identity(2, 9).check_request(&request(&sender, 2)).unwrap().sender.log, log);
+        }
     }
 
     #[test]

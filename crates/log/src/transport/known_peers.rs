@@ -39,7 +39,7 @@ impl KnownPeers {
         }
         let process = sender.process()?;
         let forgotten = self.known.lock().forgotten;
-        let check = events.ask(|reply| Event::CheckPeer { peer, process, reply }).await;
+        let check = events.ask(|reply| Event::CheckPeer { peer, process, log: sender.log, reply }).await;
         match check.ok_or(RequestError::Busy)? {
             PeerCheck::Known => {
                 let mut known = self.known.lock();
@@ -53,6 +53,8 @@ impl KnownPeers {
             PeerCheck::OtherDirectory => Err(PeerRejection::OtherDirectory.into()),
             PeerCheck::NotAMember => Err(PeerRejection::NotAMember.into()),
             PeerCheck::Removed => Err(PeerRejection::Removed.into()),
+            PeerCheck::Evicted => Err(PeerRejection::Evicted.into()),
+            PeerCheck::Diverged => Err(PeerRejection::Diverged.into()),
         }
     }
 

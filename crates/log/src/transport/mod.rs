@@ -94,7 +94,7 @@ pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
 pub use self::startup_port::{StartupPort, record_inbound_peer};
 use self::supervisor::Supervisor;
 use crate::channel::{Rejection, RequestId};
-use crate::cluster::{ClusterId, Member, PeerUrl, Process};
+use crate::cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
 use crate::metrics::Metrics;
 use crate::status::PeerStatus;
 
@@ -183,6 +183,9 @@ pub trait Peers: Send {
     /// Unless it is this member, queued appends may be dropped.
     fn set_leader(&self, leader: u64);
 
+    /// Sets the summary of the log that this member sends in its handshakes.
+    fn set_log_summary(&self, log: Option<LogSummary>);
+
     /// Sets the cluster ID once the node knows it. Members of other clusters are then rejected.
     fn set_cluster_id(&self, cluster_id: ClusterId);
 
@@ -250,6 +253,10 @@ impl Peers for Transport {
 
     fn set_leader(&self, leader: u64) {
         self.supervisor.set_leader(leader);
+    }
+
+    fn set_log_summary(&self, log: Option<LogSummary>) {
+        *self.supervisor.shared.identity.log.lock() = log;
     }
 
     fn set_cluster_id(&self, cluster_id: ClusterId) {

@@ -49,10 +49,16 @@ pub enum PeerRejection {
     /// The sender's ID belongs to a removed member.
     #[error("the sender was removed from the cluster")]
     Removed,
+    /// The sender was removed automatically, and may rejoin under a new ID.
+    #[error("the sender was evicted from the cluster")]
+    Evicted,
+    /// The sender was evicted, and must keep its files.
+    #[error("the sender was evicted, and its log contradicts the cluster's")]
+    Diverged,
 }
 
 impl PeerRejection {
-    pub(super) const ALL: [PeerRejection; 9] = [
+    pub(super) const ALL: [PeerRejection; 11] = [
         PeerRejection::BootstrapMismatch,
         PeerRejection::AnotherCluster,
         PeerRejection::Replaced,
@@ -62,6 +68,8 @@ impl PeerRejection {
         PeerRejection::Superseded,
         PeerRejection::NotAMember,
         PeerRejection::Removed,
+        PeerRejection::Evicted,
+        PeerRejection::Diverged,
     ];
 
     /// Returns the `X-Raft-Rejection` value.
@@ -76,6 +84,8 @@ impl PeerRejection {
             PeerRejection::Superseded => "superseded",
             PeerRejection::NotAMember => "not-a-member",
             PeerRejection::Removed => "removed",
+            PeerRejection::Evicted => "evicted",
+            PeerRejection::Diverged => "diverged",
         }
     }
 
@@ -153,7 +163,9 @@ impl RequestError {
                 | PeerRejection::Superseded,
             ) => StatusCode::PRECONDITION_FAILED,
             RequestError::Rejected(PeerRejection::NotAMember) => StatusCode::FORBIDDEN,
-            RequestError::Rejected(PeerRejection::Removed) => StatusCode::GONE,
+            RequestError::Rejected(PeerRejection::Removed | PeerRejection::Evicted | PeerRejection::Diverged) => {
+                StatusCode::GONE
+            }
             RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             RequestError::Malformed(_)
             | RequestError::Frame(_)

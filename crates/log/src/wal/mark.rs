@@ -39,11 +39,13 @@ pub enum Mark {
     DataLost,
     /// A file is corrupt or missing.
     Corrupt,
+    /// The cluster has removed the member automatically.
+    Evicted,
 }
 
 impl Mark {
     /// All marks, in their order.
-    pub const ALL: [Mark; 11] = [
+    pub const ALL: [Mark; 12] = [
         Mark::UnfinishedRestore,
         Mark::UnfinishedRecovery,
         Mark::UnfinishedSetAside,
@@ -55,6 +57,7 @@ impl Mark {
         Mark::OtherDirectory,
         Mark::DataLost,
         Mark::Corrupt,
+        Mark::Evicted,
     ];
 
     /// Returns the name of the mark's file, such as `mark.corrupt`.
@@ -71,12 +74,13 @@ impl Mark {
             Mark::OtherDirectory => "mark.other-directory",
             Mark::DataLost => "mark.data-lost",
             Mark::Corrupt => "mark.corrupt",
+            Mark::Evicted => "mark.evicted",
         }
     }
 
-    /// Whether only the member's own disk is at fault, so that it may rejoin under a new ID.
+    /// Whether the member may rejoin under a new ID without an operator's decision.
     pub fn may_heal(self) -> bool {
-        matches!(self, Mark::DataLost | Mark::Corrupt)
+        matches!(self, Mark::DataLost | Mark::Corrupt | Mark::Evicted)
     }
 
     /// Whether the directory has only a part of its files, until an operation is completed.
@@ -204,6 +208,7 @@ mod tests {
             (Mark::Superseded, false, false, "(mark.superseded): why"),
             (Mark::DataLost, false, true, "(mark.data-lost): why"),
             (Mark::Corrupt, false, true, "(mark.corrupt): why"),
+            (Mark::Evicted, false, true, "(mark.evicted): why"),
         ] {
             let message = Marked { mark, data_dir: "/data".into(), details: "why".to_owned() }.to_string();
             assert!(message.ends_with(ending), "{message}");

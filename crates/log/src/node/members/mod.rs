@@ -14,9 +14,12 @@ use raft::eraftpb::{ConfState, Message};
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
 use crate::channel::{Change, Conflict, Directory};
-use crate::cluster::{ClusterId, Member, PeerUrl, Process, Profile};
+use crate::cluster::{ClusterId, Evicted, Member, PeerUrl, Process, Profile};
 use crate::discovery::ClusterView;
 use crate::wal::snapshot::Meta;
+
+/// Evicted members that are remembered. Older ones stay out, as if an operator had removed them.
+const EVICTED_MAX: usize = 64;
 
 /// The membership as this node knows it.
 #[derive(Debug)]
@@ -31,6 +34,8 @@ pub struct Members {
     /// Learners that wait until an operator promotes them.
     held: BTreeSet<u64>,
     removed: BTreeSet<u64>,
+    /// The removed members that may rejoin, oldest first.
+    evicted: Vec<Evicted>,
     /// Each member's process, from a handshake or else from the log. The first directory ID wins.
     processes: BTreeMap<u64, Process>,
     /// Each member's process according to the replicated log.
@@ -74,6 +79,7 @@ impl Members {
             voters: BTreeSet::new(),
             held: BTreeSet::new(),
             removed: BTreeSet::new(),
+            evicted: Vec::new(),
             processes: directory_ids.into_iter().map(|(id, directory_id)| (id, process(directory_id))).collect(),
             logged: BTreeMap::new(),
             unwritten_directory_ids: BTreeMap::new(),
@@ -94,6 +100,7 @@ impl Members {
         self.voters = meta.voters.iter().copied().collect();
         self.held = meta.held.clone();
         self.removed = meta.removed.clone();
+        self.evicted = meta.evicted.clone();
         self.command_format = meta.command_format;
         self.logged = meta.processes.clone();
         for (id, process) in &self.logged {
@@ -124,6 +131,7 @@ impl Members {
             command_format: self.command_format,
             held: self.held.clone(),
             removed: self.removed.clone(),
+            evicted: self.evicted.clone(),
         }
     }
 
@@ -213,6 +221,11 @@ impl Members {
         self.removed.contains(&id)
     }
 
+    /// Returns a removed member if its machine may rejoin.
+    pub fn evicted(&self, id: u64) -> Option<&Member> {
+        self.evicted.iter().map(|evicted| &evicted.member).find(|member| member.id == id)
+    }
+
     pub fn removed(&self) -> impl Iterator<Item = u64> {
         self.removed.iter().copied()
     }
@@ -232,6 +245,7 @@ impl Members {
             members: self.list(),
             voters: self.voters.iter().copied().collect(),
             directories: self.processes.iter().map(|(id, process)| (*id, process.directory_id)).collect(),
+            evicted: self.evicted.clone(),
         }
     }
 
@@ -372,11 +386,23 @@ impl Members {
             Change::Promote(id) => {
                 self.held.remove(id);
             }
-            Change::Remove(_) | Change::Lead(_) => {}
+            Change::Remove(id) => {
+                // The machine must not return with the directory of a predecessor either.
+                if let Some(removed) = self.get(*id).or(self.evicted(*id)).cloned() {
+                    self.evicted.retain(|evicted| !evicted.member.is_at(&removed.urls));
+                }
+            }
+            Change::Evict(_) | Change::Lead(_) => {}
         }
         if let Some(id) = change.removed() {
             self.held.remove(&id);
-            self.members.remove(&id);
+            if let Some(member) = self.members.remove(&id)
+                && !matches!(change, Change::Remove(_))
+            {
+                let directory_id = self.logged.get(&id).map(|process| process.directory_id);
+                self.evicted.push(Evicted { member, directory_id });
+                self.evicted.drain(..self.evicted.len().saturating_sub(EVICTED_MAX));
+            }
             self.removed.insert(id);
             self.processes.remove(&id);
             self.logged.remove(&id);

@@ -355,3 +355,24 @@ fn logged_process_replaces_leftover_member() {
     assert_eq!(members.processes[&5].directory_id, 56);
     assert_eq!(members.check_process(5, process(55)), DirectoryCheck::Other);
 }
+
+#[test]
+fn removal_of_successor_keeps_predecessor_out() {
+    let (mut three, conf_state) = (members(1, 3, false), ConfState::default());
+    let successor = JoinRequest { id: 4, urls: member(3, 9003).urls, replaces: Some(3), ..JoinRequest::default() };
+    three.apply(&Change::Join(successor), &conf_state);
+    three.apply(&Change::Evict(2), &conf_state);
+    assert!(three.evicted(3).is_some());
+    three.apply(&Change::Remove(4), &conf_state);
+    assert_eq!([2, 3, 4].map(|id| three.evicted(id).is_some()), [true, false, false]);
+}
+
+#[test]
+fn snapshot_has_only_the_newest_evictions() {
+    let (mut many, conf_state) = (members(1, 66, false), ConfState::default());
+    (2..=66).for_each(|id| many.apply(&Change::Evict(id), &conf_state));
+    let mut other = members(1, 3, false);
+    other.restore(&many.meta(9, 2, &conf_state));
+    assert_eq!([2, 3, 66].map(|id| other.evicted(id).is_some()), [false, true, true]);
+    assert!(other.is_removed(2));
+}

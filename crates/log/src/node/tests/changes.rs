@@ -154,7 +154,12 @@ async fn unlisted_peer_reconnects_once_listed() {
     let mut leader = Leader::of(&node);
     leader.members = vec![member(1), member(2), member(4)];
     let (reply, response) = oneshot::channel();
-    node.others.emit(Event::CheckPeer { peer: 4, process: Process { directory_id: 4, ..Process::default() }, reply });
+    node.others.emit(Event::CheckPeer {
+        peer: 4,
+        process: Process { directory_id: 4, ..Process::default() },
+        log: None,
+        reply,
+    });
     assert_eq!(response.await, Ok(PeerCheck::Known), "it may have the entry that adds it");
     assert!(!node.others.state().dropped.contains(&4));
     leader.send_snapshot(&node.disk, &Counter::default());

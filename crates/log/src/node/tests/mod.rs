@@ -2,6 +2,7 @@
 //! of the node's components share some of these fixtures.
 
 mod changes;
+mod eviction;
 mod first_start;
 mod leader;
 mod peer_events;
@@ -28,7 +29,7 @@ use self::leader::Leader;
 use super::core::{Effects, Start, bootstrap};
 use super::*;
 use crate::channel::{Change, RequestId, WriteSnapshot, Writes};
-use crate::cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl, Profile};
+use crate::cluster::{BOOTSTRAP, LogPosition, LogSummary, Member, PeerUrl, Profile};
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
 use crate::replica::wiring::{WireOptions, Wired, wire};
@@ -117,6 +118,7 @@ pub struct FakePeersState {
     /// The peer list that the node last set.
     listed: Vec<Member>,
     dropped: BTreeSet<u64>,
+    log: Option<LogSummary>,
     /// The last message that the node has sent.
     last_sent: Option<Message>,
 }
@@ -235,6 +237,10 @@ impl Peers for FakePeers {
     }
 
     fn set_leader(&self, _: u64) {}
+
+    fn set_log_summary(&self, log: Option<LogSummary>) {
+        self.state().log = log;
+    }
 
     fn set_cluster_id(&self, _: ClusterId) {}
 

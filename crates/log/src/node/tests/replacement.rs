@@ -6,10 +6,15 @@ use crate::transport::PeerCheck;
 
 impl TestNode {
     /// Completes a handshake with a peer, which makes its data directory known.
-    async fn handshake(&self, peer: u64) -> PeerCheck {
+    pub async fn handshake(&self, peer: u64) -> PeerCheck {
+        let log = self.others.state().log;
+        self.handshake_with(peer, log).await
+    }
+
+    pub async fn handshake_with(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
         let (reply, response) = oneshot::channel();
         let process = Process { directory_id: peer, boot: 1, ..Process::default() };
-        self.others.emit(Event::CheckPeer { peer, process, reply });
+        self.others.emit(Event::CheckPeer { peer, process, log, reply });
         response.await.unwrap()
     }
 
@@ -48,7 +53,7 @@ async fn wiped_member_returns_as_learner_with_new_id() {
     node.others.state().up.remove(&4);
     assert_eq!(tokio::join!(node.replace(3), node.replace(3)), (Ok(4), Ok(4)), "a retry gets the same ID");
     assert_eq!(node.members().await, (vec![1, 2, 4], vec![1, 2]));
-    assert_eq!(node.handshake(3).await, PeerCheck::Removed);
+    assert_eq!(node.handshake(3).await, PeerCheck::Evicted);
     node.others.state().up.insert(4);
     sleep(5 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 4]);

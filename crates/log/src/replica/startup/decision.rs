@@ -10,12 +10,12 @@
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
 use crate::channel::Conflict;
-use crate::cluster::{ClusterId, Member, PeerUrl, format_members, format_urls, separation};
+use crate::cluster::{ClusterId, Evicted, Member, PeerUrl, format_members, format_urls, separation};
 use crate::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 use crate::replica::options::{StartError, Startup};
 use crate::wal::mark::Marked;
 
-/// What is left of a data directory that is corrupt or has lost entries.
+/// What is left of a data directory that is corrupt, has lost entries, or was evicted.
 #[derive(Debug, Clone)]
 pub struct UnsafeDirectory {
     pub marked: Marked,
@@ -139,9 +139,13 @@ impl Startup {
             .find(|member| view.directories.get(&member.id).copied().is_some_and(|id| Some(id) == old.directory_id));
         let listed = by_directory.or(view.member_at(&own.urls).filter(|_| view.cluster_id == old.cluster_id));
         old.listed_by = listed.and(view.cluster_id).or(old.listed_by);
+        let evicted =
+            view.evicted.iter().find(|evicted| old.directory_id.is_some() && evicted.directory_id == old.directory_id);
+        let evicted = evicted.or(view.evicted_at(&own.urls).filter(|_| view.cluster_id == old.cluster_id));
+        self.check_evicted(evicted.filter(|_| listed.is_none()))?;
         // Without automatic rejoining, the operator admits a member by removing its old ID.
         let is_admitted = self.rejoins_manually && old.cluster_id == view.cluster_id;
-        if old.listed_by != view.cluster_id && !is_admitted {
+        if old.listed_by != view.cluster_id && evicted.is_none() && !is_admitted {
             return wait(
                 OwnCluster,
                 format!(
@@ -169,6 +173,11 @@ impl Startup {
         }
     }
 
+    /// Whether the flags name no other machine.
+    pub(super) fn is_single(&self) -> bool {
+        self.members.len() <= 1 && self.join.is_none()
+    }
+
     /// Returns the newest view of the cluster that the seeds belong to, if they have one.
     fn find_cluster<'a>(
         &self,
@@ -177,8 +186,7 @@ impl Startup {
     ) -> Result<Option<(&'a PeerUrl, &'a ClusterView)>, Blocked> {
         // An inbound peer may belong to an unrelated cluster that once used this address. It
         // blocks a bootstrap, but only a single node, which has no other source, joins it.
-        let is_single = self.members.len() <= 1 && self.join.is_none();
-        let trusted = if is_single { directory.former_peers.clone() } else { self.seeds() };
+        let trusted = if self.is_single() { directory.former_peers.clone() } else { self.seeds() };
         let mut seeds = survey.views().filter(|(url, view)| trusted.contains(url) && view.cluster_id.is_some());
         let Some((url, first)) = seeds.next() else { return Ok(None) };
         if let Some((other, _)) = seeds.find(|(_, other)| other.cluster_id != first.cluster_id) {
@@ -204,6 +212,7 @@ impl Startup {
         self.join.is_some()
             || self.members.len() <= 1
             || self.predecessor(own, directory_id, view, survey).is_some()
+            || view.evicted_at(&own.urls).is_some()
             || view.voters.iter().filter(is_named).count() > view.voters.len() / 2
     }
 
@@ -273,6 +282,7 @@ impl Startup {
         if let Some(id) = replaces {
             self.check_replacement(own, id, has_responded(id))?;
         }
+        self.check_evicted(view.evicted_at(&own.urls).filter(|_| predecessor.is_none()))?;
         let preferred_id = if id_at_url.is_some() { never_started_id.unwrap_or(0) } else { own.id };
         // The leader replaces only a member at the requested URLs. Once it runs, the new member
         // moves to its own.
@@ -310,6 +320,15 @@ impl Startup {
             );
         }
         Ok(())
+    }
+
+    /// Checks that this machine may rejoin, if it is that of an evicted member.
+    fn check_evicted(&self, evicted: Option<&Evicted>) -> Result<(), Blocked> {
+        let Some(id) = evicted.filter(|_| self.rejoins_manually).map(|evicted| evicted.member.id) else {
+            return Ok(());
+        };
+        let advice = format!("To admit this machine under a new ID, run `raftkv member remove {id}` at another member");
+        wait(Operator, format!("member {id} was evicted, and automatic rejoining is off. {advice}"))
     }
 
     /// Bootstraps a new cluster, unless any other member may have data.

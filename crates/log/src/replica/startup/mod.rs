@@ -221,11 +221,18 @@ impl<'a, E: Environment> Opener<'a, E> {
         Ok((opened, known.members, own_urls))
     }
 
-    /// Sets the files of a corrupt or rolled-back member aside, once its cluster can replace it.
+    /// Sets the files of a corrupt, rolled-back or evicted member aside, once it can rejoin.
     async fn set_aside<S: StateMachine>(&mut self, marked: Marked) -> Result<(), StartError> {
         let Opener { flags, data_dir, .. } = *self;
         let reading = data_dir.clone();
         let (directory_id, cluster_id) = blocking::run(move || reading.identify_unsafe::<S>()).await?;
+        // No peer dials an evicted member, and the first machine of a cluster may have no seeds.
+        if marked.mark == Mark::Evicted && flags.is_single() {
+            let reading = data_dir.clone();
+            let members = blocking::run(move || reading.salvage::<S>().map(|salvaged| salvaged.meta.members)).await?;
+            self.environment.trust_hosts(&members);
+            self.former_peers.extend(members.into_iter().flat_map(|member| member.urls).take(FORMER_PEERS_MAX));
+        }
         let mut old = UnsafeDirectory { marked, directory_id, cluster_id, listed_by: None, obstacle: None };
         let mut own = None;
         loop {
@@ -234,12 +241,13 @@ impl<'a, E: Environment> Opener<'a, E> {
             // itself.
             let (temporary_id, has_seen_cluster) = (self.boot, true);
             let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
-            old.obstacle = data_dir.set_aside_obstacle()?;
+            old.obstacle = data_dir.set_aside_obstacle(old.marked.mark)?;
             match flags.check_healing(&own, &mut old, &directory, S::FORMAT, &survey) {
                 Ok(()) => break,
                 Err(blocked) => self.wait(blocked).await?,
             }
         }
+        data_dir.rename_set_aside(self.boot)?;
         data_dir.set_aside()?;
         let copy = data_dir.path.join(SET_ASIDE);
         warn!(copy = %copy.display(), "set the unsafe files aside; delete them once this member has rejoined");

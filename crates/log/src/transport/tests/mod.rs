@@ -107,7 +107,7 @@ impl Node {
         let (checks, checked) = (peer_checks.clone(), checked_peers.clone());
         let event_loop = tokio::spawn(async move {
             while let Some(event) = receiver.recv().await {
-                if let Event::CheckPeer { peer, process, reply } = event {
+                if let Event::CheckPeer { peer, process, reply, .. } = event {
                     checked.lock().unwrap().push((peer, process));
                     reply.send(checks.lock().unwrap().get(&peer).copied().unwrap_or(PeerCheck::Known)).ok();
                 } else if passed.send(event).is_err() {

@@ -63,6 +63,8 @@ async fn rejected_member_learns_the_reason() {
         (PeerCheck::NotAMember, PeerRejection::NotAMember),
         (PeerCheck::OtherDirectory, PeerRejection::OtherDirectory),
         (PeerCheck::Removed, PeerRejection::Removed),
+        (PeerCheck::Evicted, PeerRejection::Evicted),
+        (PeerCheck::Diverged, PeerRejection::Diverged),
     ] {
         one.peer_checks.lock().unwrap().insert(2, check);
         let (listener, url) = listen();

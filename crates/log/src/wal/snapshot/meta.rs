@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, Process};
+use crate::cluster::{BOOTSTRAP, ClusterId, Evicted, LogPosition, Member, Process};
 
 /// A snapshot's log position, and the cluster membership at that position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +40,9 @@ pub struct Meta {
     pub held: BTreeSet<u64>,
     /// The IDs of removed members. They are never used again.
     pub removed: BTreeSet<u64>,
+    /// The removed members that may rejoin, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evicted: Vec<Evicted>,
 }
 
 impl Meta {

@@ -254,6 +254,7 @@ fn view(id: u64, leader: u64) -> ClusterView {
         members: members(NAMES),
         voters: vec![1, 2, 3],
         directories: [(1, 11), (2, 22), (3, 33)].into(),
+        evicted: Vec::new(),
     }
 }
 
@@ -486,4 +487,38 @@ fn corrupt_member_at_new_address_awaits_removal() {
     let moved = |id| ClusterView { members: members("kv9 kv2 kv3"), ..view(id, 2) };
     let facts = without_id().running(moved(2)).running(moved(3));
     check(facts.check_healing(&mut corrupt()), Waits("lists it at http://kv9:9021"));
+}
+
+impl Facts {
+    /// Adds members 2 and 3, which have evicted member 1 at `host`.
+    fn evicted_at(self, host: &str) -> Self {
+        let evicted = vec![Evicted { member: member(1, host), directory_id: Some(11) }];
+        let view = |id| ClusterView { evicted: evicted.clone(), ..without_member_1(id) };
+        self.running(view(2)).running(view(3))
+    }
+}
+
+#[test]
+fn evicted_member_heals_at_any_address() {
+    check(without_id().evicted_at("kv1").check_healing(&mut corrupt()), Is(()));
+    check(without_id().evicted_at("kv9").check_healing(&mut corrupt()), Is(()));
+    let in_cluster = |id| UnsafeDirectory { directory_id: None, cluster_id: ClusterId::new(id), ..corrupt() };
+    check(without_id().evicted_at("kv1").check_healing(&mut in_cluster(7)), Is(()));
+    check(without_id().evicted_at("kv1").check_healing(&mut in_cluster(8)), Waits("does not list"));
+    check(without_id().evicted_at("kv9").check_healing(&mut in_cluster(7)), Waits("does not list"));
+}
+
+#[test]
+fn evicted_member_stays_out_after_its_removal() {
+    let mut old = corrupt();
+    check(without_id().evicted_at("kv1").check_healing(&mut old), Is(()));
+    let removed = without_id().running(without_member_1(2)).running(without_member_1(3));
+    check(removed.check_healing(&mut old), Waits("does not list"));
+}
+
+#[test]
+fn eviction_does_not_admit_a_manual_rejoin() {
+    let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
+    check(manual().evicted_at("kv1").decide(), Waits("member 1 was evicted"));
+    check(manual().evicted_at("kv9").check_healing(&mut corrupt()), Waits("member 1 was evicted"));
 }

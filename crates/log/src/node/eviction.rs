@@ -1,0 +1,52 @@
+//! Decides whether a removed member may rejoin.
+//!
+//! An evicted member sets its files aside and rejoins, unless its log contradicts the cluster's. It
+//! may then hold the only copy of acknowledged writes. Its peers reject its handshake, so it sends a
+//! summary of its log there.
+
+use super::{Node, Stopped};
+use crate::cluster::LogSummary;
+use crate::transport::PeerCheck;
+
+impl<A: Send + 'static> Node<A> {
+    /// Returns why this member stops after it has applied its own removal.
+    pub(super) fn removal(&self) -> Stopped {
+        if self.members.evicted(self.settings.id).is_some() { Stopped::Evicted } else { Stopped::Removed }
+    }
+
+    /// Returns why this member stops after a peer has rejected it as evicted.
+    pub(super) fn reported_eviction(&self) -> Stopped {
+        // The peer may belong to an older cluster. A removal leaves no mark without a cluster ID.
+        let is_bootstrapping = self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none();
+        if is_bootstrapping { Stopped::Removed } else { Stopped::Evicted }
+    }
+
+    /// Returns `None` while a snapshot is replacing the log.
+    pub(super) fn log_summary(&self) -> Option<LogSummary> {
+        let (applied, last) = (self.commits.published(), self.core.last_index());
+        let applied_hash = self.core.log_hash(applied)?;
+        let last_hash = self.core.log_hash(last)?;
+        Some(LogSummary { applied, applied_hash, last, last_term: self.core.term_at(last)?, last_hash })
+    }
+
+    /// Returns the response to the handshake of a removed peer.
+    pub(super) fn check_removed(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
+        match log {
+            _ if self.members.evicted(peer).is_none() => PeerCheck::Removed,
+            // The peer retries, and has a summary after its first tick.
+            None => PeerCheck::NotAMember,
+            Some(log) if self.is_contradicted_by(log) => PeerCheck::Diverged,
+            Some(_) => PeerCheck::Evicted,
+        }
+    }
+
+    /// Compares the log of an evicted peer with the entries that are still in memory.
+    fn is_contradicted_by(&self, log: LogSummary) -> bool {
+        let differs = |index, hash| self.core.log_hash(index).is_some_and(|own| own != hash);
+        // With the same log, a peer that is ahead would have applied its eviction and stopped.
+        let is_ahead = log.applied > self.commits.published();
+        // A later leader may overwrite an uncommitted entry, but only with one of another term.
+        let has_same_term = self.core.term_at(log.last) == Some(log.last_term);
+        is_ahead || differs(log.applied, log.applied_hash) || has_same_term && differs(log.last, log.last_hash)
+    }
+}
