@@ -47,7 +47,9 @@ fn hint(error: &StartError) -> String {
         }
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
             Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),
-            Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::Evicted | Mark::Diverged => String::new(),
+            Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::Evicted | Mark::Diverged => {
+                String::new()
+            }
             _ => ". If the directory is current and intact after all, see `raftkv unmark --help`".to_owned(),
         },
         _ => String::new(),

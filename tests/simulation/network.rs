@@ -17,7 +17,7 @@ use raftkv_log::channel::{Rejection, RequestId};
 use raftkv_log::cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
 use raftkv_log::transport::{
-    Event, ForwardError, ForwardFuture, OutgoingSnapshot, PeerCheck, PeerRejection, Peers, find_duplicate,
+    Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerCheck, PeerRejection, Peers, find_duplicate,
 };
 use raftkv_log::window::{Seen, Window};
 use tokio::sync::mpsc::error::TrySendError;
@@ -187,8 +187,8 @@ impl SimulatedPeers {
 }
 
 impl Peers for SimulatedPeers {
-    fn send(&self, messages: Vec<Message>) {
-        self.with(|world| messages.into_iter().for_each(|message| world.transmit(self.id, self.generation, message)));
+    fn send(&self, packets: Vec<Packet>) {
+        self.with(|world| packets.into_iter().for_each(|packet| world.transmit(self.id, self.generation, packet)));
     }
 
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
@@ -411,8 +411,9 @@ impl World {
         }
     }
 
-    fn transmit(&mut self, from: u64, generation: u64, message: Message) {
-        self.observe(from, &message);
+    fn transmit(&mut self, from: u64, generation: u64, packet: Packet) {
+        let message = &packet.message;
+        self.observe(from, message);
         self.messages += 1;
         let peer = message.to;
         let receiver = self.connected(from, peer);
@@ -420,7 +421,7 @@ impl World {
         let kind = message.get_msg_type();
         let lost = self.is_lost(from, to) || self.net.lost_kinds.contains(&(kind as i32));
         let now = self.now();
-        let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(&message, now));
+        let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(message, now));
         let Some((receiver, sends)) = receiver.filter(|_| !lost).zip(sends) else {
             // The transport notices some of the losses, and reports several losses as one.
             if self.scripted || self.chance(100) {
@@ -435,13 +436,14 @@ impl World {
         let boot = self.process(from, generation).expect("the sender is running").process.boot;
         let duplicates = self.net.duplicates;
         let twice = self.chance(duplicates);
-        for copy in if twice { vec![message.clone(), message] } else { vec![message] } {
+        for copy in if twice { vec![packet.clone(), packet] } else { vec![packet] } {
             let delay = sends + self.delay();
             self.after(delay, move |world| world.deliver(sender, boot, receiver, sequence, copy));
         }
     }
 
-    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, sequence: u64, mut message: Message) {
+    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, sequence: u64, mut packet: Packet) {
+        let message = &mut packet.message;
         let (from, to) = (sender.host, receiver.host);
         if !self.net.reaches(from, to) || self.process(to, receiver.generation).is_none() {
             return;
@@ -463,8 +465,8 @@ impl World {
         ]);
         let now = self.now();
         self.digest_numbers(&[now]);
-        self.hosts[&to].directory.pretend_newer_version(&mut message);
-        self.send_event(to, receiver.generation, Event::Message(message));
+        self.hosts[&to].directory.pretend_newer_version(message);
+        self.send_event(to, receiver.generation, Event::Message(packet));
     }
 
     /// Opens the message stream from a peer to a process. Retries as long as the peer is listed.

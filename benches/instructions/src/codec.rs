@@ -41,7 +41,7 @@ fn append(entries: u64) -> Message {
 }
 
 pub fn encode_message(entries: u64) -> Run {
-    let message = append(entries);
+    let message = append(entries).into();
     let mut buffer = BytesMut::new();
     Box::new(move || {
         buffer.clear();
@@ -52,7 +52,7 @@ pub fn encode_message(entries: u64) -> Run {
 
 pub fn decode_message(entries: u64) -> Run {
     let mut buffer = BytesMut::new();
-    frame::encode(&mut buffer, 1, 1, &append(entries));
+    frame::encode(&mut buffer, 1, 1, &append(entries).into());
     Box::new(move || {
         black_box(frame::decode_one(black_box(&buffer)).expect("the frame was just encoded"));
     })

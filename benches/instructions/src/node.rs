@@ -18,7 +18,7 @@ use raftkv_log::replica::data_dir::{DataDir, Opened};
 use raftkv_log::replica::wiring::{WireOptions, Wired, wire};
 use raftkv_log::state_machine::StateMachine;
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{ForwardFuture, OutgoingSnapshot, Peers};
+use raftkv_log::transport::{ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use raftkv_log::wal::SEGMENT_BYTES_MIN;
 use raftkv_log::wal::writer::ManualWriter;
 use tokio::runtime::{Builder, Runtime};
@@ -140,7 +140,7 @@ struct NoPeers {
 }
 
 impl Peers for NoPeers {
-    fn send(&self, messages: Vec<Message>) {
+    fn send(&self, messages: Vec<Packet>) {
         assert!(messages.is_empty(), "a single-node cluster has no peers");
     }
 

@@ -82,7 +82,7 @@ impl FindingKind {
 }
 
 /// The result of [`Handle::verify`](crate::Handle::verify).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
     /// The members that have completed their checks, with or without a finding.
     pub verified: Vec<u64>,

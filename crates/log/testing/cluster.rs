@@ -20,7 +20,7 @@ use crate::replica::data_dir::DataDir;
 use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::StateMachine;
 use crate::status::PeerStatus;
-use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Peers};
+use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use crate::wal::SEGMENT_BYTES_MIN;
 use crate::wal::disk_memory::MemoryDisk;
 use crate::wal::snapshot::Snapshots;
@@ -204,10 +204,10 @@ impl MemoryPeers {
 }
 
 impl Peers for MemoryPeers {
-    fn send(&self, messages: Vec<Message>) {
+    fn send(&self, packets: Vec<Packet>) {
         let network = self.network.lock();
-        for message in messages {
-            network.deliver(self.id, message.to, Event::Message(message));
+        for packet in packets {
+            network.deliver(self.id, packet.message.to, Event::Message(packet));
         }
     }
 

@@ -228,6 +228,7 @@ impl Node {
             (Request::Lags { reply }, _) => {
                 channel::respond(reply, Some([(7, Lag { entries: 3, is_up: true })].into()));
             }
+            (Request::Verify { reply }, _) => channel::respond(reply, Default::default()),
             (Request::Positions { reply }, _) => channel::respond(reply, Default::default()),
             (Request::Status { reply }, _) => channel::respond(reply, status(self.index)),
             (Request::Copy { reply }, _) => {

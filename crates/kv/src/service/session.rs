@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use raftkv_log::Rejection;
 use raftkv_net::rare_paths::{Threshold, mark_reached};
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX, blocking};
 use tokio_util::task::AbortOnDropHandle;

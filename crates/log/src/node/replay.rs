@@ -312,7 +312,7 @@ mod tests {
             position = LogPosition { term: entry.term, index: entry.index };
             commits.push(format!("{:?}", commit::<()>(entry, &mut members, |_| None).unwrap()));
         }
-        (commits, members.meta(position.index, position.term, core.conf_state()))
+        (commits, members.meta(position.index, position.term, 0, core.conf_state()))
     }
 
     /// Skipping an entry that another version applies would make the replicas diverge.

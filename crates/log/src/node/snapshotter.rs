@@ -55,7 +55,7 @@ pub type SnapshotData = Box<dyn io::Read + Send>;
 /// The result of a background snapshot task.
 pub enum Finished {
     /// This member's own snapshot, and the size of its file.
-    Taken(Result<(Meta, u64), wal::Error>),
+    Taken(Result<(LogPosition, u64), wal::Error>),
     /// The state for a member, ready to be sent.
     Copied(Box<Message>, OutgoingSnapshot),
     Purged(Result<(), wal::Error>),
@@ -287,7 +287,7 @@ impl Snapshotter {
     }
 
     /// Handles the result of a local snapshot.
-    pub fn on_taken(&mut self, taken: Result<(Meta, u64), wal::Error>, core: &Core, wal: &DurableLog, now: u64) {
+    pub fn on_taken(&mut self, taken: Result<(LogPosition, u64), wal::Error>, core: &Core, wal: &DurableLog, now: u64) {
         let (growth, start) = self.taking.take().expect("a snapshot was being taken");
         let is_full = wal.is_full() || taken.as_ref().is_err_and(wal::Error::is_disk_full);
         let pause = FULL_FACTOR * (now - start);
@@ -297,13 +297,13 @@ impl Snapshotter {
         let has_failed_before = self.error.is_some();
         self.error = taken.as_ref().err().map(ToString::to_string);
         match taken {
-            Ok((meta, bytes)) => {
-                info!(index = meta.index, bytes, "snapshot taken");
+            Ok((position, bytes)) => {
+                info!(index = position.index, bytes, "snapshot taken");
                 // A snapshot that was received meanwhile is newer.
-                if !core.is_restoring() && meta.index >= self.retention.index() {
-                    self.retention.on_snapshot(meta.index, bytes, growth, now);
-                    self.newest = meta.position();
-                    let is_repair = self.is_repair(meta.index, core);
+                if !core.is_restoring() && position.index >= self.retention.index() {
+                    self.retention.on_snapshot(position.index, bytes, growth, now);
+                    self.newest = position;
+                    let is_repair = self.is_repair(position.index, core);
                     self.replace_through.take_if(|_| is_repair);
                     // Usually the entries in memory stay on disk, for slow followers after a restart.
                     let in_memory = if is_repair || wal.is_full() { self.newest } else { core.compacted_to() };
@@ -515,12 +515,18 @@ fn copy_state<A>(
 }
 
 /// Writes a snapshot and purges all but `keep` files. `last` is the previous snapshot's index.
-fn take(files: &Snapshots, last: u64, meta: Meta, data: WriteSnapshot, keep: usize) -> Result<(Meta, u64), wal::Error> {
+fn take(
+    files: &Snapshots,
+    last: u64,
+    meta: Meta,
+    data: WriteSnapshot,
+    keep: usize,
+) -> Result<(LogPosition, u64), wal::Error> {
     // Keep the previous snapshot until the new one is durable.
     files.purge(keep, last)?;
     let bytes = files.write(&meta, data)?;
     files.purge(keep, meta.index)?;
-    Ok((meta, bytes))
+    Ok((meta.position(), bytes))
 }
 
 /// Converts snapshot metadata to raft's type.

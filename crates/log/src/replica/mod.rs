@@ -242,7 +242,14 @@ impl<S: StateMachine> Prepared<S> {
         let seed = getrandom::u64().map_err(wal::Error::Random)?;
         let Options { tick, election_ticks, request_timeout, dead_voter_timeout, leader_priority, tls, .. } = options;
         let defaults = WireOptions::new(&opened, profile, seed, metrics.clone());
-        let node = node::Settings { tick, election_ticks, request_timeout, dead_voter_timeout, leader_priority, ..defaults.node };
+        let node = node::Settings {
+            tick,
+            election_ticks,
+            request_timeout,
+            dead_voter_timeout,
+            leader_priority,
+            ..defaults.node
+        };
         let transport = transport::Settings {
             id,
             bootstrap_hash,

@@ -34,7 +34,7 @@ pub fn frame(bytes: &[u8]) {
 fn check_round_trip(bytes: &[u8]) {
     let Ok(found) = decode_one(bytes) else { return };
     let mut again = BytesMut::new();
-    frame::encode(&mut again, found.boot, found.sequence, &found.message);
+    frame::encode(&mut again, found.boot, found.sequence, &found.packet);
     // The debug output leaves out unknown fields. Protobuf can store those in two ways, and
     // equality would compare them.
     let debug = |frame: &Result<Frame, FrameError>| format!("{frame:?}");
@@ -66,11 +66,12 @@ fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<Frame>, Option<
 /// Returns a frame with a valid checksum and any bytes as its message.
 fn frame_with(message: &[u8]) -> Vec<u8> {
     let mut bytes = BytesMut::new();
-    frame::encode(&mut bytes, 7, 9, &Message::default());
+    frame::encode(&mut bytes, 7, 9, &Message::default().into());
     let mut bytes = bytes.to_vec();
     bytes.extend_from_slice(message);
-    bytes[..8].copy_from_slice(&((FRAME_OVERHEAD_BYTES - 8 + message.len()) as u64).to_be_bytes());
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes[8..24]), message);
+    let packet = bytes[FRAME_OVERHEAD_BYTES..].to_vec();
+    bytes[..8].copy_from_slice(&((FRAME_OVERHEAD_BYTES - 8 + packet.len()) as u64).to_be_bytes());
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes[8..24]), &packet);
     bytes[24..28].copy_from_slice(&checksum.to_be_bytes());
     bytes
 }

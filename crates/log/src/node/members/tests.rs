@@ -210,7 +210,7 @@ fn own_move_is_pending_until_log_has_it() {
     }
     let conf_state = conf_state(&from_log);
     from_log.apply(&Change::Move(moved), &conf_state);
-    from_snapshot.restore(&from_log.meta(9, 2, &conf_state));
+    from_snapshot.restore(&from_log.meta(9, 2, 0, &conf_state));
     assert_eq!((from_log.pending_move(), from_snapshot.pending_move()), (None, None));
     from_log.apply(&Change::Add(member(1, 7001)), &conf_state);
     assert_eq!(from_log.pending_move(), None, "the member does not undo an operator's change");
@@ -257,7 +257,7 @@ fn membership_survives_snapshot() {
     three.apply(&Change::Remove(3), &(vec![1, 2], vec![]).into());
     three.apply(&Change::Add(member(4, 9004)), &(vec![1, 2], vec![4]).into());
     three.learn(2, process(77));
-    let meta = three.meta(9, 2, &(vec![1, 2], vec![4]).into());
+    let meta = three.meta(9, 2, 0, &(vec![1, 2], vec![4]).into());
     let mut other = members(2, 3, true);
     other.restore(&meta);
     assert_eq!(other.list(), three.list());
@@ -340,7 +340,7 @@ fn new_format_is_used_once_all_members_know_it() {
     three.apply(&removed, &(vec![2, 3], vec![4]).into());
     assert_eq!(three.command_format(), 6, "the old member is gone");
     let mut other = members(2, 3, true);
-    other.restore(&three.meta(9, 2, &(vec![2, 3], vec![4]).into()));
+    other.restore(&three.meta(9, 2, 0, &(vec![2, 3], vec![4]).into()));
     assert_eq!((other.command_format(), other.profile(4)), (6, three.profile(4)));
 }
 
@@ -372,7 +372,7 @@ fn snapshot_has_only_the_newest_evictions() {
     let (mut many, conf_state) = (members(1, 66, false), ConfState::default());
     (2..=66).for_each(|id| many.apply(&Change::Evict(id), &conf_state));
     let mut other = members(1, 3, false);
-    other.restore(&many.meta(9, 2, &conf_state));
+    other.restore(&many.meta(9, 2, 0, &conf_state));
     assert_eq!([2, 3, 66].map(|id| other.evicted(id).is_some()), [false, true, true]);
     assert!(other.is_removed(2));
 }

@@ -23,7 +23,7 @@ const META_BYTES_MAX: usize = 4 << 20;
 
 /// The first bytes of every snapshot and backup.
 pub const MAGIC: [u8; 8] = *b"raftkvS\n";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 /// Magic, version, salt and length of the metadata.
 const CHECKED_BYTES: usize = 24;
 /// The same, and a CRC that also covers the metadata.
