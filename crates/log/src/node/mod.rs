@@ -455,15 +455,14 @@ impl<A: Send + 'static> Node<A> {
 
     /// Starts a verification that is due, and replaces the files if the last one found a bad one.
     fn verify(&mut self) {
-        let verifier = &mut self.integrity.verifier;
-        if verifier.collect(self.now) {
+        if self.integrity.verifier.collect(self.now) {
             self.metrics.integrity_verifications.inc();
-            if verifier.file_failures > 0 {
+            if self.integrity.needs_new_files() {
                 return self.snapshotter.replace_files(&self.core, &self.wal);
             }
         }
         if let Some(snapshot) = self.snapshotter.settled() {
-            verifier.start_if_due(&mut self.commits, snapshot, self.now);
+            self.integrity.verifier.start_if_due(&mut self.commits, snapshot, self.now);
         }
     }
 

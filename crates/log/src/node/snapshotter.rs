@@ -193,8 +193,10 @@ impl Snapshotter {
 
     /// Replaces all log segments and snapshots with a new snapshot, once their entries are applied.
     pub fn replace_files(&mut self, core: &Core, wal: &DurableLog) {
-        wal.retire_segments();
-        self.replace_through = Some(core.last_index());
+        if self.replace_through.is_none() {
+            wal.retire_segments();
+            self.replace_through = Some(core.last_index());
+        }
     }
 
     /// Whether a snapshot at `index` replaces bad files.
@@ -255,7 +257,9 @@ impl Snapshotter {
         self.retry_at = None;
         let copy = copy_state(core, members, commits);
         self.taking = Some((log, now));
-        let (files, last) = (self.files.clone(), self.retention.index());
+        let files = self.files.clone();
+        // The last snapshot may be the bad file. An older one must then stay until this one is durable.
+        let last = if self.replace_through.is_some() { 0 } else { self.retention.index() };
         let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
         self.work.spawn(async move {
             let (meta, data) = copy.await;
@@ -690,7 +694,7 @@ mod tests {
         let mut snapshotter = new_snapshotter(1, 1, 0);
         snapshotter.retry_at = Some(0);
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), Some(0));
-        snapshotter.on_taken(Ok((meta_at(30), 100)), &core, &wal, 0);
+        snapshotter.on_taken(Ok((meta_at(30).position(), 100)), &core, &wal, 0);
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
         assert_eq!(snapshotter.status().log_from, 2);
         wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
@@ -716,7 +720,7 @@ mod tests {
         let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
         let mut snapshotter = new_snapshotter(1, 30, 0);
         snapshotter.taking = Some((Growth::default(), 0));
-        snapshotter.on_taken(Ok((meta_at(29), 100)), &core, &wal, 0);
+        snapshotter.on_taken(Ok((meta_at(29).position(), 100)), &core, &wal, 0);
         assert_eq!(snapshotter.status().index, 30);
     }
 

@@ -81,9 +81,11 @@ impl Succession {
         let is_urgent = own.condition < Condition::SlowDisk;
         let is_better = |id: &u64| {
             let rank = self.rank(*id, core, up);
-            match is_urgent {
-                true => rank.condition > own.condition.max(Condition::FullDisk),
-                false => rank > own && self.has_caught_up(*id, core) && !self.health_of(*id).is_on_probation,
+            let has_caught_up = self.has_caught_up(*id, core);
+            match own.condition {
+                Condition::HungDisk | Condition::FullDisk => rank.condition > Condition::FullDisk,
+                Condition::Corrupt => rank.condition > Condition::Corrupt && has_caught_up,
+                _ => rank > own && has_caught_up && !self.health_of(*id).is_on_probation,
             }
         };
         let better: Vec<u64> = up.iter().copied().filter(is_better).collect();
@@ -170,5 +172,146 @@ impl Delay {
         self.ticks = if unused_ticks > max { min } else { (2 * self.ticks).clamp(min, max) };
         self.until = now + self.ticks;
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use raft::eraftpb::MessageType;
+
+    use super::super::tests::{agree, healthy, new_core, settle};
+    use super::*;
+    use crate::transport::DiskLatency;
+
+    const ALL: [u64; 3] = [1, 2, 3];
+
+    /// Elects member 1. Only the `followers` have its entries.
+    fn cluster(health: [Health; 3], followers: &[u64]) -> (Succession, Core) {
+        let mut core = new_core(&ALL, &[]);
+        core.campaign();
+        settle(&mut core, followers);
+        (Succession { health: ALL.into_iter().zip(health).collect(), ..Succession::default() }, core)
+    }
+
+    /// Returns the tick and the target of each transfer. No target takes over.
+    fn transfers((succession, core): &mut (Succession, Core), ticks: Range<u64>) -> Vec<(u64, u64)> {
+        let mut transfers = Vec::new();
+        for now in ticks {
+            core.tick();
+            succession.tick(core, &ALL, 10, now);
+            for message in core.handle_ready().messages {
+                match message.get_msg_type() {
+                    MessageType::MsgTimeoutNow => transfers.push((now, message.to)),
+                    MessageType::MsgHeartbeat => core.step(agree(&message).unwrap()),
+                    _ => {}
+                }
+            }
+        }
+        transfers
+    }
+
+    fn disk(median_millis: u32, slowest_millis: u32) -> Health {
+        Health { disk_latency: Some(DiskLatency { median_millis, slowest_millis }), ..healthy() }
+    }
+
+    fn preferred(health: Health) -> Health {
+        Health { priority: 2, ..health }
+    }
+
+    #[test]
+    fn leader_gives_way_only_to_a_better_member() {
+        let (good, slow) = (disk(1, 1), disk(200, 200));
+        let hung = Health { is_hung: true, ..good };
+        let full = Health { is_full: true, ..good };
+        let corrupt = Health { is_corrupt: true, ..good };
+        let congested = Health { is_congested: true, ..good };
+        let on_probation = Health { is_on_probation: true, ..good };
+        let (at_once, later) = (Some((0, 2)), Some((50, 2)));
+        for (health, expected) in [
+            ([good, good, good], None),
+            ([hung, corrupt, full], at_once),
+            ([hung, full, hung], None),
+            ([full, on_probation, corrupt], at_once),
+            ([full, good, preferred(congested)], at_once),
+            ([full, congested, corrupt], at_once),
+            ([full, preferred(full), full], None),
+            ([preferred(corrupt), slow, full], at_once),
+            ([corrupt, preferred(corrupt), corrupt], None),
+            ([preferred(slow), good, on_probation], later),
+            ([good, preferred(good), good], later),
+            ([good, preferred(slow), good], None),
+            ([good, preferred(congested), preferred(on_probation)], None),
+        ] {
+            assert_eq!(transfers(&mut cluster(health, &ALL), 0..60).first().copied(), expected, "{health:?}");
+        }
+    }
+
+    #[test]
+    fn disk_is_slow_only_if_a_majority_is_much_faster() {
+        for (health, is_slow) in [
+            ([disk(52, 52), disk(1, 1), disk(1, 1)], true),
+            ([disk(51, 900), disk(1, 1), disk(1, 1)], false),
+            ([disk(500, 500), disk(1, 99), disk(1, 99)], true),
+            ([disk(500, 500), disk(1, 99), disk(1, 100)], false),
+            ([disk(500, 500), disk(1, 1), healthy()], false),
+            ([disk(500, 500); 3], false),
+        ] {
+            assert_eq!(transfers(&mut cluster(health, &ALL), 0..60).len(), usize::from(is_slow), "{health:?}");
+        }
+    }
+
+    #[test]
+    fn lagging_member_is_passed_over() {
+        let health = [healthy(), preferred(healthy()), Health { priority: 3, ..healthy() }];
+        assert_eq!(transfers(&mut cluster(health, &ALL), 0..60), [(50, 3)]);
+        assert_eq!(transfers(&mut cluster(health, &[2]), 0..60), [(50, 2)]);
+    }
+
+    #[test]
+    fn interrupted_advantage_restarts_the_wait() {
+        let mut cluster = cluster([healthy(); 3], &ALL);
+        for (priority, ticks) in [(2, 0..49), (1, 49..50), (2, 50..100)] {
+            cluster.0.health.insert(2, Health { priority, ..healthy() });
+            assert_eq!(transfers(&mut cluster, ticks), []);
+        }
+        assert_eq!(transfers(&mut cluster, 100..101), [(100, 2)]);
+    }
+
+    #[test]
+    fn failed_transfers_back_off() {
+        for (is_full, expected) in
+            [(true, &[0, 20, 60, 140, 300, 620, 940][..]), (false, &[50, 70, 110, 190, 350, 670])]
+        {
+            let mut cluster = cluster([Health { is_full, ..healthy() }, preferred(healthy()), healthy()], &ALL);
+            let ticks: Vec<u64> = transfers(&mut cluster, 0..1000).iter().map(|(tick, _)| *tick).collect();
+            assert_eq!(ticks, expected);
+            assert_eq!(cluster.0.is_on_probation(1000), is_full, "a low priority is no fault");
+        }
+    }
+
+    #[test]
+    fn probation_doubles_until_a_quiet_hour() {
+        let mut cluster = cluster([Health { is_full: true, ..healthy() }, healthy(), healthy()], &ALL);
+        for (start, end) in [(0, 600), (100, 600), (1000, 2200), (38_200, 40_600), (76_601, 77_201)] {
+            transfers(&mut cluster, start..start + 1);
+            assert_eq!([end - 1, end].map(|now| cluster.0.is_on_probation(now)), [true, false], "from {start}");
+        }
+    }
+
+    #[test]
+    fn only_a_live_higher_priority_blocks_a_transfer() {
+        let full = Health { is_full: true, ..healthy() };
+        for (target, other, up, expected) in [
+            (healthy(), preferred(healthy()), &ALL[..], Some(3)),
+            (healthy(), preferred(healthy()), &[1, 2], None),
+            (healthy(), preferred(healthy()), &[1, 3], None),
+            (healthy(), preferred(full), &ALL, None),
+            (full, healthy(), &ALL, None),
+        ] {
+            let (succession, core) = cluster([healthy(), target, other], &ALL);
+            assert_eq!(succession.preferred_to(2, &core, up), expected, "{target:?}, {other:?}, {up:?}");
+        }
     }
 }

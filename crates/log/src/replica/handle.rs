@@ -113,10 +113,11 @@ impl<S: StateMachine> Handle<S> {
         if self.is_joining() {
             return Err(Rejection::Behind);
         }
-        if checks.is_unconfirmed.load(Ordering::Relaxed) {
-            // Boxed, so that this rare case does not enlarge the future of each read.
-            Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await.ok();
-            checks.is_unconfirmed.store(false, Ordering::Relaxed);
+        // Boxed, so that this rare case does not enlarge the future of each read.
+        if checks.is_unconfirmed.load(Ordering::Relaxed)
+            && let Ok(Err(Rejection::Busy)) = Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await
+        {
+            return Err(Rejection::Busy);
         }
         if checks.has_diverged.load(Ordering::Relaxed) {
             return Err(Rejection::Diverged);

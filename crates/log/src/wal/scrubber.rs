@@ -29,13 +29,16 @@ impl Scrubber {
         Scrubber { disk: wal.disk.clone(), data_dir, identity, stats: wal.stats.clone() }
     }
 
-    /// Verifies the identity file, the `snapshot` that the log continues, and the log.
+    /// Verifies both identity files, the `snapshot` that the log continues, and the log.
     ///
     /// It replaces a bad identity file at once, and still returns the error. The node replaces the
     /// other files.
     pub fn verify(&self, snapshot: LogPosition) -> Result<(), Error> {
-        if let Err(error) = self.verify_identity() {
-            self.identity.save(self.disk.as_ref(), &self.data_dir)?;
+        let dirs = [self.data_dir.clone(), self.data_dir.join(LOG_DIR)];
+        // The next snapshot needs its directory.
+        self.disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR))?;
+        if let Err(error) = dirs.iter().try_for_each(|dir| self.verify_identity(dir)) {
+            dirs.iter().try_for_each(|dir| self.identity.save(self.disk.as_ref(), dir))?;
             return Err(error);
         }
         self.verify_snapshot(snapshot)?;
@@ -47,18 +50,16 @@ impl Scrubber {
         Ok(clear_reloaded(self.disk.as_ref(), &self.data_dir)?)
     }
 
-    fn verify_identity(&self) -> Result<(), Error> {
-        let file = self.data_dir.join(IDENTITY);
+    fn verify_identity(&self, dir: &Path) -> Result<(), Error> {
+        let file = dir.join(IDENTITY);
         self.evict(&file)?;
-        if Identity::load(self.disk.as_ref(), &self.data_dir)?.as_ref() != Some(&self.identity) {
+        if Identity::load(self.disk.as_ref(), dir)?.as_ref() != Some(&self.identity) {
             return Err(Error::Corrupt { file, offset: 0, why: "it belongs to another data directory".to_owned() });
         }
         Ok(())
     }
 
     fn verify_snapshot(&self, position: LogPosition) -> Result<(), Error> {
-        // The replacement needs the directory.
-        self.disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR))?;
         if position == BOOTSTRAP {
             return Ok(());
         }

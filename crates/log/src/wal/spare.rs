@@ -71,6 +71,10 @@ impl Spare {
             return Ok(None);
         }
         self.set_state(&mut state, SpareState::Absent);
+        // It may have been lost with the segments that a repair has replaced.
+        if self.disk.size(&self.dir.join(NAME))?.is_none() {
+            return Ok(None);
+        }
         let draft = draft_path(&self.dir);
         self.disk.rename(&self.dir.join(NAME), &draft)?;
         Ok(Some(self.disk.open(&draft)?))

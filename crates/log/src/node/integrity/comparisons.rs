@@ -3,7 +3,7 @@
 //! Raft assumes that two entries with the same index and term are equal. After a rollback, a
 //! cluster can use a term twice, so this module also compares the hashes of the logs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft::eraftpb::{Message, MessageType};
@@ -39,6 +39,8 @@ pub struct Difference {
     pub index: u64,
     /// The tick at which it was found.
     pub since: u64,
+    /// A quorum has since agreed with this member.
+    pub is_settled: bool,
 }
 
 /// The last comparison with each peer.
@@ -46,11 +48,13 @@ pub struct Comparisons {
     checks: Arc<StateChecks>,
     /// Each result, with the tick at which it was recorded.
     peers: BTreeMap<u64, (Comparison, u64)>,
+    /// The peers whose difference is settled. It stays so while the others restart.
+    settled: BTreeSet<u64>,
 }
 
 impl Comparisons {
     pub fn new(checks: Arc<StateChecks>) -> Self {
-        Comparisons { checks, peers: BTreeMap::new() }
+        Comparisons { checks, peers: BTreeMap::new(), settled: BTreeSet::new() }
     }
 
     /// Returns this member's hashes, if it has applied the entry at `index` recently enough.
@@ -112,6 +116,17 @@ impl Comparisons {
         }
     }
 
+    /// Settles each difference at whose entry a quorum agrees with this member.
+    pub fn settle(&mut self, core: &Core) {
+        let has_quorum = |difference: &Difference| {
+            let index = difference.index.min(self.checks.applied());
+            let agreeing = self.peers.iter().filter(|(_, (result, _))| result.agrees_at(index));
+            let group: Vec<u64> = agreeing.map(|(peer, _)| *peer).chain([core.status().id]).collect();
+            difference.is_settled || is_quorum(&group, &core.conf_state().voters)
+        };
+        self.settled = self.differences().filter(has_quorum).map(|difference| difference.peer).collect();
+    }
+
     /// Forgets the peers that have restarted or left.
     pub fn forget(&mut self, is_gone: impl Fn(u64) -> bool) {
         self.peers.retain(|peer, _| !is_gone(*peer));
@@ -123,10 +138,115 @@ impl Comparisons {
 
     pub fn difference(&self, peer: u64) -> Option<Difference> {
         let (Comparison { index, difference }, since) = *self.peers.get(&peer)?;
-        Some(Difference { peer, kind: difference?, index, since })
+        Some(Difference { peer, kind: difference?, index, since, is_settled: self.settled.contains(&peer) })
     }
 
     pub fn differences(&self) -> impl Iterator<Item = Difference> {
         self.peers.keys().filter_map(|peer| self.difference(*peer))
+    }
+}
+
+pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
+    voters.iter().filter(|id| group.contains(id)).count() > voters.len() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::eraftpb::Entry;
+
+    use super::*;
+    use crate::node::tests::{new_core, settle};
+    use crate::status::FindingKind::{Log, State};
+
+    fn entry(index: u64, term: u64, data: &'static str) -> Entry {
+        Entry { index, term, data: data.into(), ..Entry::default() }
+    }
+
+    fn append(term: u64, index: u64, log_term: u64, entries: Vec<Entry>) -> Message {
+        let (msg_type, entries) = (MessageType::MsgAppend, entries.into());
+        Message { msg_type, from: 2, to: 1, term, index, log_term, entries, commit: 3, ..Message::default() }
+    }
+
+    /// Returns a follower in term 2. It has the entries 2 to 4, and has committed entry 3.
+    fn follower() -> Core {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        core.step(append(2, 1, 1, (2..=4).map(|index| entry(index, 2, "a")).collect()));
+        settle(&mut core, &[]);
+        core
+    }
+
+    /// The member has applied entry 2, which gave the state hash 20.
+    fn comparisons() -> Comparisons {
+        let checks = Arc::<StateChecks>::default();
+        checks.record(2, 20);
+        Comparisons::new(checks)
+    }
+
+    fn result(comparisons: &Comparisons) -> Option<(u64, Option<FindingKind>)> {
+        comparisons.results().get(&2).map(|result| (result.index, result.difference))
+    }
+
+    #[test]
+    fn hashes_are_compared_where_the_log_is_final() {
+        let (follower, mut leader) = (follower(), new_core(&[1, 2, 3], &[]));
+        leader.campaign();
+        settle(&mut leader, &[2, 3]);
+        for (case, core, term, index, has_other_log, state, expected) in [
+            ("equal", &follower, 2, 2, false, 20, Some((2, None))),
+            ("other state", &follower, 2, 2, false, 21, Some((2, Some(State)))),
+            ("other log", &follower, 2, 2, true, 21, Some((2, Some(Log)))),
+            ("not applied", &follower, 2, 3, false, 30, None),
+            ("committed", &follower, 2, 3, true, 30, Some((3, Some(Log)))),
+            ("not committed", &follower, 2, 4, true, 40, None),
+            ("ahead of a follower", &follower, 2, 9, false, 90, None),
+            ("ahead of the leader", &leader, 2, 9, false, 90, Some((3, Some(Log)))),
+            ("ahead of a deposed leader", &leader, 3, 9, false, 90, None),
+        ] {
+            let log = core.log_hash(index).unwrap_or(0) ^ u64::from(has_other_log);
+            let header = Header { term, hashes: Some(Hashes { index, log, state }), ..Header::default() };
+            let mut comparisons = comparisons();
+            comparisons.compare(2, &header, core, 0);
+            assert_eq!(result(&comparisons), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn append_contradicts_only_entries_that_stay() {
+        let core = follower();
+        for (case, append, has_other_log, expected) in [
+            ("repeats", append(2, 3, 2, vec![entry(4, 2, "a"), entry(5, 2, "b")]), false, None),
+            ("replaces an uncommitted entry", append(3, 3, 2, vec![entry(4, 3, "b")]), false, None),
+            ("replaces a committed entry", append(3, 2, 2, vec![entry(3, 3, "b")]), false, Some(3)),
+            ("reuses a term", append(2, 2, 2, vec![entry(3, 2, "a"), entry(4, 2, "b")]), false, Some(4)),
+            ("continues another log", append(2, 4, 2, vec![]), true, Some(4)),
+            ("probes an uncommitted entry", append(3, 4, 3, vec![]), true, None),
+            ("leaves a gap", append(2, 9, 2, vec![]), true, None),
+            ("is from a deposed leader", append(1, 2, 1, vec![]), true, None),
+        ] {
+            let hash = core.log_hash(append.index).unwrap_or(0) ^ u64::from(has_other_log);
+            let mut comparisons = comparisons();
+            comparisons.compare_append(&append, hash, &core, 0);
+            assert_eq!(result(&comparisons), expected.map(|index| (index, Some(Log))), "{case}");
+        }
+    }
+
+    #[test]
+    fn difference_lasts_until_a_later_agreement() {
+        let mut comparisons = comparisons();
+        for (index, difference, expected) in [
+            (5, Some(State), (5, Some(State))),
+            (4, None, (5, Some(State))),
+            (6, Some(State), (5, Some(State))),
+            (7, Some(Log), (7, Some(Log))),
+            (8, Some(State), (7, Some(Log))),
+            (7, None, (7, None)),
+        ] {
+            comparisons.record(2, Comparison { index, difference }, 0);
+            assert_eq!(result(&comparisons), Some(expected));
+        }
+        for (index, is_adopted) in [(7, false), (8, true)] {
+            comparisons.adopt(2, Comparison { index, difference: Some(Log) }, 0);
+            assert_eq!(comparisons.difference(2).is_some(), is_adopted);
+        }
     }
 }

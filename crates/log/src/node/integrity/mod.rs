@@ -3,7 +3,7 @@
 //! For example, members 1 and 2 are restored from old VM snapshots, and member 3 returns:
 //!
 //! 1. The first message from the leader has another log hash (`comparisons`). Member 3 ignores the
-//!    leader's entries, and rejects clients.
+//!    leader, and serves no reads.
 //! 2. It exchanges reports with all members (`reports`), and learns that 1 and 2 agree. They are a
 //!    quorum, so member 3 is *outvoted*. All three record that (`findings`).
 //! 3. It asks the others to verify their memory and their files (`verifier`). They pass, and member
@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 use self::comparisons::{Comparisons, Difference};
 use self::findings::{Faults, Findings};
 pub use self::reports::IntegrityReport;
-use self::reports::{Reports, is_quorum};
+use self::reports::Reports;
 use self::verifier::Verifier;
 use super::call::{Call, to_json};
 use super::core::Core;
@@ -40,6 +40,9 @@ use crate::transport::{Header, Packet, Peers};
 /// Election timeouts that the members get to find out which of two is wrong, or to respond at all.
 /// Requests wait meanwhile, so this is less than the request timeout.
 const VERDICT_TIMEOUTS: u64 = 3;
+
+/// Election timeouts after a restart from which stale reads no longer wait for a leader.
+const UNCONFIRMED_TIMEOUTS: u64 = 2;
 
 /// The integrity checks of a member. Times are in ticks.
 pub struct Integrity {
@@ -93,6 +96,11 @@ impl Integrity {
         self.fault_request.is_some() || self.verifier.file_failures > 2
     }
 
+    /// Whether a file is bad, and the state is good enough to replace it.
+    pub fn needs_new_files(&self) -> bool {
+        self.verifier.faults.keys().eq([&FindingKind::File]) && self.fault_request.is_none()
+    }
+
     /// Whether this member must not respond to clients from its state.
     pub fn has_diverged(&self) -> bool {
         self.checks.has_diverged.load(Relaxed)
@@ -111,12 +119,15 @@ impl Integrity {
         }
         let Some(Difference { kind, since, .. }) = self.comparisons.difference(message.from) else { return true };
         self.update_diverged(core);
-        // Without a verdict, replication resumes, because the quorum may need both members.
-        let is_suspended = self.is_outvoted || now - since < VERDICT_TIMEOUTS * self.timeout;
         match message.get_msg_type() {
-            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => true,
-            MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => kind != FindingKind::Log && !is_suspended,
-            _ => kind != FindingKind::Log || !is_suspended,
+            // Raft would count this member as having entries that it lacks, and overwrite its data.
+            _ if kind == FindingKind::Log => false,
+            MessageType::MsgAppend => !self.is_outvoted,
+            // Without a verdict, reads resume, because all states may differ.
+            MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
+                !self.is_outvoted && now - since >= VERDICT_TIMEOUTS * self.timeout
+            }
+            _ => true,
         }
     }
 
@@ -174,6 +185,9 @@ impl Integrity {
         if self.checks.needs_verification.swap(false, Relaxed) && !self.faults.contains_key(&FindingKind::Memory) {
             self.verifier.expedite();
         }
+        if now == UNCONFIRMED_TIMEOUTS * self.timeout {
+            self.checks.is_unconfirmed.store(false, Relaxed);
+        }
         for response in self.reports.take_responses() {
             self.on_report(&response, core, now);
         }
@@ -200,12 +214,8 @@ impl Integrity {
     /// A difference is this member's fault unless a quorum agrees with it.
     fn update_faults(&mut self, core: &Core, now: u64) {
         let outvoted = self.outvoted(&self.reports.since(now.saturating_sub(self.timeout)), core);
-        let is_unsupported = |difference: &Difference| {
-            let index = difference.index.min(self.checks.applied());
-            let agreeing = self.comparisons.results().into_iter().filter(|(_, result)| result.agrees_at(index));
-            let group: Vec<u64> = agreeing.map(|(peer, _)| peer).chain([self.id]).collect();
-            now - difference.since >= self.timeout && !is_quorum(&group, &core.conf_state().voters)
-        };
+        self.comparisons.settle(core);
+        let is_unsupported = |difference: &Difference| !difference.is_settled && now - difference.since >= self.timeout;
         let difference = outvoted.or_else(|| self.comparisons.differences().find(is_unsupported));
         self.is_outvoted = outvoted.is_some();
         self.faults = self.verifier.faults.clone();
@@ -222,12 +232,8 @@ impl Integrity {
         }
     }
 
-    /// Of two contradicting logs, clients see only the leader's, unless a quorum has the other one.
     fn update_diverged(&self, core: &Core) {
-        let has_other_log = match core.status().leader {
-            0 => self.faults.contains_key(&FindingKind::Log),
-            leader => self.contradicts(leader),
-        };
+        let has_other_log = self.faults.contains_key(&FindingKind::Log) || self.contradicts(core.status().leader);
         self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
     }
 

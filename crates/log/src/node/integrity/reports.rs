@@ -10,7 +10,7 @@ use raftkv_net::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::comparisons::Comparison;
+use super::comparisons::{Comparison, is_quorum};
 use super::findings::Faults;
 use crate::transport::{Header, Peers};
 
@@ -57,10 +57,6 @@ impl IntegrityReport {
     }
 }
 
-pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
-    voters.iter().filter(|id| group.contains(id)).count() > voters.len() / 2
-}
-
 /// The last report of each peer, and the calls that ask for the next ones.
 #[derive(Default)]
 pub struct Reports {
@@ -103,5 +99,62 @@ impl Reports {
     /// Returns the reports that have arrived at this tick or later.
     pub fn since(&self, tick: u64) -> Vec<&IntegrityReport> {
         self.received.values().filter(|(_, arrival)| *arrival >= tick).map(|(report, _)| report).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::FindingKind;
+    use crate::transport::Hashes;
+
+    /// Returns the reports of members 2 and 3, which have agreed at entry 5.
+    fn pair() -> [IntegrityReport; 2] {
+        [(2, 3), (3, 2)].map(|(member, other)| IntegrityReport {
+            member,
+            voters: vec![1, 2, 3],
+            comparisons: [(other, Comparison { index: 5, difference: None })].into(),
+            ..IntegrityReport::default()
+        })
+    }
+
+    #[test]
+    fn quorum_needs_sound_members_that_agree() {
+        let flaws: [fn(&mut IntegrityReport); 5] = [
+            |report| report.header.health.is_full = true,
+            |report| report.header.health.is_hung = true,
+            |report| report.faults = [(FindingKind::File, String::new())].into(),
+            |report| report.comparisons.clear(),
+            |report| report.comparisons.values_mut().for_each(|result| result.difference = Some(FindingKind::State)),
+        ];
+        for flaw in flaws {
+            for flawed in 0..2 {
+                let mut reports = pair();
+                flaw(&mut reports[flawed]);
+                assert!(!reports[0].has_quorum(5, &reports.each_ref(), &[1, 2, 3]), "{reports:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn quorum_holds_at_the_entry_in_both_memberships() {
+        for case in
+            [(5, 9, 3, 3, true), (6, 9, 3, 3, false), (6, 5, 3, 3, true), (5, 9, 4, 3, false), (5, 9, 3, 4, false)]
+        {
+            let (index, applied, own_voters, their_voters, expected) = case;
+            let [mut two, three] = pair();
+            two.header.hashes = Some(Hashes { index: applied, log: 0, state: 0 });
+            two.voters = (1..=their_voters).collect();
+            assert_eq!(two.has_quorum(index, &[&two, &three], &Vec::from_iter(1..=own_voters)), expected, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn overtaken_or_old_report_does_not_count() {
+        let mut reports = Reports::default();
+        for (now, sent_at, is_new) in [(1, (1, 8), true), (2, (1, 7), false), (3, (2, 0), true), (4, (1, 9), false)] {
+            assert_eq!(reports.insert(&IntegrityReport { sent_at, ..IntegrityReport::default() }, now), is_new);
+        }
+        assert_eq!([3, 4].map(|tick| reports.since(tick).len()), [1, 0]);
     }
 }
