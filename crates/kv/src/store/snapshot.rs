@@ -549,11 +549,14 @@ impl<R: Read> HashedReader<R> {
 mod tests {
     //! `tests/simulation/store.rs` checks round trips. These tests check invalid input.
 
+    use raftkv_log::StateMachine;
+
     use super::*;
     use crate::command::{
         Access, AuthChange, Block, Bounds, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op, PasswordHash,
         ROOT,
     };
+    use crate::state_machine::Store;
 
     fn state(large_bytes: usize) -> State {
         let put = |key: &'static str, lease| {
@@ -664,5 +667,22 @@ mod tests {
         assert!(read_snapshot(&data[..]).unwrap_err().to_string().contains("stored results are not in order"));
         state.deletions.insert(Span { first: b"b", last: b"a", revision: 1 });
         assert!(read_snapshot(&encode(&state)[..]).unwrap_err().to_string().contains("deletions are not in order"));
+    }
+
+    /// Another hash would look like a corrupt state during an upgrade.
+    #[test]
+    fn state_hash_keeps_its_format() {
+        let restored = read_snapshot(&encode(&state(10_000))[..]).unwrap();
+        for state in [state(10_000), restored] {
+            assert_eq!(Store::from(state).state_hash(), 5_915_256_013_512_210_740);
+        }
+    }
+
+    #[test]
+    fn state_that_fails_its_hash_gives_no_snapshot() {
+        let (mut state, mut data) = (state(1), Vec::new());
+        state.content_hash ^= 1;
+        assert_eq!(write_snapshot(&state, &mut data).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert!(read_snapshot(&data[..]).is_err());
     }
 }
