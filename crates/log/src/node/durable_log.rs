@@ -437,4 +437,22 @@ mod tests {
         let stopped = DurableLog { events, ..log }.close().await.unwrap_err();
         assert!(format!("{stopped:?}").contains("bad sector"), "{stopped}");
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn latency_covers_the_last_five_timed_appends() {
+        let (mut sampler, mut found) = (LatencySampler::default(), Vec::new());
+        for (number, millis) in (1..).step_by(3).zip([900, 10, 40, 20, 30, 5]) {
+            sampler.tick();
+            sampler.on_append(number);
+            sampler.on_persisted(number - 1);
+            tokio::time::advance(std::time::Duration::from_millis(millis)).await;
+            // Later appends of the same tick are not timed.
+            for later in [number + 1, number + 2] {
+                sampler.on_append(later);
+                sampler.on_persisted(later);
+            }
+            found.push(sampler.current.map(|latency| (latency.median_millis, latency.slowest_millis)));
+        }
+        assert_eq!(found, [None, None, None, None, Some((30, 900)), Some((20, 40))]);
+    }
 }

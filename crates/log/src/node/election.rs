@@ -240,9 +240,9 @@ mod tests {
         assert!(election.is_up(1, 99) && !election.is_up(2, 0), "member 2 was never heard");
         election.heard(2, 5);
         assert_eq!([15, 16].map(|now| election.is_up(2, now)), [true, false]);
-        election.note_congestion(2, true);
+        election.succession.health.entry(2).or_default().is_congested = true;
         assert!(election.is_up(2, 15) && !election.may_lead(2, 15), "its service would respond late");
-        election.note_congestion(2, false);
+        election.succession.health.entry(2).or_default().is_congested = false;
         assert!(election.may_lead(2, 15));
         assert_eq!([35, 36].map(|now| election.was_up_within(3, 2, now)), [true, false]);
     }

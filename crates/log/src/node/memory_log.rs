@@ -386,4 +386,28 @@ mod tests {
         assert_eq!((take(0), take(250), take(u64::MAX)), (1, 2, 3));
         assert!(log.entries(1, 2, None, GetEntriesContext::empty(false)).is_err());
     }
+
+    /// Another hash would look like a diverged log during an upgrade.
+    #[test]
+    fn log_hash_keeps_its_format() {
+        let notice = entry(3, 2);
+        let empty = Entry { data: Vec::new().into(), ..entry(3, 2) };
+        let write = Entry { context: vec![9; 41].into(), ..entry(3, 2) };
+        assert_eq!(
+            [notice, empty, write].map(|entry| extend_hash(u64::MAX, &entry)),
+            [9_539_026_535_656_864_186, 4_859_409_970_389_842_781, 11_935_358_197_014_644_646]
+        );
+    }
+
+    #[test]
+    fn log_hash_depends_only_on_the_final_entries() {
+        let mut log = memory_log(vec![entry(2, 1), entry(3, 1), entry(4, 1)]);
+        log.set_hash(3, extend_hash(50, &entry(3, 1)));
+        log.shrink(2, 0);
+        log.append(vec![entry(3, 2)]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|index| log.hash(index)),
+            [None, Some(50), Some(extend_hash(50, &entry(3, 2))), None]
+        );
+    }
 }

@@ -396,8 +396,9 @@ mod tests {
             let (expected, members) = by_raft(&recovered, entries.clone(), &meta);
             prop_assert_eq!(commits, expected);
             let conf_state = replay.raft.conf_state().clone();
-            prop_assert_eq!((replay.applied(), replay.meta()), (commit, members));
             let after = || entries.iter().filter(|entry| entry.index > meta.index);
+            let log_hash = after().filter(|entry| entry.index <= commit).fold(meta.log_hash, extend_hash);
+            prop_assert_eq!((replay.applied(), replay.meta()), (commit, Meta { log_hash, ..members }));
             let bytes = after().map(|entry| entry_bytes(entry) as u64).sum();
             let writes = after().filter(|entry| entry.index <= commit).map(entry_writes).sum();
             prop_assert_eq!(replay.log, Growth { writes, bytes }, "the log after the snapshot");
@@ -418,11 +419,14 @@ mod tests {
                 request_timeout: std::time::Duration::from_secs(5),
                 dead_voter_timeout: std::time::Duration::ZERO,
                 reserve_bytes: 0,
+                leader_priority: 1,
+                verify_interval: std::time::Duration::from_secs(1800),
                 message_bytes_max: 1 << 20,
             };
             let start = replay.base;
             let Replayed { mut core, applied, origin, .. } = replay.finish(&settings);
             prop_assert_eq!((applied, core.compacted_to()), (commit, start));
+            prop_assert_eq!(core.log_hash(commit), Some(log_hash));
             prop_assert_eq!((origin.log_base, origin.retention.index()), (base, meta.index));
             let status = core.status();
             prop_assert_eq!((status.commit, status.last, core.conf_state()), (commit, last, &conf_state));

@@ -258,6 +258,9 @@ mod tests {
     use raft::eraftpb::{Entry, MessageType};
 
     use super::*;
+    use crate::transport::{Header, Health};
+
+    const EMPTY_HEADER_BYTES: usize = 18;
 
     fn append(entries: usize, data: &'static [u8]) -> Message {
         let mut message = Message { msg_type: MessageType::MsgAppend, from: 1, to: 2, term: 3, ..Message::default() };
@@ -270,7 +273,7 @@ mod tests {
 
     fn frame(message: &Message) -> BytesMut {
         let mut buffer = BytesMut::new();
-        encode(&mut buffer, 7, 9, message);
+        encode(&mut buffer, 7, 9, &message.clone().into());
         buffer
     }
 
@@ -287,12 +290,28 @@ mod tests {
     fn frame_has_the_documented_bytes() {
         let message = Message { msg_type: MessageType::MsgHeartbeat, from: 1, to: 2, ..Message::default() };
         let bytes = frame(&message);
-        assert_eq!(bytes[..8], 26u64.to_be_bytes());
+        assert_eq!(bytes[..8], 44u64.to_be_bytes());
         assert_eq!(bytes[8..16], 7u64.to_be_bytes());
         assert_eq!(bytes[16..24], 9u64.to_be_bytes());
-        assert_eq!(bytes[28..], [0x08, 8, 0x10, 2, 0x18, 1], "msg_type, to, from");
+        assert_eq!(bytes[28..46], [0; EMPTY_HEADER_BYTES]);
+        assert_eq!(bytes[46..], [0x08, 8, 0x10, 2, 0x18, 1], "msg_type, to, from");
         assert_eq!(bytes[24..28], crc32c::crc32c(&[&bytes[8..24], &bytes[28..]].concat()).to_be_bytes());
-        assert_eq!(decode_one(&bytes).unwrap(), Frame { boot: 7, sequence: 9, message });
+        assert_eq!(decode_one(&bytes).unwrap(), Frame { boot: 7, sequence: 9, packet: message.into() });
+    }
+
+    #[test]
+    fn health_flags_have_the_documented_order() {
+        let none = Health::default();
+        for (offset, health) in [
+            (9, Health { is_hung: true, ..none }),
+            (10, Health { is_full: true, ..none }),
+            (11, Health { is_congested: true, ..none }),
+            (12, Health { is_corrupt: true, ..none }),
+            (13, Health { is_on_probation: true, ..none }),
+        ] {
+            let bytes = bincode::serialize(&Header { health, ..Header::default() }).unwrap();
+            assert_eq!(bytes[offset], 1, "{health:?}");
+        }
     }
 
     #[test]
@@ -309,7 +328,7 @@ mod tests {
     #[test]
     fn frame_with_too_many_empty_entries_is_rejected() {
         let frame = |message: &[u8]| {
-            let mut bytes = vec![0; FRAME_OVERHEAD_BYTES];
+            let mut bytes = vec![0; FRAME_OVERHEAD_BYTES + EMPTY_HEADER_BYTES];
             bytes.extend_from_slice(message);
             let length = (bytes.len() - LENGTH_BYTES) as u64;
             bytes[..8].copy_from_slice(&length.to_be_bytes());
@@ -320,7 +339,7 @@ mod tests {
         let entries = |count: usize| [7 << 3 | 2, 0].repeat(count);
         assert_eq!(decode_one(&frame(&entries(FRAME_ENTRIES_MAX + 1))), Err(FrameError::TooManyEntries));
         let largest = decode_one(&frame(&entries(FRAME_ENTRIES_MAX))).unwrap();
-        assert_eq!(largest.message.entries.len(), FRAME_ENTRIES_MAX);
+        assert_eq!(largest.packet.message.entries.len(), FRAME_ENTRIES_MAX);
         assert_eq!(decode_one(&frame(&[0xff; 40])), Err(FrameError::Undecodable));
     }
 
@@ -360,12 +379,12 @@ mod tests {
         /// The checksum is valid, so that the bytes reach the parser.
         #[test]
         fn parser_never_panics_on_any_message(message in prop::collection::vec(any::<u8>(), 0..200)) {
-            let mut frame = vec![0; PREFIX_BYTES];
+            let mut frame = vec![0; PREFIX_BYTES + EMPTY_HEADER_BYTES];
             frame.extend_from_slice(&message);
             let checksum = checksum(&frame);
             frame[16..20].copy_from_slice(&checksum.to_be_bytes());
             if let Ok(frame) = decode_body(frame.into()) {
-                prop_assert_eq!(count_entries(&message), Some(frame.message.entries.len()));
+                prop_assert_eq!(count_entries(&message), Some(frame.packet.message.entries.len()));
             }
         }
 
@@ -378,9 +397,9 @@ mod tests {
             let mut sent = Vec::new();
             for (sequence, count) in (1..).zip(counts) {
                 bytes.put_slice(&KEEP_ALIVE);
-                let message = append(count, b"some data");
-                encode(&mut bytes, 7, sequence, &message);
-                sent.push(Frame { boot: 7, sequence, message });
+                let packet = Packet::from(append(count, b"some data"));
+                encode(&mut bytes, 7, sequence, &packet);
+                sent.push(Frame { boot: 7, sequence, packet });
             }
             let mut bytes = bytes.freeze();
             let (mut decoder, mut received) = (Decoder::default(), Vec::new());

@@ -234,23 +234,23 @@ fn memory_size(Packet { message, .. }: &Packet) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use raft::eraftpb::Entry;
+    use raft::eraftpb::{Entry, Message};
 
     use super::*;
 
-    fn message(msg_type: MessageType, bytes: usize) -> Message {
+    fn message(msg_type: MessageType, bytes: usize) -> Packet {
         let mut message = Message { msg_type, ..Message::default() };
         message.entries.push(Entry { data: vec![0; bytes].into(), ..Entry::default() });
-        message
+        message.into()
     }
 
-    fn append(bytes: usize) -> Message {
+    fn append(bytes: usize) -> Packet {
         message(MessageType::MsgAppend, bytes)
     }
 
     fn types(taken: Taken) -> Vec<MessageType> {
         match taken {
-            Taken::Messages { messages, .. } => messages.iter().map(|message| message.msg_type).collect(),
+            Taken::Messages { messages, .. } => messages.iter().map(|packet| packet.message.msg_type).collect(),
             Taken::Nothing => Vec::new(),
             Taken::Detached => panic!("detached"),
         }
@@ -276,9 +276,9 @@ mod tests {
         let outbox = Outbox::default();
         let stream = outbox.attach(CancellationToken::new());
         let empty = Message { msg_type: MessageType::MsgAppend, ..Message::default() };
-        outbox.push([append(1), empty].into_iter());
+        outbox.push([append(1), empty.into()].into_iter());
         let Taken::Messages { messages, .. } = outbox.take(stream, Waker::noop()) else { panic!("messages") };
-        assert_eq!(messages.iter().map(|message| message.entries.len()).collect::<Vec<_>>(), [1, 0]);
+        assert_eq!(messages.iter().map(|packet| packet.message.entries.len()).collect::<Vec<_>>(), [1, 0]);
     }
 
     #[test]

@@ -316,7 +316,7 @@ async fn change_lost_with_its_leader_is_made_later() {
     let mut replace = Message { from: 2, to: 1, term: term + 1, index: commit, log_term: term, ..Message::default() };
     replace.set_msg_type(MessageType::MsgAppend);
     replace.entries.push(raft::eraftpb::Entry { index: commit + 1, term: term + 1, ..Default::default() });
-    node.others.emit(Event::Message(replace));
+    node.others.deliver(replace);
     node.leadership(|leader| leader == 2).await;
     node.others.state().up.extend([2, 3]);
     node.lead().await;

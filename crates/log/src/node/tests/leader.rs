@@ -59,7 +59,7 @@ impl Leader {
     }
 
     pub fn send_heartbeat(&self) {
-        self.others.emit(Event::Message(self.message(MessageType::MsgHeartbeat)));
+        self.others.deliver(self.message(MessageType::MsgHeartbeat));
     }
 
     /// Commits everything, and tells the node.
@@ -69,7 +69,7 @@ impl Leader {
         message.entries = self.log[self.committed..].to_vec().into();
         message.commit = self.last();
         self.committed = self.log.len();
-        self.others.emit(Event::Message(message));
+        self.others.deliver(message);
     }
 
     /// Sends the last entry again.
@@ -110,7 +110,7 @@ impl Leader {
         last.map_or(BOOTSTRAP, |last| LogPosition { term: last.term, index: last.index })
     }
 
-    fn message(&self, kind: MessageType) -> Message {
+    pub fn message(&self, kind: MessageType) -> Message {
         let mut message =
             Message { from: 2 + self.term % 2, to: 1, term: self.term, commit: BOOTSTRAP.index, ..Message::default() };
         message.set_msg_type(kind);

@@ -4,6 +4,7 @@
 mod changes;
 mod eviction;
 mod first_start;
+mod integrity;
 mod leader;
 mod peer_events;
 mod recorded;
@@ -13,7 +14,7 @@ mod slow_link;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
+use std::io::{self, Read};
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard};
 
@@ -35,13 +36,17 @@ use crate::replica::data_dir::DataDir;
 use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::{Error, StateMachine};
 use crate::status::{NodeStatus, PeerStatus};
-use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot};
+use crate::transport::{Event, ForwardError, ForwardFuture, Header, Health, OutgoingSnapshot, Packet};
 use crate::wal::disk_memory::MemoryDisk;
 use crate::wal::snapshot::Meta;
 use crate::wal::writer::ManualWriter;
 
 const TICK: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const VERIFY_INTERVAL: Duration = Duration::from_secs(120);
+
+/// While [`Counter`] retains this write, its state fails each check.
+const CORRUPTION: Bytes = Bytes::from_static(b"keep a flipped bit");
 
 /// The test service. It counts writes, and retains those that begin with `keep` until a `free`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -81,6 +86,9 @@ impl StateMachine for Counter {
     }
 
     fn snapshot(&self) -> WriteSnapshot {
+        if self.kept.contains(&CORRUPTION) {
+            return Box::new(|_| Err(io::Error::new(io::ErrorKind::InvalidData, "a bit has flipped")));
+        }
         let state = serde_json::to_vec(self).unwrap();
         Box::new(move |out| out.write_all(&state))
     }
@@ -152,6 +160,12 @@ impl FakePeers {
         self.events.try_send(event).ok();
     }
 
+    /// Sends a message from a healthy member with the default priority.
+    fn deliver(&self, message: Message) {
+        let header = Header { term: message.term, health: healthy(), ..Header::default() };
+        self.emit(Event::Message(Packet { header, message }));
+    }
+
     fn forward<T: Send + 'static>(
         &self,
         request: impl FnOnce(oneshot::Sender<Result<T, ForwardError>>) -> Forwarded,
@@ -164,7 +178,8 @@ impl FakePeers {
 }
 
 impl Peers for FakePeers {
-    fn send(&self, messages: Vec<Message>) {
+    fn send(&self, packets: Vec<Packet>) {
+        let messages: Vec<Message> = packets.into_iter().map(|packet| packet.message).collect();
         self.state().last_sent = messages.last().cloned();
         for message in messages.into_iter().filter(|message| self.state().up.contains(&message.to)) {
             let mut response = agree(&message);
@@ -199,7 +214,7 @@ impl Peers for FakePeers {
                 }
                 (response.reject, response.reject_hint) = (message.index > *end, *end);
             }
-            response.into_iter().for_each(|response| self.emit(Event::Message(response)));
+            response.into_iter().for_each(|response| self.deliver(response));
         }
     }
 
@@ -218,7 +233,7 @@ impl Peers for FakePeers {
             self.emit(Event::SnapshotSent { peer, delivered });
             state.without_log.remove(&peer);
             state.full.remove(&peer);
-            self.emit(Event::Message(response_to(&message, MessageType::MsgAppendResponse, index)));
+            self.deliver(response_to(&message, MessageType::MsgAppendResponse, index));
         } else {
             let (others, transfer_time) = (self.clone(), state.transfer_time);
             tokio::spawn(async move {
@@ -263,6 +278,10 @@ impl Peers for FakePeers {
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async {})
     }
+}
+
+pub fn healthy() -> Health {
+    Health { priority: 1, ..Health::default() }
 }
 
 /// Returns the response of a member that accepts everything.
@@ -347,6 +366,7 @@ struct TestNode {
     disk: MemoryDisk,
     requests: mpsc::Sender<Request<u64>>,
     handle: Handle<Counter>,
+    metrics: Arc<Metrics>,
     others: FakePeers,
     forwarded: mpsc::UnboundedReceiver<Forwarded>,
     stop: CancellationToken,
@@ -367,6 +387,7 @@ impl TestNode {
         let opened = opened.unwrap();
         let mut options = WireOptions::new(&opened, Profile { command_format: 1, ..Profile::default() }, 7, metrics);
         (options.node.reserve_bytes, options.requests_max, options.peer_events_max) = (1 << 10, 1000, 10_000);
+        options.node.verify_interval = VERIFY_INTERVAL;
         let (mut log, mut peers) = (None, None);
         let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, events| {
             Box::new(peers.insert(FakePeers::sending_to(events)).0.clone())
@@ -382,6 +403,7 @@ impl TestNode {
             disk: disk.clone(),
             requests: handle.requests.clone(),
             handle,
+            metrics: data_dir.metrics,
             others,
             forwarded,
             stop: stop.clone(),

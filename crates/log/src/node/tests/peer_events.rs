@@ -38,7 +38,7 @@ async fn new_directory_behind_heartbeat_stops_member() {
     let node = follower();
     let mut heartbeat = Message { from: 2, to: 1, term: 5, commit: 100, ..Message::default() };
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
-    node.others.emit(Event::Message(heartbeat));
+    node.others.deliver(heartbeat);
     let reason = stop_reason(node).await;
     assert!(matches!(reason, Stopped::OtherDirectory { peer: 2, is_new: true }), "{reason:?}");
 }

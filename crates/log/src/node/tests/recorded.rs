@@ -8,6 +8,7 @@ use crate::channel::{ChangeFailure, JoinRequest};
 use crate::discovery::Report;
 use crate::node::call::Call;
 use crate::node::changes::LeaderResponse;
+use crate::node::integrity::IntegrityReport;
 use crate::node::notice::Notice;
 use crate::status::{Lags, Position};
 
@@ -34,6 +35,7 @@ fn recorded_messages_survive_a_round_trip() {
         let sent = match kind {
             "call" => round_trip::<Call>(&recorded),
             "change-response" => round_trip::<LeaderResponse>(&recorded),
+            "integrity" => round_trip::<IntegrityReport>(&recorded),
             "lags" => round_trip::<Option<Lags>>(&recorded),
             "position" => round_trip::<Position>(&recorded),
             "join" => round_trip::<JoinRequest>(&recorded),

@@ -336,7 +336,7 @@ async fn stopping_leader_votes_for_its_successor() {
     let NodeStatus { term, commit, .. } = node.status().await;
     let mut request = response_to(&transfer, MessageType::MsgRequestVote, commit);
     (request.term, request.log_term, request.context) = (term + 1, term, raft::CAMPAIGN_TRANSFER.into());
-    node.others.emit(Event::Message(request));
+    node.others.deliver(request);
     node.node.await.unwrap().unwrap();
     let vote = node.others.state().last_sent.clone().unwrap();
     assert_eq!((vote.get_msg_type(), vote.reject), (MessageType::MsgRequestVoteResponse, false));

@@ -5,8 +5,8 @@ use super::*;
 #[tokio::test]
 async fn members_exchange_messages_in_both_directions() {
     let (mut one, mut two) = pair().await;
-    one.transport.send(vec![append(1, 2, 5, 100_000), heartbeat(1, 2, 6)]);
-    two.transport.send(vec![message(2, 1, MessageType::MsgAppendResponse, 7)]);
+    one.send(vec![append(1, 2, 5, 100_000), heartbeat(1, 2, 6)]);
+    two.send(vec![message(2, 1, MessageType::MsgAppendResponse, 7)]);
     let mut received = [two.message().await, two.message().await];
     received.sort_by_key(|message| message.index);
     assert_eq!(received, [append(1, 2, 5, 100_000), heartbeat(1, 2, 6)]);
@@ -24,7 +24,7 @@ async fn appends_arrive_in_order_and_once() {
     let (one, mut two) = pair().await;
     let mut next = 0;
     for batch in 0..50 {
-        one.transport.send((0..60).map(|i| append(1, 2, batch * 60 + i, 300)).collect());
+        one.send((0..60).map(|i| append(1, 2, batch * 60 + i, 300)).collect());
         while next < (batch + 1) * 60 {
             assert_eq!(two.message().await.index, next);
             next += 1;
@@ -40,14 +40,14 @@ async fn heartbeat_overtakes_appends_on_the_stream() {
     let two = identity(2, &dead_url());
     let mut body = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await.into_body();
     one.event("the stream", |event| matches!(event, Event::StreamOpened { peer: 2 }).then_some(())).await;
-    one.transport.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
-    one.transport.send(vec![heartbeat(1, 2, 0)]);
+    one.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
+    one.send(vec![heartbeat(1, 2, 0)]);
     let (mut decoder, mut types) = (Decoder::default(), Vec::new());
     while types.len() < 26 {
         let chunk = timeout(DEADLINE, body.frame()).await.unwrap().unwrap().unwrap();
         decoder.push(chunk.into_data().unwrap());
         while let Some(frame) = decoder.next().unwrap() {
-            types.push(frame.message.msg_type);
+            types.push(frame.packet.message.msg_type);
         }
     }
     let appends = types.iter().position(|found| *found == MessageType::MsgHeartbeat).unwrap();
@@ -59,7 +59,7 @@ async fn heartbeat_overtakes_appends_on_the_stream() {
 async fn former_leader_drops_its_queued_appends() {
     let (one, mut two) = pair().await;
     for (index, leader) in [(1, 0), (2, 2), (3, 1)] {
-        one.transport.send(vec![append(1, 2, index, 100), heartbeat(1, 2, index)]);
+        one.send(vec![append(1, 2, index, 100), heartbeat(1, 2, index)]);
         one.transport.set_leader(leader);
     }
     for expected in [heartbeat(1, 2, 1), heartbeat(1, 2, 2), heartbeat(1, 2, 3), append(1, 2, 3, 100)] {
@@ -87,7 +87,7 @@ async fn full_outbox_reports_the_peer_as_unreachable() {
     let two = identity(2, &dead_url());
     let _stalled = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await;
     one.event("the stream", |event| matches!(event, Event::StreamOpened { peer: 2 }).then_some(())).await;
-    one.transport.send((0..80).map(|index| append(1, 2, index, 1 << 20)).collect());
+    one.send((0..80).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.unreachable(2).await;
     let dropped = one.metrics.peer_dropped_messages.get_or_create(&crate::metrics::Peer { peer: 2 }).get();
     assert!((40..=49).contains(&dropped), "{dropped} of 80 appends of 1 MiB were dropped, with a limit of 32 MiB");
@@ -104,11 +104,11 @@ async fn second_stream_ends_the_first() {
     let mut second = call(&one.url, get()).await.into_body();
     let ended = timeout(DEADLINE, async { while let Some(Ok(_)) = first.frame().await {} });
     ended.await.expect("the first stream ends");
-    one.transport.send(vec![heartbeat(1, 2, 3)]);
+    one.send(vec![heartbeat(1, 2, 3)]);
     let chunk = timeout(DEADLINE, second.frame()).await.unwrap().unwrap().unwrap();
     let mut decoder = Decoder::default();
     decoder.push(chunk.into_data().unwrap());
-    assert_eq!(decoder.next().unwrap().unwrap().message.index, 3);
+    assert_eq!(decoder.next().unwrap().unwrap().packet.message.index, 3);
     assert!(one.events.try_recv().is_ok());
     let open = |one: &Node| one.transport.supervisor.shared.connections.get();
     one.until("the end of the first connection", |one| open(one) == 1).await;
@@ -118,7 +118,7 @@ async fn second_stream_ends_the_first() {
 #[tokio::test]
 async fn messages_of_each_member_keep_their_order() {
     let (one, mut two) = pair().await;
-    one.transport.send((0..100).map(|index| append(1, 2 + index % 2, index, 1)).collect());
+    one.send((0..100).map(|index| append(1, 2 + index % 2, index, 1)).collect());
     for index in (0..100).step_by(2) {
         assert_eq!(two.message().await.index, index);
     }
@@ -140,9 +140,9 @@ async fn slow_node_receives_all_messages() {
                 Event::CheckPeer { reply, .. } => reply.send(PeerCheck::Known).unwrap(),
                 Event::StreamOpened { .. } => {}
                 Event::Accepted { .. } => {
-                    two.transport.send((0..1000).map(|index| append(2, 1, index, 2000)).collect());
+                    two.send((0..1000).map(|index| append(2, 1, index, 2000)).collect());
                 }
-                Event::Message(message) => {
+                Event::Message(Packet { message, .. }) => {
                     assert_eq!(message.index, next);
                     next += 1;
                 }
@@ -178,7 +178,7 @@ async fn silent_stream_sends_keep_alives() {
         assert_eq!(chunk[..], [0; 8]);
         assert_eq!(start.elapsed().as_millis().div_ceil(100), beat * 15);
     }
-    peer.outbox.push(std::iter::once(heartbeat(1, 2, 1)));
+    peer.outbox.push(std::iter::once(heartbeat(1, 2, 1).into()));
     assert!(
         stream.frame().await.unwrap().unwrap().into_data().unwrap().len() > 8,
         "a message does not wait for the next keep-alive"
@@ -191,12 +191,12 @@ async fn silent_stream_sends_keep_alives() {
 async fn slow_link_gets_time_for_a_long_message() {
     let (peer, connection) = (quiet_peer(2), CancellationToken::new());
     let mut stream = stream::send::MessageStream::attach(shared(1), peer.clone(), connection.clone());
-    peer.outbox.push(std::iter::once(append(1, 2, 7, 1 << 20)));
+    peer.outbox.push(std::iter::once(append(1, 2, 7, 1 << 20).into()));
     let (mut decoder, start) = (Decoder::default(), tokio::time::Instant::now());
     while decoder.next().unwrap().is_none() {
         decoder.push(stream.frame().await.unwrap().unwrap().into_data().unwrap());
         tokio::time::advance(Duration::from_secs(2)).await;
-        peer.outbox.push(std::iter::once(heartbeat(1, 2, 1)));
+        peer.outbox.push(std::iter::once(heartbeat(1, 2, 1).into()));
     }
     assert!(start.elapsed() > Duration::from_secs(30) && !connection.is_cancelled());
 }
@@ -207,7 +207,7 @@ async fn slowly_arriving_message_is_reported() {
     let (url, (events, mut received)) = (PeerUrl::parse("http://a:1").unwrap(), mpsc::channel(100));
     let reader = Shared::new(settings(2, 1, &url, Arc::new(NoSnapshots)), events, CancellationToken::new());
     let mut frame = bytes::BytesMut::new();
-    encode(&mut frame, 1, 1, &append(1, 2, 7, 1000));
+    encode(&mut frame, 1, 1, &append(1, 2, 7, 1000).into());
     let (mut link, body) = http_body_util::Channel::<Bytes>::new(1);
     let sending = async move {
         for byte in &frame[..50] {

@@ -146,8 +146,12 @@ impl Node {
         waiting.await.unwrap_or_else(|_| panic!("node {} waited for {what}: {:?}", self.id, self.transport.status()))
     }
 
+    fn send(&self, messages: Vec<Message>) {
+        self.transport.send(messages.into_iter().map(Packet::from).collect());
+    }
+
     async fn message(&mut self) -> Message {
-        let wanted = |event| if let Event::Message(message) = event { Some(message) } else { None };
+        let wanted = |event| if let Event::Message(packet) = event { Some(packet.message) } else { None };
         self.event("a message", wanted).await
     }
 
@@ -223,7 +227,7 @@ fn append(from: u64, to: u64, index: u64, bytes: usize) -> Message {
 
 fn frame(boot: u64, sequence: u64, message: &Message) -> Bytes {
     let mut buffer = bytes::BytesMut::new();
-    encode(&mut buffer, boot, sequence, message);
+    encode(&mut buffer, boot, sequence, &message.clone().into());
     buffer.freeze()
 }
 

@@ -83,7 +83,7 @@ async fn restarted_peer_reconnects() {
     one.unreachable(2).await;
     one.until("the end of the stream", |one| !one.transport.status()[0].stream_out).await;
     // The message is lost, which is reported again.
-    one.transport.send(vec![heartbeat(1, 2, 1)]);
+    one.send(vec![heartbeat(1, 2, 1)]);
     one.unreachable(2).await;
     let peer = one.transport.supervisor.peer(2).unwrap();
     one.until("the dropped message", |_| peer.counters.dropped_messages.get() == 1).await;
@@ -91,9 +91,9 @@ async fn restarted_peer_reconnects() {
     let mut two = Node::start(2, 2, reopen(), &url, vec![member(1, &one_url)]);
     two.connected(1).await;
     one.connected(2).await;
-    one.transport.send(vec![heartbeat(1, 2, 2)]);
+    one.send(vec![heartbeat(1, 2, 2)]);
     assert_eq!(two.message().await.index, 2);
-    two.transport.send(vec![heartbeat(2, 1, 3)]);
+    two.send(vec![heartbeat(2, 1, 3)]);
     assert_eq!(one.message().await.index, 3, "the new boot has its own sequence numbers");
 }
 
@@ -115,7 +115,7 @@ async fn unlisted_member_that_connects_becomes_a_peer() {
     let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
     one.connected(2).await;
     two.connected(1).await;
-    one.transport.send(vec![heartbeat(1, 2, 1)]);
+    one.send(vec![heartbeat(1, 2, 1)]);
     assert_eq!(two.message().await.index, 1);
     one.transport.set_peers(vec![]);
     assert_eq!(one.transport.status().len(), 1, "a peer that was never listed stays");
@@ -138,7 +138,7 @@ async fn peer_that_moved_is_reached_at_its_new_url() {
     let mut two = Node::start(2, 2, listener, &moved, vec![]);
     one.transport.set_peers(vec![member(1, &one.url), member(2, &moved)]);
     one.connected(2).await;
-    one.transport.send(vec![heartbeat(1, 2, 1)]);
+    one.send(vec![heartbeat(1, 2, 1)]);
     assert_eq!(two.message().await.index, 1);
 }
 
@@ -236,7 +236,7 @@ async fn connections_to_a_peers_old_url_are_closed() {
         drop(ended.expect("the old connection ends"));
     }
     one.event("the new stream", |event| matches!(event, Event::Accepted { peer: 2, .. }).then_some(())).await;
-    two.transport.send(vec![heartbeat(2, 1, 1)]);
+    two.send(vec![heartbeat(2, 1, 1)]);
     assert_eq!(one.message().await.index, 1);
 }
 

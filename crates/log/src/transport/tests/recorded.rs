@@ -3,8 +3,9 @@
 use std::fmt::Write as _;
 
 use super::*;
+use crate::clock::Timestamp;
 use crate::cluster::{ClusterId, Profile};
-use crate::transport::frame::KEEP_ALIVE;
+use crate::transport::frame::{KEEP_ALIVE, decode_one};
 use crate::transport::handshake::{invitation, join_request};
 use crate::transport::propose::{encode_proposals, encode_results};
 
@@ -22,6 +23,30 @@ fn body(name: &str, bytes: &[u8]) -> String {
     format!("{name}\n{}", String::from_iter(bytes.chunks(32).map(hex)))
 }
 
+fn frame_with_full_header() -> bytes::BytesMut {
+    let health = Health {
+        is_hung: true,
+        is_full: true,
+        is_congested: true,
+        is_corrupt: true,
+        is_on_probation: true,
+        priority: 0x14,
+        disk_latency: Some(DiskLatency { median_millis: 0x15, slowest_millis: 0x16 }),
+    };
+    let header = Header {
+        term: 0x11,
+        time: Some(Timestamp { clock_millis: 0x12, unix_millis: 0x13 }),
+        health,
+        hashes: Some(Hashes { index: 0x17, log: 0x18, state: 0x19 }),
+        previous_log_hash: Some(0x1a),
+    };
+    let packet = Packet { header, message: append(1, 2, 7, 3) };
+    let mut bytes = bytes::BytesMut::new();
+    encode(&mut bytes, 5, 6, &packet);
+    assert_eq!(decode_one(&bytes).unwrap().packet, packet);
+    bytes
+}
+
 /// Other tests check that a member decodes what it encodes.
 #[test]
 fn headers_and_frames_match_recorded_bytes() {
@@ -32,6 +57,7 @@ fn headers_and_frames_match_recorded_bytes() {
     let identity = LocalIdentity::new(1, BOOTSTRAP_HASH, &Process { profile, ..process(1, 5) }, urls);
     let identity = identity.replacing(vec![replaced]);
     identity.set_cluster_id(cluster_id);
+    *identity.log.lock() = Some(LogSummary { applied: 7, applied_hash: 70, last: 8, last_term: 2, last_hash: 80 });
     let mut response = HeaderMap::new();
     identity.insert_response_headers(&mut response, 3);
 
@@ -48,10 +74,12 @@ fn headers_and_frames_match_recorded_bytes() {
     ];
     let mut text = [
         request_head(&identity.request(Method::POST, PROPOSE, 2, Bytes::new())),
+        request_head(&identity.request(Method::GET, STREAM, 2, Bytes::new())),
         request_head(&invitation(&url, cluster_id, urls)),
         request_head(&join_request(Bytes::new())),
         head("response", &response),
         body("frame", &frame(5, 6, &append(1, 2, 7, 3))),
+        body("frame with a full header", &frame_with_full_header()),
         body("keep-alive", &KEEP_ALIVE),
         body("proposals", &encode_proposals(&proposals)),
         body("results", &encode_results(&Vec::from_iter([Ok(())].into_iter().chain(rejections.map(Err))))),

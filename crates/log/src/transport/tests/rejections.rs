@@ -124,9 +124,10 @@ async fn peer_with_wiped_directory_is_not_used() {
 
 /// Returns the second frame of boot 1, with a valid checksum and any bytes as its message.
 fn raw_frame(message: &[u8]) -> Bytes {
-    let header = [1u64.to_be_bytes(), 2u64.to_be_bytes()].concat();
-    let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), message).to_be_bytes();
-    let body = [&header[..], &checksum[..], message].concat();
+    let packet = [&bincode::serialize(&Header::default()).unwrap(), message].concat();
+    let prefix = [1u64.to_be_bytes(), 2u64.to_be_bytes()].concat();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&prefix), &packet).to_be_bytes();
+    let body = [&prefix[..], &checksum[..], &packet[..]].concat();
     let length = (body.len() as u64).to_be_bytes();
     [&length[..], &body[..]].concat().into()
 }
@@ -171,7 +172,7 @@ async fn copy_is_rejected_while_the_original_responds() {
     // Now the directory may have moved. The process with the higher boot is the member.
     drop(port);
     copy.connected(1).await;
-    copy.transport.send(vec![heartbeat(2, 1, 7)]);
+    copy.send(vec![heartbeat(2, 1, 7)]);
     assert_eq!(one.message().await.index, 7);
     let (listener, url) = listen();
     let mut early = Node::start(2, 4, listener, &url, vec![member(1, &one.url)]);

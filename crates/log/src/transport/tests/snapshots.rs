@@ -264,9 +264,9 @@ async fn large_snapshot_uses_bounded_memory() {
     one.until("bytes in flight", |_| files.in_flight.load(Ordering::SeqCst) > 1 << 20).await;
     // The receiver's disk stalls. Messages still pass in both directions.
     for index in 0..100 {
-        one.transport.send(vec![heartbeat(1, 2, index)]);
+        one.send(vec![heartbeat(1, 2, index)]);
         assert_eq!(two.message().await.index, index);
-        two.transport.send(vec![heartbeat(2, 1, index)]);
+        two.send(vec![heartbeat(2, 1, index)]);
         assert_eq!(one.message().await.index, index);
     }
     let progress = |node: &Node| serde_json::to_value(node.transport.status()[0].snapshot).unwrap();
@@ -325,7 +325,7 @@ async fn peer_that_cannot_be_dialed_gets_everything() {
     let mut two = Node::start_with(2, 1, two, &dead_url(), members, Arc::new(SharedFiles(files.clone())));
     one.connected(2).await;
     two.connected(1).await;
-    two.transport.send(vec![heartbeat(2, 1, 5)]);
+    two.send(vec![heartbeat(2, 1, 5)]);
     assert_eq!(one.message().await.index, 5);
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!((received(&mut two).await, sent(&mut one).await), (snapshot(1, 2), (2, true)));
@@ -349,6 +349,7 @@ async fn snapshot_corrupt_in_transit_is_rejected() {
     let (mut one, mut two, fault) = pair(&files).await;
     *fault.lock().unwrap() = Fault::FlipBit;
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
+    one.event("the rejection", |event| matches!(event, Event::SnapshotRejected).then_some(())).await;
     assert_eq!(sent(&mut one).await, (2, false));
     assert_eq!(two.rejected_total("snapshot-damaged"), 1);
     assert!(files.has_no_received_file());
@@ -456,7 +457,7 @@ async fn snapshot_overtaken_by_messages_is_delivered() {
     two.until("the file", |_| files.open_sinks.load(Ordering::SeqCst) == 1).await;
     for first in (0..10_000).step_by(500) {
         let indexes = first..first + 500;
-        one.transport.send(indexes.clone().map(|index| heartbeat(1, 2, index)).collect());
+        one.send(indexes.clone().map(|index| heartbeat(1, 2, index)).collect());
         for index in indexes {
             assert_eq!(two.message().await.index, index);
         }

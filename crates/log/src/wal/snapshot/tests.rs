@@ -106,8 +106,9 @@ fn snapshot_encoding_matches_golden_bytes() {
 }
 
 const GOLDEN: &str = concat!(
-    r"raftkvS\n\x03\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x00$\x01\x00\x00\x8b+<\xc2",
-    r#"{\"index\":3,\"term\":2,\"cluster_id\":null,\"voters\":[1],\"voters_outgoing\":[],\"learners\":[],"#,
+    r"raftkvS\n\x04\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x001\x01\x00\x00Ivt\xef",
+    r#"{\"index\":3,\"term\":2,\"log_hash\":0,"#,
+    r#"\"cluster_id\":null,\"voters\":[1],\"voters_outgoing\":[],\"learners\":[],"#,
     r#"\"learners_next\":[],\"auto_leave\":false,\"members\":[],\"initial_members\":[],"#,
     r#"\"processes\":{\"1\":{\"directory_id\":7,\"boot\":0,\"name\":\"\",\"client_urls\":[],\"command_format\":0}},"#,
     r#"\"command_format\":0,\"held\":[],\"removed\":[]}"#,

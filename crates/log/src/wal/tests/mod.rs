@@ -5,6 +5,7 @@
 
 mod corruption;
 mod history;
+mod repair;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
