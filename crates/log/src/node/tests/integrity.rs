@@ -258,6 +258,7 @@ async fn first_stale_read_after_restart_awaits_a_leader() {
     let node = TestNode::leader().await.restart(Policy::default()).await;
     node.others.state().up.clear();
     for seconds in [2, 0] {
+        sleep(TICK).await;
         let start = Instant::now();
         assert_eq!((node.handle.check_stale_read().await, start.elapsed().as_secs()), (Ok(()), seconds));
     }
