@@ -21,6 +21,10 @@ use crate::transport::Health;
 const SLOW_FACTOR: u32 = 5;
 const SLOW_MILLIS_MIN: u32 = 50;
 
+/// A leader that can serve stays unless its successor and a majority append within this time. An
+/// election needs two fsyncs in a row within its timeout, so on slower disks it may never end.
+const ELECTABLE_MILLIS_MAX: u32 = 250;
+
 /// Election timeouts for which a leader that can serve must be outranked.
 const STABLE_TIMEOUTS: u64 = 5;
 
@@ -81,11 +85,11 @@ impl Succession {
         let is_urgent = own.condition < Condition::SlowDisk;
         let is_better = |id: &u64| {
             let rank = self.rank(*id, core, up);
-            let has_caught_up = self.has_caught_up(*id, core);
+            let is_electable = self.is_electable(*id, core, up);
             match own.condition {
                 Condition::HungDisk | Condition::FullDisk => rank.condition > Condition::FullDisk,
-                Condition::Corrupt => rank.condition > Condition::Corrupt && has_caught_up,
-                _ => rank > own && has_caught_up && !self.health_of(*id).is_on_probation,
+                Condition::Corrupt => rank.condition > Condition::Corrupt && is_electable,
+                _ => rank > own && is_electable && !self.health_of(*id).is_on_probation,
             }
         };
         let better: Vec<u64> = up.iter().copied().filter(is_better).collect();
@@ -134,6 +138,13 @@ impl Succession {
 
     pub fn health_of(&self, member: u64) -> Health {
         self.health.get(&member).copied().unwrap_or_default()
+    }
+
+    fn is_electable(&self, member: u64, core: &Core, up: &[u64]) -> bool {
+        let latency = |id| self.health_of(id).disk_latency;
+        let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
+        let fast_voters = up.iter().filter(|id| is_fast(**id)).count();
+        self.has_caught_up(member, core) && is_fast(member) && fast_voters > core.conf_state().voters.len() / 2
     }
 
     fn has_caught_up(&self, member: u64, core: &Core) -> bool {
