@@ -44,9 +44,10 @@ impl IntegrityReport {
     /// Whether the sender and the members that have agreed with it at `index` are a sound quorum.
     /// `reports` includes the sender's.
     pub fn has_quorum(&self, index: u64, reports: &[&IntegrityReport], voters: &[u64]) -> bool {
-        // An idle cluster may never apply that entry.
-        let index = self.header.hashes.map_or(index, |hashes| hashes.index.min(index));
+        let applied = |report: &IntegrityReport| report.header.hashes.map(|hashes| hashes.index);
         let agrees = |other: &IntegrityReport| {
+            // An idle cluster may never apply that entry. If one of the two has, both must.
+            let index = applied(self).max(applied(other)).map_or(index, |applied| applied.min(index));
             self.comparisons.get(&other.member).is_some_and(|comparison| comparison.agrees_at(index))
                 && other.comparisons.get(&self.member).is_some_and(|comparison| comparison.difference.is_none())
         };
@@ -147,6 +148,14 @@ mod tests {
             two.voters = (1..=their_voters).collect();
             assert_eq!(two.has_quorum(index, &[&two, &three], &Vec::from_iter(1..=own_voters)), expected, "{case:?}");
         }
+    }
+
+    #[test]
+    fn member_stuck_before_the_entry_has_no_quorum() {
+        let [mut two, mut three] = pair();
+        two.header.hashes = Some(Hashes { index: 5, log: 0, state: 0 });
+        three.header.hashes = Some(Hashes { index: 6, log: 0, state: 0 });
+        assert!(!two.has_quorum(6, &[&two, &three], &[1, 2, 3]));
     }
 
     #[test]
