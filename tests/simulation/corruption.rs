@@ -4,6 +4,7 @@
 //! last frame is indistinguishable from a torn write, so that case is never injected into a host.
 
 use std::fmt;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use raftkv_log::wal::disk_memory::MemoryDisk;
 use raftkv_log::wal::record::{FRAME_HEADER_BYTES, read_frame};
 use raftkv_log::wal::{Options, Recovered, Wal};
 
+pub const IDENTITY: &str = "/data/identity";
 /// Offset of the first frame in a segment.
 const FIRST_FRAME: usize = 4096;
 
@@ -81,6 +83,30 @@ fn choose(disk: &MemoryDisk, rng: &mut Rng) -> Option<(PathBuf, u64)> {
     Some((file, rng.u64(0..reach)))
 }
 
+/// Flips a bit that the next start depends on. The host may be running.
+pub fn flip_needed_bit(disk: &MemoryDisk, rng: &mut Rng) -> Flip {
+    loop {
+        let file = rng.choice(needed_files(disk)).expect("there is an identity");
+        let bytes = disk.content(&file).expect("the file exists");
+        let is_segment = file.starts_with("/data/wal");
+        let range = if is_segment { rng.choice(frames(&bytes)) } else { Some(0..bytes.len()) };
+        if let Some(range) = range {
+            let bit = rng.usize(8 * range.start..8 * range.end) as u64;
+            disk.flip(&file, bit);
+            return Flip { file, bit };
+        }
+    }
+}
+
+/// Returns the identity file, the newest snapshot and the log segments.
+pub fn needed_files(disk: &MemoryDisk) -> Vec<PathBuf> {
+    let list = |dir: &'static str, suffix: &'static str| {
+        let names = disk.list(Path::new(dir)).expect("the disk works").into_iter();
+        names.filter(move |name| name.ends_with(suffix)).map(move |name| Path::new(dir).join(name))
+    };
+    list("/data/wal", ".wal").chain(list("/data/snap", ".snap").max()).chain([IDENTITY.into()]).collect()
+}
+
 fn same(before: &Recovered, after: &Recovered) -> bool {
     let entries = |log: &Recovered| -> Vec<_> {
         log.entries.read().map(|entry| entry.expect("the entry was read before")).collect()
@@ -95,12 +121,17 @@ fn last_frame(disk: &MemoryDisk) -> Option<(PathBuf, u64)> {
     let mut names = disk.list(Path::new("/data/wal")).ok()?;
     names.retain(|name| name.ends_with(".wal"));
     let path = Path::new("/data/wal").join(names.into_iter().max()?);
-    let bytes = disk.content(&path)?;
+    let last = frames(&disk.content(&path)?).pop()?;
+    Some((path, last.start as u64))
+}
+
+/// Returns the bytes of each frame in a segment, without the padding.
+fn frames(bytes: &[u8]) -> Vec<Range<usize>> {
     let salt = bytes[24..32].try_into().map(u64::from_le_bytes).expect("eight bytes");
-    let (mut last, mut next) = (None, FIRST_FRAME);
+    let (mut frames, mut next) = (Vec::new(), FIRST_FRAME);
     while let Some(frame) = bytes.get(next..).and_then(|rest| read_frame(rest, salt)) {
-        last = Some(next as u64);
+        frames.push(next..next + FRAME_HEADER_BYTES + frame.payload.len());
         next += frame.size_bytes();
     }
-    last.map(|start| (path, start))
+    frames
 }

@@ -194,6 +194,7 @@ const SNAPSHOTS_EXTRA: u64 = 8;
 /// Counts a snapshot of a process, and checks that its settings explain it.
 pub fn count_snapshot(world: &mut World, id: u64, generation: u64) {
     let now = world.now();
+    let has_findings = !world.findings.reporters.is_empty();
     let host = world.host(id);
     let settings = host.settings.clone();
     let Some(process) = host.process.as_mut().filter(|process| process.generation == generation) else { return };
@@ -202,8 +203,13 @@ pub fn count_snapshot(world: &mut World, id: u64, generation: u64) {
     let Process { snapshots_taken, snapshots_sent, writes, started, .. } = *process;
     let by_time = (now - started).checked_div(settings.snapshot_interval.as_millis() as u64).unwrap_or(0);
     let due = writes / settings.snapshot_count + log_bytes / settings.snapshot_log_bytes + by_time;
+    // A verification copies the state, too. It is due regularly, after a rejected transfer, and after
+    // a finding, which may also need a repair.
+    let verifications = process.metrics.integrity_verifications.get();
+    let regular = (now - started) / settings.verify_interval.as_millis() as u64;
+    let checks = if has_findings { 2 * verifications } else { verifications.min(2 * regular + snapshots_sent) };
     // The node slightly overestimates entry sizes. A full disk triggers extra snapshots.
-    if !host.disk_limited && snapshots_taken > 2 * due + snapshots_sent + SNAPSHOTS_EXTRA {
+    if !host.disk_limited && snapshots_taken > 2 * due + checks + snapshots_sent + SNAPSHOTS_EXTRA {
         world.oracle.fail(format!(
             "host {id} takes snapshot {snapshots_taken} since its start, after {writes} writes, {log_bytes} bytes of \
              log and {} ms; it sent {snapshots_sent}, and has {settings:?}",

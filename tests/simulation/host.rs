@@ -79,7 +79,8 @@ pub struct Host {
     /// On its first start, the host joins a cluster instead of bootstrapping one.
     pub joiner: bool,
     pub tick: Duration,
-    /// Maximum duration of a sync.
+    /// Minimum and maximum duration of a sync.
+    pub sync_millis_min: Millis,
     pub sync_millis: Millis,
     /// The end of the last sync.
     pub syncs_until: Millis,
@@ -174,6 +175,7 @@ impl World {
             joining: false,
             joiner: !initial_member,
             tick: Duration::from_millis(100),
+            sync_millis_min: 0,
             sync_millis: 1,
             syncs_until: 0,
             hung: watch::Sender::new(false),

@@ -18,6 +18,7 @@ mod dns;
 mod event_log;
 mod expiry;
 mod faults;
+mod findings;
 mod host;
 mod jobs;
 mod locks;
@@ -50,7 +51,7 @@ use std::time::{Duration, Instant};
 
 use raftkv_history as history;
 use reached::Counts;
-use run::{Batch, run, run_batch};
+use run::{Batch, RunResult, run, run_batch};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -86,8 +87,9 @@ fn same_startup_seed_reproduces_all_events() {
 #[test]
 #[ignore = "a long run, for scripts/check"]
 fn long_same_seed_reproduces_all_events() {
-    check_reproduction(&[("SIMULATE_SEED", "6054250")]);
+    check_reproduction(&[("SIMULATE_SEED", "6054250"), ("SIMULATE_INTEGRITY", "0")]);
     check_reproduction(&[("SIMULATE_SEED", "7")]);
+    check_reproduction(&[("SIMULATE_SEED", "0"), ("SIMULATE_INTEGRITY", "1")]);
     check_reproduction(&[("SIMULATE_SEED", "1"), ("SIMULATE_STARTUP", "1")]);
 }
 
@@ -154,6 +156,12 @@ fn scripts_l_to_z_print_recorded_output() {
     script::check_all(|name| name >= "l");
 }
 
+/// Runs an integrity scenario for every fifth seed, for `scripts/mutants` and `scripts/coverage`.
+fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
+    let run = if seed.is_multiple_of(5) { startup::integrity::run } else { run };
+    run(seed, fault_millis, keep_events)
+}
+
 /// Runs the simulation for `scripts/simulate`, which sets the environment variables.
 #[test]
 #[ignore = "run by scripts/simulate"]
@@ -167,7 +175,13 @@ fn simulate() {
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable is a number"));
     let fault_millis = number("SIMULATE_SECONDS").unwrap_or(300) * 1000;
     let is_startup = std::env::var_os("SIMULATE_STARTUP").is_some();
-    let run = if is_startup { startup::run } else { run };
+    let run = match number("SIMULATE_INTEGRITY") {
+        _ if is_startup => startup::run,
+        Some(0) => run,
+        Some(_) => startup::integrity::run,
+        None => run_mixed,
+    };
+    let is_supervised = is_startup || number("SIMULATE_INTEGRITY") > Some(0);
     if let Some(seed) = number("SIMULATE_SEED") {
         let outcome = run(seed, fault_millis, true);
         outcome.events.iter().for_each(|line| println!("{line}"));
@@ -178,8 +192,8 @@ fn simulate() {
     let minutes = number("SIMULATE_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     run_batch(&Batch {
         run,
-        required: if is_startup { Counts::new() } else { reached::marked_branches() },
-        required_millis_min: if is_startup { 100 * 300_000 } else { 300 * 20_000 },
+        required: if is_supervised { Counts::new() } else { reached::marked_branches() },
+        required_millis_min: if is_supervised { 100 * 300_000 } else { 300 * 20_000 },
         first_seed: number("SIMULATE_FIRST").unwrap_or(0),
         seeds_max: number("SIMULATE_SEEDS").unwrap_or(u64::MAX),
         deadline: minutes.map(|minutes| Instant::now() + minutes),

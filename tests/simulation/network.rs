@@ -19,6 +19,7 @@ use raftkv_log::status::PeerStatus;
 use raftkv_log::transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerCheck, PeerRejection, Peers, find_duplicate,
 };
+use raftkv_log::wal;
 use raftkv_log::window::{Seen, Window};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
@@ -86,6 +87,7 @@ pub struct Network {
     /// A script can drop messages of these kinds.
     pub lost_kinds: BTreeSet<i32>,
     pub snapshots_lost: bool,
+    pub snapshots_corrupt: bool,
     /// When each host last received a snapshot.
     pub snapshot_received_at: BTreeMap<u64, Millis>,
 }
@@ -103,6 +105,7 @@ impl Default for Network {
             lost_at: BTreeMap::new(),
             lost_kinds: BTreeSet::new(),
             snapshots_lost: false,
+            snapshots_corrupt: false,
             snapshot_received_at: BTreeMap::new(),
         }
     }
@@ -443,7 +446,7 @@ impl World {
     }
 
     fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, sequence: u64, mut packet: Packet) {
-        let message = &mut packet.message;
+        let message = &packet.message;
         let (from, to) = (sender.host, receiver.host);
         if !self.net.reaches(from, to) || self.process(to, receiver.generation).is_none() {
             return;
@@ -465,7 +468,7 @@ impl World {
         ]);
         let now = self.now();
         self.digest_numbers(&[now]);
-        self.hosts[&to].directory.pretend_newer_version(message);
+        self.hosts[&to].directory.pretend_newer_version(&mut packet);
         self.send_event(to, receiver.generation, Event::Message(packet));
     }
 
@@ -731,10 +734,14 @@ impl World {
             return false;
         };
         let (index, mut bytes) = (message.get_snapshot().get_metadata().index, Vec::new());
-        (snapshot.write)(&mut bytes).expect("writing to memory succeeds");
+        if let Err(error) = (snapshot.write)(&mut bytes) {
+            let is_tampered = self.hosts[&from].directory.defect == Some(startup::Defect::Tampered);
+            self.oracle.expect(is_tampered, || format!("host {from} cannot send its state: {error}"));
+            return false;
+        }
         let snapshots = receiver.snapshots.clone();
         let loss = self.net.loss;
-        let corrupt = self.chance(loss);
+        let corrupt = self.net.snapshots_corrupt || self.chance(loss);
         if corrupt {
             let at = self.rng.usize(0..bytes.len());
             bytes[at] ^= 1;
@@ -752,7 +759,10 @@ impl World {
         }
         let now = self.now();
         self.digest_numbers(&[3, from, to, index, now]);
-        if outcome.is_err() {
+        if let Err(error) = outcome {
+            if matches!(error, wal::Error::IncomingCorrupt { .. }) {
+                self.send_event(from, generation, Event::SnapshotRejected);
+            }
             return false;
         }
         self.net.snapshot_received_at.insert(to, now);

@@ -35,11 +35,11 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use crate::costs;
 use crate::host::{Host, State};
 use crate::network::{PeerTable, SimulatedPeers};
 use crate::startup::{Defect, Mistake};
 use crate::world::{Millis, Shared, World, lock};
+use crate::{costs, findings};
 
 /// Delay before the log retries preparing a spare segment.
 const SPARE_RETRY: Duration = Duration::from_secs(1);
@@ -66,6 +66,7 @@ pub struct Process {
     /// The clusters that a disaster recovery has replaced by this one.
     pub replaces: Vec<ClusterId>,
     pub handle: Handle<Store>,
+    pub view: View<Store>,
     pub service: Service,
     pub snapshots: Arc<Snapshots>,
     pub peer_events: mpsc::Sender<Event>,
@@ -259,6 +260,7 @@ impl World {
             cluster_id,
             replaces,
             handle,
+            view: view.clone(),
             service: service.clone(),
             snapshots,
             peer_events,
@@ -277,9 +279,7 @@ impl World {
         });
         self.note(format_args!("host {id} starts, generation {generation}, applied up to entry {applied}"));
         self.end_common_pause();
-        if let Some(oracle) = self.oracle_for(id) {
-            oracle.applied(id, &view.state());
-        }
+        self.check_state(id, &view);
         self.dial_members(id, generation, members);
         self.spawn(id, run_node(world.clone(), id, generation, data_dir.clone(), node));
         self.spawn(id, async move { service.run().await });
@@ -291,6 +291,15 @@ impl World {
             }
         });
         Ok(())
+    }
+
+    /// Shows the state of a host to the oracle, unless the simulation has changed it.
+    fn check_state(&mut self, id: u64, view: &View<Store>) {
+        if self.hosts[&id].directory.defect != Some(Defect::Tampered)
+            && let Some(oracle) = self.oracle_for(id)
+        {
+            oracle.applied(id, &view.state());
+        }
     }
 
     /// Gives the recovered log to the oracle and to the node's replay.
@@ -427,7 +436,7 @@ async fn run_node(
     data_dir: DataDir,
     node: impl Future<Output = Result<(), node::Stopped>>,
 ) {
-    let outcome = node.await;
+    let outcome = findings::observe(world.clone(), id, data_dir.metrics.clone(), node).await;
     let is_supervised = lock(&world).is_supervised;
     if is_supervised && let Err(stopped) = &outcome {
         let cluster_id = lock(&world).process(id, generation).and_then(|process| process.cluster_id);
@@ -468,9 +477,7 @@ async fn check_commits(
         if store.publish(std::mem::take(&mut batch)).is_err() || applied.await.is_err() {
             return;
         }
-        if let Some(oracle) = lock(&world).oracle_for(id) {
-            oracle.applied(id, &view.state());
-        }
+        lock(&world).check_state(id, &view);
     }
 }
 
@@ -525,10 +532,10 @@ async fn write_log(
         // Disk latency, split into the time before and after the write takes effect.
         let (before, after) = {
             let mut world = lock(&world);
-            let sync_millis = world.hosts[&id].sync_millis;
+            let Host { sync_millis_min, sync_millis, .. } = world.hosts[&id];
             // After the faults, all disks are equally fast.
             let is_steady = world.scripted || world.are_faults_over;
-            let total = if is_steady { sync_millis } else { world.rng.u64(0..=sync_millis) };
+            let total = if is_steady { sync_millis } else { world.rng.u64(sync_millis_min..=sync_millis) };
             let before = if is_steady { total } else { world.rng.u64(0..=total) };
             let now = world.now();
             world.host(id).syncs_until = now + total;

@@ -14,7 +14,7 @@ use crate::faults;
 use crate::host::State;
 use crate::network::FORWARD_TIMEOUT_MILLIS;
 use crate::reached::mark_exempt;
-use crate::world::{Millis, Shared, World, lock, run_while};
+use crate::world::{Millis, Shared, World, lock, run_for, run_while};
 
 /// A majority must accept writes after it has been healthy for this time. It has to notice the loss
 /// of its leader, elect another one and catch up.
@@ -162,6 +162,21 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     let newest = |world: &World| {
         members.iter().filter_map(|id| leadership(world, *id)).max_by_key(|known| (known.term, known.leader))
     };
+    // No election ends on such disks, so a transfer that is due must come first.
+    let is_outranked = |world: &World| {
+        let priority = |id: &u64| world.hosts.get(id).map(|host| host.settings.leader_priority);
+        let own = newest(world).and_then(|known| priority(&known.leader));
+        members.iter().any(|id| priority(id) > own)
+    };
+    if is_outranked(&lock(world)) {
+        let end = lock(world).now() + SETTLE_MILLIS;
+        run_while(world, CHECK_MILLIS, |world| is_outranked(world) && world.now() < end).await;
+        run_for(world, LED_MILLIS).await;
+    }
+    if is_outranked(&lock(world)) {
+        return mark_exempt("exempt: the transfer to a higher priority is delayed");
+    }
+    mark_reached("probe: equally slow disks");
     let before = newest(&lock(world));
     let end = lock(world).now() + SLOW_WRITES_MILLIS_MAX;
     set_disks(SLOW_SYNC_MILLIS);

@@ -1,5 +1,6 @@
 //! Runs one seed, from its parameters to its [`RunResult`], or many seeds.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,6 +36,8 @@ pub struct RunResult {
     pub commits: usize,
     pub terms: usize,
     pub counts: Counts,
+    /// The longest time from a fault to each step of its repair.
+    pub worst_millis: BTreeMap<String, Millis>,
 }
 
 impl RunResult {
@@ -279,6 +282,7 @@ fn outcome(world: &Shared) -> RunResult {
         commits: world.oracle.commits(),
         terms: world.oracle.elections(),
         counts: std::mem::take(&mut world.deployment.counts),
+        worst_millis: std::mem::take(&mut world.deployment.worst_millis),
     };
     drop(hosts);
     outcome
@@ -315,6 +319,7 @@ pub fn run_batch(batch: &Batch) {
     let (failures, counts) = (std::sync::Mutex::new(Vec::new()), std::sync::Mutex::new(batch.required.clone()));
     // The first seed that has reached each situation.
     let examples = std::sync::Mutex::new(Counts::new());
+    let worst_times = std::sync::Mutex::new(BTreeMap::new());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -332,6 +337,11 @@ pub fn run_batch(batch: &Batch) {
                     add_counts(&mut counts.lock().expect("no panic"), &outcome.counts);
                     for (name, _) in outcome.counts.iter().filter(|(_, count)| **count > 0) {
                         examples.lock().expect("no panic").entry(name).or_insert(seed);
+                    }
+                    for (step, millis) in outcome.worst_millis {
+                        let mut worst_times = worst_times.lock().expect("no panic");
+                        let worst = worst_times.entry(step).or_default();
+                        *worst = (millis, seed).max(*worst);
                     }
                     if batch.print_digests {
                         println!("seed {seed} digest {:016x}", outcome.digest);
@@ -352,6 +362,9 @@ pub fn run_batch(batch: &Batch) {
     for (name, count) in &counts {
         let example = examples.lock().expect("no panic").get(name).map(|seed| format!(" (seed {seed})"));
         println!("{count:>8} {name}{}", example.unwrap_or_default());
+    }
+    for (step, (millis, seed)) in worst_times.into_inner().expect("no panic") {
+        println!("{millis:>8} ms at most until {step} (seed {seed})");
     }
     let done = done.into_inner();
     let (seconds, elapsed) = (simulated.into_inner() as f64 / 1000.0, began.elapsed().as_secs_f64());

@@ -27,6 +27,8 @@ pub struct Settings {
     /// Zero turns it off. Only a supervised host can return after an eviction.
     pub dead_voter_timeout: Duration,
     pub election_ticks: usize,
+    pub verify_interval: Duration,
+    pub leader_priority: u8,
     /// Lengths of two queues, which an operator cannot change.
     pub requests_max: usize,
     pub peer_events_max: usize,
@@ -43,6 +45,8 @@ impl Default for Settings {
             request_timeout: Duration::from_secs(5),
             dead_voter_timeout: Duration::ZERO,
             election_ticks: 10,
+            verify_interval: Duration::from_secs(30 * 60),
+            leader_priority: 1,
             requests_max: 256,
             peer_events_max: 256,
         }
@@ -60,6 +64,8 @@ impl Settings {
             election_ticks,
             request_timeout,
             dead_voter_timeout,
+            verify_interval: self.verify_interval,
+            leader_priority: self.leader_priority,
             reserve_bytes,
             message_bytes_max,
             ..defaults.node
@@ -79,6 +85,8 @@ impl Settings {
             election_ticks: pick(rng, &[10, 10, 15]),
             requests_max: pick(rng, &[4, 256]),
             peer_events_max: pick(rng, &[4, 32, 256]),
+            verify_interval: Duration::from_secs(pick(rng, &[2, 10, 30, 1800])),
+            leader_priority: pick(rng, &[0, 1, 1, 1, 2]),
         }
     }
 

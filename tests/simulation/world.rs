@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::findings::Findings;
 use crate::history::{History, Operation};
 use crate::host::Host;
 use crate::network::{Link, Network};
@@ -66,6 +67,7 @@ pub struct World {
     pub removed: BTreeSet<u64>,
     pub net: Network,
     pub oracle: Oracle,
+    pub findings: Findings,
     pub history: History,
     /// The start of the current cluster-wide pause.
     pub paused_since: Option<Millis>,
@@ -109,6 +111,7 @@ impl World {
                 removed: BTreeSet::new(),
                 net: Network::default(),
                 oracle: Oracle::new(),
+                findings: Findings::default(),
                 history: History::new(),
                 paused_since: None,
                 paused_millis: 0,

@@ -3,6 +3,7 @@
 use raftkv_kv::Store;
 use raftkv_log::{Handle, Rejection};
 
+use super::Defect;
 use super::environment::describe;
 use crate::clients;
 use crate::world::{Shared, lock, sleep_random};
@@ -10,13 +11,17 @@ use crate::world::{Shared, lock, sleep_random};
 /// Writes new keys and reads the acknowledged ones. Faults may fail any request.
 pub async fn send_requests(world: Shared, host: u64, handle: Handle<Store>) {
     loop {
+        let pause_millis_max = lock(&world).deployment.client_pause_millis_max;
+        let is_active =
+            pause_millis_max.is_some() && lock(&world).hosts[&host].directory.defect != Some(Defect::Diverged);
         let key = format!("{host}.{}", lock(&world).now());
-        if check_read(&world, host, &handle).await.is_ok()
+        if is_active
+            && check_read(&world, host, &handle).await.is_ok()
             && clients::write(&world, host, host, key.clone().into(), key.clone().into()).await.is_ok()
         {
             lock(&world).oracle.permanent_keys.push(key);
         }
-        sleep_random(&world, 1..3000).await;
+        sleep_random(&world, 1..pause_millis_max.unwrap_or(500)).await;
     }
 }
 

@@ -8,17 +8,24 @@ use raftkv_log::replica::startup::decision::WaitsFor;
 use crate::reached::Counts;
 use crate::world::World;
 
-/// Returns a count of 0 for each bold table cell.
+/// The rows that only the integrity scenarios reach.
+pub const INTEGRITY_ROWS: [&str; 2] = ["Diverged", "Corrupt state"];
+
+/// Returns a count of 0 for each other bold table cell.
 pub fn table_rows() -> Counts {
     let rows = include_str!("../../../docs/design/startup.md").lines().filter(|line| line.starts_with('|'));
     let cells = rows.flat_map(|row| row.split('|'));
-    cells.filter_map(|cell| Some((cell.trim().strip_prefix("**")?.strip_suffix("**")?, 0))).collect()
+    let names = cells.filter_map(|cell| cell.trim().strip_prefix("**")?.strip_suffix("**"));
+    names.filter(|name| !INTEGRITY_ROWS.contains(name)).map(|name| (name, 0)).collect()
 }
 
 impl World {
     /// Counts that a row was reached.
     pub fn count(&mut self, row: &'static str) {
-        *self.deployment.counts.get_mut(row).unwrap_or_else(|| panic!("no table has the row {row}")) += 1;
+        let counts = &mut self.deployment.counts;
+        let is_known = counts.contains_key(row) || INTEGRITY_ROWS.contains(&row) || table_rows().contains_key(row);
+        assert!(is_known, "no table has the row {row}");
+        *counts.entry(row).or_default() += 1;
     }
 }
 

@@ -1,8 +1,9 @@
 //! What the simulation knows about the data directory of a host, and what it has done to it.
 
 use bytes::Bytes;
-use raft::eraftpb::{EntryType, Message, MessageType};
+use raft::eraftpb::{EntryType, MessageType};
 use raftkv_log::discovery::ClusterView;
+use raftkv_log::transport::Packet;
 
 #[derive(Default)]
 pub struct Directory {
@@ -22,7 +23,11 @@ pub struct Directory {
 pub enum Defect {
     /// A bit has flipped, perhaps an unused one.
     Corrupt,
+    /// The state of its process was changed. A snapshot may have stored the change.
+    Tampered,
     RolledBack,
+    /// It has committed entries that a rollback takes from the majority.
+    Diverged,
     /// It was rolled back to when it was the only member.
     Outgrown,
     /// The original is in use on another host.
@@ -47,7 +52,7 @@ pub enum Defect {
 impl Defect {
     /// Whether the member rejoins without an operator.
     pub fn heals(self) -> bool {
-        matches!(self, Defect::Corrupt | Defect::RolledBack | Defect::Outgrown | Defect::Evicted)
+        matches!(self, Defect::Corrupt | Defect::Tampered | Defect::RolledBack | Defect::Outgrown | Defect::Evicted)
     }
 }
 
@@ -56,7 +61,14 @@ impl Directory {
     pub fn is_outside(&self) -> bool {
         matches!(
             self.defect,
-            Some(Defect::Copy | Defect::Outgrown | Defect::Replaced | Defect::Stray | Defect::Restored)
+            Some(
+                Defect::Copy
+                    | Defect::Diverged
+                    | Defect::Outgrown
+                    | Defect::Replaced
+                    | Defect::Stray
+                    | Defect::Restored
+            )
         )
     }
 
@@ -70,7 +82,11 @@ impl Directory {
     }
 
     /// Makes the writes in an incoming message as unreadable as the defect requires.
-    pub fn pretend_newer_version(&self, message: &mut Message) {
+    pub fn pretend_newer_version(&self, Packet { header, message }: &mut Packet) {
+        // The sender's hashes are those of the original entries.
+        if self.defect == Some(Defect::NewerEntries) {
+            (header.hashes, header.previous_log_hash) = (None, None);
+        }
         if message.get_msg_type() != MessageType::MsgAppend {
             return;
         }

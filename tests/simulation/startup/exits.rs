@@ -17,6 +17,8 @@ enum Cause {
     Unsafe(Defect),
     /// The directory has this defect, and an operator moves it aside.
     Unusable(Defect),
+    /// The process has this defect, and a restart may repair it.
+    Transient(Defect),
     /// An operator has made a mistake.
     Mistake,
     /// Any accident.
@@ -32,6 +34,8 @@ impl World {
             Stopped::UnknownVoter { .. } => ("Unknown voter", Cause::Unsafe(Defect::Outgrown)),
             Stopped::OtherDirectory { .. } => ("Other directory", Cause::Unsafe(Defect::Unknown)),
             Stopped::Superseded { .. } => ("Superseded", Cause::Unsafe(Defect::Copy)),
+            Stopped::Diverged { .. } => ("Diverged", Cause::Unsafe(Defect::Diverged)),
+            Stopped::CorruptState { .. } => ("Corrupt state", Cause::Transient(Defect::Tampered)),
             Stopped::Removed => ("Removed", Cause::Unsafe(Defect::Removed)),
             Stopped::Evicted => ("Evicted", Cause::Unsafe(Defect::Evicted)),
             Stopped::Replaced { .. } => ("Replaced", Cause::Unsafe(Defect::Replaced)),
@@ -66,20 +70,25 @@ impl World {
         self.count(row);
         self.note_because(format_args!("host {host} exits ({row}): "), message);
         self.restart(host);
+        // A host can lose the race to bootstrap without any fault.
+        let may_exit =
+            row == "Preempted" || self.deployment.may_exit.as_ref().is_none_or(|hosts| hosts.contains(&host));
         let is_mistaken = self.hosts[&host].mistake.is_some();
         let directory = &mut self.host(host).directory;
         let is_explained = match cause {
-            Cause::Unsafe(defect) | Cause::Unusable(defect) => directory.defect == Some(defect),
+            Cause::Unsafe(defect) | Cause::Unusable(defect) | Cause::Transient(defect) => {
+                directory.defect == Some(defect)
+            }
             Cause::Mistake => is_mistaken,
             Cause::Any => true,
         };
-        if !is_explained {
+        if !is_explained || !may_exit {
             return self.oracle.fail(format!("host {host} exits without a cause: {message}"));
         }
         match cause {
             Cause::Unsafe(_) => (directory.is_unsafe, directory.view) = (true, None),
             Cause::Unusable(_) => self.move_aside(host),
-            Cause::Mistake | Cause::Any => {}
+            Cause::Transient(_) | Cause::Mistake | Cause::Any => {}
         }
     }
 
@@ -88,7 +97,8 @@ impl World {
             return self.oracle.fail(format!("host {host} is intact, but {marked}"));
         };
         self.on_exit(host, "Exit: marked", Cause::Unsafe(defect), marked.mark.file_name());
-        if !defect.heals() {
+        // The operator first saves the data of a diverged member.
+        if !defect.heals() && defect != Defect::Diverged {
             self.move_aside(host);
         }
     }

@@ -12,8 +12,10 @@ mod environment;
 mod exits;
 mod faults;
 mod flags;
+pub mod integrity;
 mod procedures;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -47,7 +49,12 @@ pub struct Deployment {
     /// Whether an address has changed since the cluster was last healthy.
     has_moved: bool,
     last_address: u16,
+    /// The longest pause between two requests of a client, or `None` while they send none.
+    client_pause_millis_max: Option<Millis>,
+    /// In an integrity scenario, the only hosts whose processes may exit.
+    may_exit: Option<BTreeSet<u64>>,
     pub counts: Counts,
+    pub worst_millis: BTreeMap<String, Millis>,
 }
 
 /// Runs one seed on this thread. After `fault_millis`, the cluster must repair itself.
@@ -61,14 +68,19 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             lock(world).repair();
             wait_until_all_serve(world).await;
         };
-        tokio::select! {
-            biased;
-            () = run_until(world, fault_millis + OVERTIME_MILLIS_MAX) => {
-                lock(world).oracle.fail("the scenario does not end".to_owned());
-            }
-            () = scenario => {}
-        }
+        run_to_end(world, fault_millis, scenario).await;
     })
+}
+
+/// Runs the world until the scenario ends or fails.
+async fn run_to_end(world: &Shared, fault_millis: Millis, scenario: impl Future<Output = ()>) {
+    tokio::select! {
+        biased;
+        () = run_until(world, fault_millis + OVERTIME_MILLIS_MAX) => {
+            lock(world).oracle.fail("the scenario does not end".to_owned());
+        }
+        () = scenario => {}
+    }
 }
 
 impl World {
@@ -76,6 +88,7 @@ impl World {
         self.note(format_args!("{size} hosts, {style:?}"));
         self.is_supervised = true;
         self.deployment = Deployment { style, interrupts_starts: true, counts: table_rows(), ..Deployment::default() };
+        self.deployment.client_pause_millis_max = Some(3000);
         self.net.jitter = 3;
         for host in 1..=size {
             self.add_machine(host).directory.is_initial = true;
@@ -112,7 +125,9 @@ impl World {
     fn restart(&mut self, host: u64) {
         self.kill(host);
         self.host(host).state = State::Healthy;
-        let pause_max = pick(&mut self.rng, &[500, 2000, 6000]);
+        // The integrity scenarios measure the members' time, not the supervisor's.
+        let is_timed = self.deployment.may_exit.is_some();
+        let pause_max = if is_timed { 500 } else { pick(&mut self.rng, &[500, 2000, 6000]) };
         let pause = self.rng.u64(100..pause_max);
         self.start_later(host, pause);
     }

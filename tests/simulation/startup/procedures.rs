@@ -314,7 +314,7 @@ async fn wait_until_moved_aside(world: &Shared, host: u64) {
 }
 
 impl World {
-    fn set_defect(&mut self, host: u64, defect: Defect) {
+    pub fn set_defect(&mut self, host: u64, defect: Defect) {
         self.note(format_args!("the directory of host {host} has a defect: {defect:?}"));
         self.host(host).directory.defect = Some(defect);
     }
@@ -327,7 +327,7 @@ impl World {
         }
     }
 
-    fn roll_back(&mut self, host: u64, earlier: MemoryDisk, defect: Defect) {
+    pub fn roll_back(&mut self, host: u64, earlier: MemoryDisk, defect: Defect) {
         self.restart(host);
         self.host(host).disk = earlier;
         self.set_defect(host, defect);

@@ -34,6 +34,9 @@ mod snapshot;
 mod state;
 mod steps;
 mod stored_results;
+#[cfg(feature = "testing")]
+#[path = "../../testing/tampering.rs"]
+mod tampering;
 mod tree;
 mod txn;
 mod value;

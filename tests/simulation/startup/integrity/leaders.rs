@@ -1,0 +1,104 @@
+//! Slow disks and priorities: the best member leads, and leadership does not flap.
+
+use std::time::Duration;
+
+use raftkv_log::Change;
+use tokio::time::sleep;
+
+use super::{OBSERVATION, SYNC_MILLIS, Scenario};
+use crate::world::{Millis, World, lock};
+
+/// A better member takes over within this time.
+const TRANSFERRED_MILLIS_MAX: Millis = 12_000;
+
+impl Scenario {
+    pub async fn slow_down_leader(&mut self) {
+        let slow = self.leader().await;
+        let millis = self.rng.u64(100..400);
+        self.set_latency(slow, millis);
+        self.begin(&[slow], &[]);
+        let has_moved = |world: &World| world.leader().is_some_and(|leader| leader != slow);
+        self.reach("repaired", TRANSFERRED_MILLIS_MAX, has_moved).await;
+        self.expect_stable_leader().await;
+    }
+
+    /// The leader stays while all disks slow down together, and while they recover.
+    pub async fn slow_down_all(&mut self) {
+        for millis in [self.rng.u64(100..400), SYNC_MILLIS] {
+            self.hosts.iter().for_each(|host| self.set_latency(*host, millis));
+            self.expect_stable_leader().await;
+        }
+    }
+
+    /// A higher priority waits while all disks are too slow for an election.
+    pub async fn slow_down_before_transfer(&mut self) {
+        let leader = self.leader().await;
+        let preferred = *self.hosts.iter().find(|host| **host != leader).expect("there are several hosts");
+        self.hosts.iter().for_each(|host| self.set_latency(*host, 900));
+        sleep(Duration::from_secs(5)).await;
+        lock(&self.world).host(preferred).settings.leader_priority = 2;
+        self.restart(&[preferred]);
+        self.expect_stable_leader().await;
+        self.hosts.iter().for_each(|host| self.set_latency(*host, SYNC_MILLIS));
+        self.wait_until_leading(preferred).await;
+    }
+
+    /// The preferred member's disk is slow whenever it leads. It gives up leadership, gets it back
+    /// after one minute, and gives it up for two.
+    pub async fn slow_down_while_leading(&mut self) {
+        let preferred = self.hosts[0];
+        self.prefer(preferred).await;
+        let before = lock(&self.world).oracle.elections();
+        for _ in 0..100 {
+            let is_leader = self.leader().await == preferred;
+            self.set_latency(preferred, if is_leader { 200 } else { SYNC_MILLIS });
+            sleep(Duration::from_secs(1)).await;
+        }
+        let changes = lock(&self.world).oracle.elections() - before;
+        self.expect(changes == 3, &format!("the leader has changed {changes} times instead of 3"));
+    }
+
+    /// The member with the highest priority leads, also after its restart.
+    pub async fn vary_priorities(&mut self) {
+        let (preferred, other) = (self.hosts[0], self.hosts[1]);
+        for host in &self.hosts {
+            lock(&self.world).host(*host).settings.leader_priority = self.rng.u8(0..3);
+        }
+        self.pause_clients(self.is_idle);
+        self.restart(&self.hosts);
+        self.prefer(preferred).await;
+        self.prefer(preferred).await;
+        self.expect_stable_leader().await;
+        let operator = lock(&self.world).process_mut(other).handle.clone();
+        let transferred = operator.reconfigure(Change::Lead(other)).await;
+        self.expect(transferred.is_err(), "a transfer to a lower priority succeeds");
+    }
+
+    /// Restarts a host with the highest priority, and waits until it leads.
+    async fn prefer(&mut self, host: u64) {
+        lock(&self.world).host(host).settings.leader_priority = 3;
+        self.restart(&[host]);
+        self.wait_until_leading(host).await;
+    }
+
+    async fn wait_until_leading(&mut self, host: u64) {
+        self.begin(&[host], &[]);
+        self.reach("led by the preferred member", TRANSFERRED_MILLIS_MAX, |world| world.leader() == Some(host)).await;
+        // The oracle learns of a leader from its messages.
+        sleep(Duration::from_millis(200)).await;
+    }
+
+    async fn expect_stable_leader(&self) {
+        let leader = self.leader().await;
+        let handle = lock(&self.world).process_mut(leader).handle.clone();
+        let before = handle.leadership();
+        sleep(OBSERVATION).await;
+        self.expect(handle.leadership() == before, &format!("host {leader} has given up leadership"));
+    }
+
+    fn set_latency(&self, host: u64, millis: Millis) {
+        let mut world = lock(&self.world);
+        world.host(host).sync_millis_min = millis * 3 / 4;
+        world.host(host).sync_millis = millis;
+    }
+}
