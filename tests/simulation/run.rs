@@ -15,6 +15,7 @@ use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
 use crate::archive;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
+use crate::host::{Host, State};
 use crate::reached::{Counts, add_counts, unreached};
 use crate::settings::Settings;
 use crate::world::{Millis, Shared, World, lock, run_until, run_while};
@@ -190,7 +191,10 @@ pub async fn check_recovery(world: &Shared, keys: u64) {
 /// their queues, and deleted obsolete files.
 async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
     let expected: Vec<u64> = faults::expected(&lock(&world)).into_iter().collect();
-    let old = lock(&world).hosts.values().find(|host| host.is_old && host.process.is_some()).map(|host| host.id);
+    // A member whose removal has failed may be down, and still holds back the new format.
+    let voters = lock(&world).oracle.voters().clone();
+    let may_run = |host: &Host| host.process.is_some() || host.state == State::Healthy && voters.contains(&host.id);
+    let old = lock(&world).hosts.values().find(|host| host.is_old && may_run(host)).map(|host| host.id);
     if let Some(id) = old {
         let mut world = lock(&world);
         world.kill(id);
