@@ -54,8 +54,9 @@ pub struct Finding {
 }
 
 /// What an integrity check has found to be wrong.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum FindingKind {
     /// The log contradicts another member's.
     Log,
@@ -72,12 +73,7 @@ impl FindingKind {
 
     /// Returns the name in JSON and in the metrics.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Log => "log",
-            Self::State => "state",
-            Self::Memory => "memory",
-            Self::File => "file",
-        }
+        self.into()
     }
 }
 

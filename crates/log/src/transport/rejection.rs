@@ -2,6 +2,7 @@
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
+use strum::{IntoStaticStr, VariantArray};
 
 use super::frame::FrameError;
 
@@ -19,7 +20,9 @@ pub fn needs_tls(headers: &HeaderMap) -> bool {
 }
 
 /// Why a member rejects another member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+#[allow(unnameable_types, reason = "only the derived conversion to a string makes it reachable")]
 pub enum PeerRejection {
     /// The members were bootstrapped with different initial members.
     #[error("the members belong to different clusters")]
@@ -58,35 +61,9 @@ pub enum PeerRejection {
 }
 
 impl PeerRejection {
-    pub(super) const ALL: [PeerRejection; 11] = [
-        PeerRejection::BootstrapMismatch,
-        PeerRejection::AnotherCluster,
-        PeerRejection::Replaced,
-        PeerRejection::WrongReceiver,
-        PeerRejection::Version,
-        PeerRejection::OtherDirectory,
-        PeerRejection::Superseded,
-        PeerRejection::NotAMember,
-        PeerRejection::Removed,
-        PeerRejection::Evicted,
-        PeerRejection::Diverged,
-    ];
-
     /// Returns the `X-Raft-Rejection` value.
     pub fn token(self) -> &'static str {
-        match self {
-            PeerRejection::BootstrapMismatch => "bootstrap-mismatch",
-            PeerRejection::AnotherCluster => "another-cluster",
-            PeerRejection::Replaced => "replaced",
-            PeerRejection::WrongReceiver => "wrong-receiver",
-            PeerRejection::Version => "version",
-            PeerRejection::OtherDirectory => "other-directory",
-            PeerRejection::Superseded => "superseded",
-            PeerRejection::NotAMember => "not-a-member",
-            PeerRejection::Removed => "removed",
-            PeerRejection::Evicted => "evicted",
-            PeerRejection::Diverged => "diverged",
-        }
+        self.into()
     }
 
     /// Whether only the expected peer can send this rejection. The others come from any process at
@@ -100,13 +77,14 @@ impl PeerRejection {
     /// for a response that is not from a member.
     pub fn from_headers(headers: &HeaderMap) -> Option<PeerRejection> {
         let token = headers.get(REJECTION)?;
-        PeerRejection::ALL.into_iter().find(|rejection| token == rejection.token())
+        PeerRejection::VARIANTS.iter().copied().find(|rejection| token == rejection.token())
     }
 }
 
 /// Why a peer's request failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RequestError {
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum RequestError {
     #[error("no such endpoint")]
     NotFound,
     #[error("only {0} is allowed here")]
@@ -120,6 +98,7 @@ pub enum RequestError {
     #[error("the body is too large")]
     TooLarge,
     #[error("the snapshot file is corrupt")]
+    #[strum(serialize = "snapshot-damaged")]
     SnapshotCorrupt,
     #[error("the snapshot file does not match the message")]
     SnapshotMismatch,
@@ -128,6 +107,7 @@ pub enum RequestError {
     #[error("too busy, try again")]
     Busy,
     #[error("timed out; the request may still take effect")]
+    #[strum(serialize = "unanswered")]
     Timeout,
 }
 
@@ -135,17 +115,9 @@ impl RequestError {
     /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
     pub fn token(&self) -> &'static str {
         match self {
-            RequestError::NotFound => "not-found",
-            RequestError::Method(_) => "method",
             RequestError::Rejected(rejection) => rejection.token(),
-            RequestError::Malformed(_) => "malformed",
             RequestError::Frame(error) => error.token(),
-            RequestError::TooLarge => "too-large",
-            RequestError::SnapshotCorrupt => "snapshot-damaged",
-            RequestError::SnapshotMismatch => "snapshot-mismatch",
-            RequestError::SnapshotNotStored => "snapshot-not-stored",
-            RequestError::Busy => "busy",
-            RequestError::Timeout => "unanswered",
+            _ => self.into(),
         }
     }
 
@@ -186,7 +158,7 @@ mod tests {
 
     #[test]
     fn rejection_is_read_back_from_its_token() {
-        for rejection in PeerRejection::ALL {
+        for &rejection in PeerRejection::VARIANTS {
             let headers = HeaderMap::from_iter([(REJECTION, HeaderValue::from_static(rejection.token()))]);
             assert_eq!(PeerRejection::from_headers(&headers), Some(rejection));
         }

@@ -10,12 +10,15 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use strum::{IntoStaticStr, VariantArray};
+
 use super::disk::{Disk, DiskError, read_all};
 
 /// Why no member may run raft on the files in a data directory.
 ///
 /// A directory may have several marks. The first in this order applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(prefix = "mark.", serialize_all = "kebab-case")]
 pub enum Mark {
     /// A restore has begun to write the directory.
     UnfinishedRestore,
@@ -44,38 +47,9 @@ pub enum Mark {
 }
 
 impl Mark {
-    /// All marks, in their order.
-    pub const ALL: [Mark; 12] = [
-        Mark::UnfinishedRestore,
-        Mark::UnfinishedRecovery,
-        Mark::UnfinishedSetAside,
-        Mark::Diverged,
-        Mark::Removed,
-        Mark::Replaced,
-        Mark::Displaced,
-        Mark::Superseded,
-        Mark::OtherDirectory,
-        Mark::DataLost,
-        Mark::Corrupt,
-        Mark::Evicted,
-    ];
-
     /// Returns the name of the mark's file, such as `mark.corrupt`.
     pub fn file_name(self) -> &'static str {
-        match self {
-            Mark::UnfinishedRestore => "mark.unfinished-restore",
-            Mark::UnfinishedRecovery => "mark.unfinished-recovery",
-            Mark::UnfinishedSetAside => "mark.unfinished-set-aside",
-            Mark::Diverged => "mark.diverged",
-            Mark::Removed => "mark.removed",
-            Mark::Replaced => "mark.replaced",
-            Mark::Displaced => "mark.displaced",
-            Mark::Superseded => "mark.superseded",
-            Mark::OtherDirectory => "mark.other-directory",
-            Mark::DataLost => "mark.data-lost",
-            Mark::Corrupt => "mark.corrupt",
-            Mark::Evicted => "mark.evicted",
-        }
+        self.into()
     }
 
     /// Whether the member may rejoin under a new ID without an operator's decision.
@@ -112,7 +86,7 @@ impl Mark {
     /// Returns the marks of a directory, in their order.
     pub(crate) fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<Mark>, DiskError> {
         let names = disk.list(data_dir)?;
-        Ok(Mark::ALL.into_iter().filter(|mark| names.iter().any(|name| name == mark.file_name())).collect())
+        Ok(Mark::VARIANTS.iter().copied().filter(|mark| names.iter().any(|name| name == mark.file_name())).collect())
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use strum::VariantArray;
+
 use super::*;
 use crate::clock::Timestamp;
 use crate::cluster::{ClusterId, Profile};
@@ -86,7 +88,7 @@ fn headers_and_frames_match_recorded_bytes() {
     ]
     .concat();
     writeln!(text, "paths\n  {STREAM} {CALL} {SNAPSHOT} {JOIN} {DISCOVERY} {PROBING}\nrejections").unwrap();
-    PeerRejection::ALL.iter().for_each(|rejection| writeln!(text, "  {}", rejection.token()).unwrap());
+    PeerRejection::VARIANTS.iter().for_each(|rejection| writeln!(text, "  {}", rejection.token()).unwrap());
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/v0.1/peer-frames.txt");
     assert!(text == std::fs::read_to_string(path).unwrap(), "the peer protocol has changed to:\n{text}");
