@@ -17,7 +17,7 @@ use raftkv_log::channel::{Rejection, RequestId};
 use raftkv_log::cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
 use raftkv_log::transport::{
-    Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerCheck, PeerRejection, Peers, find_duplicate,
+    Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate,
 };
 use raftkv_log::wal;
 use raftkv_log::window::{Seen, Window};
@@ -637,16 +637,12 @@ impl World {
                 return;
             }
             let rejection = match check {
-                PeerCheck::Known => {
+                Ok(()) => {
                     world.peer_table(id).accepted.insert(peer, Handshake { directory_id, boot });
                     world.witnesses.insert(Link { from: peer_host, to: id });
                     world.peer_table(id).check_boot(peer, boot)
                 }
-                PeerCheck::OtherDirectory => Some(PeerRejection::OtherDirectory),
-                PeerCheck::NotAMember => Some(PeerRejection::NotAMember),
-                PeerCheck::Removed => Some(PeerRejection::Removed),
-                PeerCheck::Evicted => Some(PeerRejection::Evicted),
-                PeerCheck::Diverged => Some(PeerRejection::Diverged),
+                Err(rejection) => Some(rejection),
             };
             then(&mut world, rejection);
         });

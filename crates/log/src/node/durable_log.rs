@@ -122,7 +122,7 @@ impl DurableLog {
                 while let Some((_, then)) = self.in_flight.pop_front_if(|(append, _)| *append <= number) {
                     match then {
                         OnDurable::Persisted(write) => core.persisted(write),
-                        OnDurable::AcceptPeer(reply) => channel::respond(reply, PeerCheck::Known),
+                        OnDurable::AcceptPeer(reply) => channel::respond(reply, Ok(())),
                         OnDurable::Nothing => {}
                     }
                 }
@@ -324,14 +324,14 @@ mod tests {
         let (mut second, mut third) = (append(&mut log, 3), append(&mut log, 4));
         let event = log.next_event().await.unwrap();
         log.on_event(event, &mut core).unwrap();
-        assert_eq!(first.try_recv(), Ok(PeerCheck::Known));
+        assert_eq!(first.try_recv(), Ok(Ok(())));
         assert!(second.try_recv().is_err());
         assert!(!log.are_directory_ids_durable());
         disk.work().await;
         assert!(disk.iterate());
         let event = log.next_event().await.unwrap();
         log.on_event(event, &mut core).unwrap();
-        assert_eq!((second.try_recv(), third.try_recv()), (Ok(PeerCheck::Known), Ok(PeerCheck::Known)));
+        assert_eq!((second.try_recv(), third.try_recv()), (Ok(Ok(())), Ok(Ok(()))));
         assert_eq!(log.status().queued_bytes, 0);
     }
 

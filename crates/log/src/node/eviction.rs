@@ -6,7 +6,7 @@
 
 use super::{Node, Stopped};
 use crate::cluster::LogSummary;
-use crate::transport::PeerCheck;
+use crate::transport::{PeerCheck, PeerRejection};
 
 impl<A: Send + 'static> Node<A> {
     /// Returns why this member stops after it has applied its own removal.
@@ -32,11 +32,11 @@ impl<A: Send + 'static> Node<A> {
     /// Returns the response to the handshake of a removed peer.
     pub(super) fn check_removed(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
         match log {
-            _ if self.members.evicted(peer).is_none() => PeerCheck::Removed,
+            _ if self.members.evicted(peer).is_none() => Err(PeerRejection::Removed),
             // The peer retries, and has a summary after its first tick.
-            None => PeerCheck::NotAMember,
-            Some(log) if self.is_contradicted_by(log) => PeerCheck::Diverged,
-            Some(_) => PeerCheck::Evicted,
+            None => Err(PeerRejection::NotAMember),
+            Some(log) if self.is_contradicted_by(log) => Err(PeerRejection::Diverged),
+            Some(_) => Err(PeerRejection::Evicted),
         }
     }
 

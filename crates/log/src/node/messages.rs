@@ -372,7 +372,7 @@ impl<A: Send + 'static> Node<A> {
                 // delay the handshake: a leader with a hung disk needs this peer to elect a
                 // successor.
                 if directory_ids.is_empty() && self.wal.are_directory_ids_durable() {
-                    channel::respond(reply, PeerCheck::Known);
+                    channel::respond(reply, Ok(()));
                 } else {
                     self.wal.append(Append { directory_ids, ..Append::default() }, OnDurable::AcceptPeer(reply));
                 }
@@ -382,15 +382,17 @@ impl<A: Send + 'static> Node<A> {
                     mark_reached("node: a wiped peer is rejected");
                     warn!(peer, "peer rejected: it used another data directory before");
                 }
-                channel::respond(reply, PeerCheck::OtherDirectory);
+                channel::respond(reply, Err(PeerRejection::OtherDirectory));
             }
             DirectoryCheck::Removed => channel::respond(reply, self.check_removed(peer, log)),
             // The leader knows all members, but a follower may have missed a join. It must accept
             // the new member's messages to catch up. Raft ignores responses from non-members.
-            DirectoryCheck::NotAMember if self.core.is_leader() => channel::respond(reply, PeerCheck::NotAMember),
+            DirectoryCheck::NotAMember if self.core.is_leader() => {
+                channel::respond(reply, Err(PeerRejection::NotAMember))
+            }
             DirectoryCheck::NotAMember => {
                 self.members.note_unlisted(peer);
-                channel::respond(reply, PeerCheck::Known);
+                channel::respond(reply, Ok(()));
             }
         }
     }

@@ -65,7 +65,7 @@ pub enum Event {
     /// A peer process presents its directory ID and profile for the first time.
     ///
     /// The transport accepts the peer once the node has recorded the directory ID and returned
-    /// [`PeerCheck::Known`]. Otherwise, it asks again when the peer reconnects.
+    /// `Ok`. Otherwise, it asks again when the peer reconnects.
     CheckPeer { peer: u64, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
     /// The peer accepted this member, and the inbound stream is open. `leader` is the peer's
     /// current leader, or 0 for none.
@@ -87,21 +87,9 @@ pub enum Event {
     Rejected { peer: u64, rejection: PeerRejection },
 }
 
-/// The node's response to [`Event::CheckPeer`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PeerCheck {
-    /// The peer may connect. Either its directory ID is on record, or this follower may not have
-    /// learned of the new member yet.
-    Known,
-    /// The ID belongs to another data directory.
-    OtherDirectory,
-    NotAMember,
-    Removed,
-    /// The peer was removed automatically, and may rejoin under a new ID.
-    Evicted,
-    /// The peer was evicted, and its log contradicts this member's.
-    Diverged,
-}
+/// The node's response to [`Event::CheckPeer`]. A peer may connect if its directory ID is on record,
+/// or if this follower may not have learned of the new member yet.
+pub type PeerCheck = Result<(), PeerRejection>;
 
 /// Sends events to the node.
 pub struct EventSender {

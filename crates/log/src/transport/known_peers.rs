@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use super::events::{Event, EventSender, PeerCheck};
+use super::events::{Event, EventSender};
 use super::handshake::{Incarnation, Sender};
-use super::rejection::{PeerRejection, RequestError};
+use super::rejection::RequestError;
 
-/// Caches each [`PeerCheck::Known`], so that not every connection has to ask the node.
+/// Caches each accepted peer, so that not every connection has to ask the node.
 #[derive(Default)]
 pub struct KnownPeers {
     known: Mutex<Known>,
@@ -40,22 +40,14 @@ impl KnownPeers {
         let process = sender.process()?;
         let forgotten = self.known.lock().forgotten;
         let check = events.ask(|reply| Event::CheckPeer { peer, process, log: sender.log, reply }).await;
-        match check.ok_or(RequestError::Busy)? {
-            PeerCheck::Known => {
-                let mut known = self.known.lock();
-                if known.forgotten != forgotten {
-                    // A peer was removed meanwhile. If it was this one, the result is stale.
-                    return Err(RequestError::Busy);
-                }
-                known.processes.insert(peer, incarnation);
-                Ok(())
-            }
-            PeerCheck::OtherDirectory => Err(PeerRejection::OtherDirectory.into()),
-            PeerCheck::NotAMember => Err(PeerRejection::NotAMember.into()),
-            PeerCheck::Removed => Err(PeerRejection::Removed.into()),
-            PeerCheck::Evicted => Err(PeerRejection::Evicted.into()),
-            PeerCheck::Diverged => Err(PeerRejection::Diverged.into()),
+        check.ok_or(RequestError::Busy)??;
+        let mut known = self.known.lock();
+        if known.forgotten != forgotten {
+            // A peer was removed meanwhile. If it was this one, the result is stale.
+            return Err(RequestError::Busy);
         }
+        known.processes.insert(peer, incarnation);
+        Ok(())
     }
 
     /// Returns whether the node has accepted this process of a peer.

@@ -6,7 +6,6 @@ use crate::channel::{Conflict, Directory, JoinRequest};
 use crate::cluster::Process;
 use crate::node::call::{Call, to_json};
 use crate::node::logged_change::LoggedChange;
-use crate::transport::PeerCheck;
 
 impl TestNode {
     /// Starts the leader of three members.
@@ -160,7 +159,7 @@ async fn unlisted_peer_reconnects_once_listed() {
         log: None,
         reply,
     });
-    assert_eq!(response.await, Ok(PeerCheck::Known), "it may have the entry that adds it");
+    assert_eq!(response.await, Ok(Ok(())), "it may have the entry that adds it");
     assert!(!node.others.state().dropped.contains(&4));
     leader.send_snapshot(&node.disk, &Counter::default());
     sleep(TICK).await;

@@ -1,7 +1,7 @@
 //! Tests of dead voters, and of their return.
 
 use super::*;
-use crate::transport::PeerCheck;
+use crate::transport::PeerRejection;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const MARGIN: Duration = Duration::from_secs(2);
@@ -40,16 +40,16 @@ async fn evicted_member_rejoins_only_with_matching_log() {
     let log = node.others.state().log.unwrap();
     sleep(TIMEOUT + MARGIN).await;
     for (log, expected) in [
-        (log, PeerCheck::Evicted),
-        (LogSummary { last: 1000, last_hash: 1, ..log }, PeerCheck::Evicted),
-        (LogSummary { last_term: 1, last_hash: 1, ..log }, PeerCheck::Evicted),
-        (LogSummary { last_hash: 1, ..log }, PeerCheck::Diverged),
-        (LogSummary { applied_hash: 1, ..log }, PeerCheck::Diverged),
-        (LogSummary { applied: 1000, last: 1000, ..log }, PeerCheck::Diverged),
+        (log, Err(PeerRejection::Evicted)),
+        (LogSummary { last: 1000, last_hash: 1, ..log }, Err(PeerRejection::Evicted)),
+        (LogSummary { last_term: 1, last_hash: 1, ..log }, Err(PeerRejection::Evicted)),
+        (LogSummary { last_hash: 1, ..log }, Err(PeerRejection::Diverged)),
+        (LogSummary { applied_hash: 1, ..log }, Err(PeerRejection::Diverged)),
+        (LogSummary { applied: 1000, last: 1000, ..log }, Err(PeerRejection::Diverged)),
     ] {
         assert_eq!(node.handshake_with(4, Some(log)).await, expected, "{log:?}");
     }
-    assert_eq!(node.handshake_with(4, None).await, PeerCheck::NotAMember);
+    assert_eq!(node.handshake_with(4, None).await, Err(PeerRejection::NotAMember));
     assert_eq!(node.change(Change::Remove(4)).await, Ok(()));
-    assert_eq!(node.handshake(4).await, PeerCheck::Removed);
+    assert_eq!(node.handshake(4).await, Err(PeerRejection::Removed));
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::channel::{Conflict, Directory, JoinRequest};
-use crate::transport::PeerCheck;
+use crate::transport::{PeerCheck, PeerRejection};
 
 impl TestNode {
     /// Completes a handshake with a peer, which makes its data directory known.
@@ -53,7 +53,7 @@ async fn wiped_member_returns_as_learner_with_new_id() {
     node.others.state().up.remove(&4);
     assert_eq!(tokio::join!(node.replace(3), node.replace(3)), (Ok(4), Ok(4)), "a retry gets the same ID");
     assert_eq!(node.members().await, (vec![1, 2, 4], vec![1, 2]));
-    assert_eq!(node.handshake(3).await, PeerCheck::Evicted);
+    assert_eq!(node.handshake(3).await, Err(PeerRejection::Evicted));
     node.others.state().up.insert(4);
     sleep(5 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 4]);

@@ -34,7 +34,7 @@ async fn proposal_to_unreachable_leader_is_not_sent() {
     }
     // A leader that rejects this member has not accepted the proposal either.
     let two = Node::alone(2);
-    two.peer_checks.lock().unwrap().insert(1, PeerCheck::NotAMember);
+    two.peer_checks.lock().unwrap().insert(1, Err(PeerRejection::NotAMember));
     one.transport.set_peers(vec![member(2, &two.url)]);
     let outcome = one.transport.propose(2, proposals()).await;
     assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "{outcome:?}");

@@ -137,7 +137,7 @@ async fn slow_node_receives_all_messages() {
     let all = timeout(DEADLINE, async {
         while next < 1000 {
             match events.recv().await.unwrap() {
-                Event::CheckPeer { reply, .. } => reply.send(PeerCheck::Known).unwrap(),
+                Event::CheckPeer { reply, .. } => reply.send(Ok(())).unwrap(),
                 Event::StreamOpened { .. } => {}
                 Event::Accepted { .. } => {
                     two.send((0..1000).map(|index| append(2, 1, index, 2000)).collect());

@@ -40,7 +40,7 @@ struct Node {
     transport: Transport,
     metrics: Arc<Metrics>,
     events: mpsc::UnboundedReceiver<Event>,
-    /// The response to [`Event::CheckPeer`] for each peer, [`PeerCheck::Known`] by default.
+    /// The response to [`Event::CheckPeer`] for each peer, `Ok` by default.
     peer_checks: Arc<Mutex<BTreeMap<u64, PeerCheck>>>,
     /// The peer ID and process of each [`Event::CheckPeer`].
     checked_peers: Arc<Mutex<Vec<(u64, Process)>>>,
@@ -109,7 +109,7 @@ impl Node {
             while let Some(event) = receiver.recv().await {
                 if let Event::CheckPeer { peer, process, reply, .. } = event {
                     checked.lock().unwrap().push((peer, process));
-                    reply.send(checks.lock().unwrap().get(&peer).copied().unwrap_or(PeerCheck::Known)).ok();
+                    reply.send(checks.lock().unwrap().get(&peer).copied().unwrap_or(Ok(()))).ok();
                 } else if passed.send(event).is_err() {
                     return;
                 }

@@ -120,7 +120,7 @@ async fn unlisted_member_that_connects_becomes_a_peer() {
     one.transport.set_peers(vec![]);
     assert_eq!(one.transport.status().len(), 1, "a peer that was never listed stays");
     one.transport.set_peers(vec![member(1, &one.url), member(2, &url)]);
-    one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
+    one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::Removed));
     one.transport.set_peers(vec![member(1, &one.url)]);
     assert!(one.transport.status().is_empty());
     assert_eq!(two.rejected().await, (1, PeerRejection::Removed), "the removed member learns it at its next attempt");
@@ -165,7 +165,7 @@ async fn probe_measures_round_trip_and_clock_drift() {
 #[tokio::test]
 async fn removed_peer_is_disconnected_and_rejected() {
     let (mut one, mut two) = pair().await;
-    one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
+    one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::Removed));
     one.transport.set_peers(vec![member(1, &one.url)]);
     two.unreachable(1).await;
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
@@ -186,7 +186,7 @@ async fn removed_unlisted_peer_is_disconnected_and_rejected() {
     let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
     one.connected(2).await;
     two.connected(1).await;
-    one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
+    one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::Removed));
     one.transport.drop_peer(2);
     assert_eq!(two.rejected().await, (1, PeerRejection::Removed));
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
@@ -206,7 +206,7 @@ async fn peer_check_from_before_a_removal_is_ignored() {
         panic!("the transport does not ask for the peer")
     };
     one.drop_peer(2);
-    reply.send(PeerCheck::Known).unwrap();
+    reply.send(Ok(())).unwrap();
     assert_eq!(called.await.unwrap(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(one.status().is_empty());
 }

@@ -9,9 +9,9 @@ async fn rejected_request_gets_status_and_token() {
     let mut one = Node::alone(1);
     {
         let mut checks = one.peer_checks.lock().unwrap();
-        checks.insert(3, PeerCheck::OtherDirectory);
-        checks.insert(4, PeerCheck::NotAMember);
-        checks.insert(5, PeerCheck::Removed);
+        checks.insert(3, Err(PeerRejection::OtherDirectory));
+        checks.insert(4, Err(PeerRejection::NotAMember));
+        checks.insert(5, Err(PeerRejection::Removed));
     }
     let url = dead_url();
     let get = |id: u64, to: u64| identity(id, &url).request(Method::GET, STREAM, to, Bytes::new());
@@ -59,25 +59,25 @@ async fn rejected_request_gets_status_and_token() {
 #[tokio::test]
 async fn rejected_member_learns_the_reason() {
     let mut one = Node::alone(1);
-    for (check, expected) in [
-        (PeerCheck::NotAMember, PeerRejection::NotAMember),
-        (PeerCheck::OtherDirectory, PeerRejection::OtherDirectory),
-        (PeerCheck::Removed, PeerRejection::Removed),
-        (PeerCheck::Evicted, PeerRejection::Evicted),
-        (PeerCheck::Diverged, PeerRejection::Diverged),
+    for expected in [
+        PeerRejection::NotAMember,
+        PeerRejection::OtherDirectory,
+        PeerRejection::Removed,
+        PeerRejection::Evicted,
+        PeerRejection::Diverged,
     ] {
-        one.peer_checks.lock().unwrap().insert(2, check);
+        one.peer_checks.lock().unwrap().insert(2, Err(expected));
         let (listener, url) = listen();
         let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
         assert_eq!(two.rejected().await, (1, expected));
         two.close().await;
     }
     // A member that is not known yet retries until it is.
-    one.peer_checks.lock().unwrap().insert(2, PeerCheck::NotAMember);
+    one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::NotAMember));
     let (listener, url) = listen();
     let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
     assert_eq!(two.rejected().await, (1, PeerRejection::NotAMember));
-    one.peer_checks.lock().unwrap().insert(2, PeerCheck::Known);
+    one.peer_checks.lock().unwrap().insert(2, Ok(()));
     two.connected(1).await;
     one.connected(2).await;
 }
@@ -114,7 +114,7 @@ async fn peer_with_wiped_directory_is_not_used() {
     let wiped = Node::alone(2);
     let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![]);
-    one.peer_checks.lock().unwrap().insert(2, PeerCheck::OtherDirectory);
+    one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::OtherDirectory));
     one.transport.set_peers(vec![member(2, &wiped.url)]);
     one.until_rejected("other-directory").await;
     while let Ok(event) = one.events.try_recv() {

@@ -487,7 +487,7 @@ async fn invalid_snapshot_request_is_rejected() {
     let files = Files::new(100);
     let (listener, url) = listen();
     let mut one = Node::start_with(1, 1, listener, &url, vec![], Arc::new(SharedFiles(files.clone())));
-    one.peer_checks.lock().unwrap().insert(3, PeerCheck::Removed);
+    one.peer_checks.lock().unwrap().insert(3, Err(PeerRejection::Removed));
     let dead = dead_url();
     let other_cluster = LocalIdentity::new(2, BOOTSTRAP_HASH + 1, &process(2, 1), std::slice::from_ref(&dead));
     let file = bytes_at(0, 100);
