@@ -173,6 +173,8 @@ impl<A> Proposals<A> {
                         Err(Rejection::NoLeader | Rejection::Busy | Rejection::Stopping | Rejection::DiskHung) => {
                             self.pending.not_proposed(std::slice::from_ref(proposed));
                         }
+                        // The leader has diverged, not this member. The write waits for the next leader.
+                        Err(Rejection::Diverged) => self.pending.not_proposed(std::slice::from_ref(proposed)),
                         Err(rejection) => self.pending.rejected(proposed, rejection),
                     }
                     self.not_before = now + 1;

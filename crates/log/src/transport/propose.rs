@@ -1,115 +1,56 @@
 //! The encoding of `POST /raft/propose`, with which a follower forwards writes to the leader.
 //!
 //! ```text
-//! request   version u8 = 1, count u32, then for each:
-//!             node u64, boot u64, counter u64 (little-endian, RequestId), length u32, command
-//! response  version u8 = 1, count u32, then for each, in the order of the request:
-//!             0 u8                         appended by the leader
-//!             1 u8                         rejected: no leader
-//!             2 u8                         rejected: busy
-//!             3 u8                         rejected: the disk is full
-//!             4 u8                         rejected: stopping
-//!             5 u8                         rejected: this member is behind
-//!             6 u8, member u64             rejected: this member cannot apply the command
-//!             7 u8                         rejected: the disk is hung
+//! request   count u64, then for each: node u64, boot u64, counter u64, length u64, command
+//! response  count u64, then for each, in the order of the request:
+//!             0 u32                        appended by the leader
+//!             1 u32, variant u32, fields   rejected, with a `Rejection`
 //! ```
 //!
-//! All numbers are big-endian, except for the RequestId. It has the same bytes here as in the log.
+//! Both bodies are bincode with fixed-width, little-endian integers. The order of the variants of
+//! [`Rejection`] is therefore part of the peer protocol.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bincode::Options;
+use bytes::Bytes;
 
 use crate::channel::{Rejection, RequestId};
 
 /// The size limit of a request body.
 pub const PROPOSE_BYTES_MAX: usize = 8 << 20;
-/// Bytes of a proposal ahead of its command.
-const PROPOSAL_OVERHEAD_BYTES: usize = RequestId::BYTES + 4;
-const VERSION: u8 = 1;
 
 /// Whether the leader appended or rejected a proposal.
 pub type ProposalResult = Result<(), Rejection>;
 
 /// Encodes the body of a request. Panics if it exceeds [`PROPOSE_BYTES_MAX`].
 pub fn encode_proposals(proposals: &[(RequestId, Bytes)]) -> Bytes {
-    let size = 5 + proposals.iter().map(|(_, command)| PROPOSAL_OVERHEAD_BYTES + command.len()).sum::<usize>();
+    let body = codec().serialize(proposals).expect("proposals are plain data");
+    let size = body.len();
     assert!(size <= PROPOSE_BYTES_MAX, "{} proposals of {size} bytes do not fit a request", proposals.len());
-    let mut body = BytesMut::with_capacity(size);
-    body.put_u8(VERSION);
-    body.put_u32(proposals.len() as u32);
-    for (id, command) in proposals {
-        body.put_slice(&id.to_bytes());
-        body.put_u32(command.len() as u32);
-        body.put_slice(command);
-    }
-    body.freeze()
+    body.into()
 }
 
 /// Decodes the body of a request. Returns `None` if it is malformed.
 ///
 /// Each command is copied. Otherwise a command that stays in memory would keep the whole body
 /// alive.
-pub fn decode_proposals(mut body: &[u8]) -> Option<Vec<(RequestId, Bytes)>> {
-    let count = decode_count(&mut body)?;
-    // The count is untrusted. Allocate no more than the body can contain.
-    let mut proposals = Vec::with_capacity(count.min(body.len() / PROPOSAL_OVERHEAD_BYTES));
-    for _ in 0..count {
-        let id = RequestId::from_bytes(body.split_off(..RequestId::BYTES)?)?;
-        let size = body.try_get_u32().ok()? as usize;
-        proposals.push((id, Bytes::copy_from_slice(body.split_off(..size)?)));
-    }
-    body.is_empty().then_some(proposals)
+pub fn decode_proposals(body: &[u8]) -> Option<Vec<(RequestId, Bytes)>> {
+    codec().deserialize(body).ok()
 }
 
 /// Encodes the body of a response.
 pub fn encode_results(results: &[ProposalResult]) -> Bytes {
-    let mut body = BytesMut::with_capacity(5 + results.len());
-    body.put_u8(VERSION);
-    body.put_u32(results.len() as u32);
-    for result in results {
-        match result {
-            Ok(()) => body.put_u8(0),
-            // A diverged leader is about to stop, so the follower waits for the next one.
-            Err(Rejection::NoLeader | Rejection::Diverged) => body.put_u8(1),
-            Err(Rejection::Busy) => body.put_u8(2),
-            Err(Rejection::DiskFull) => body.put_u8(3),
-            Err(Rejection::Stopping) => body.put_u8(4),
-            Err(Rejection::Behind) => body.put_u8(5),
-            Err(Rejection::NotUnderstood { member }) => {
-                body.put_u8(6);
-                body.put_u64(*member);
-            }
-            Err(Rejection::DiskHung) => body.put_u8(7),
-            Err(Rejection::TooLarge) => body.put_u8(8),
-        }
-    }
-    body.freeze()
+    codec().serialize(results).expect("results are plain data").into()
 }
 
 /// Decodes the body of a response. Returns `None` if it is malformed.
-pub fn decode_results(mut body: &[u8]) -> Option<Vec<ProposalResult>> {
-    let count = decode_count(&mut body)?;
-    let mut results = Vec::with_capacity(count.min(body.len()));
-    for _ in 0..count {
-        results.push(match body.try_get_u8().ok()? {
-            0 => Ok(()),
-            1 => Err(Rejection::NoLeader),
-            2 => Err(Rejection::Busy),
-            3 => Err(Rejection::DiskFull),
-            4 => Err(Rejection::Stopping),
-            5 => Err(Rejection::Behind),
-            6 => Err(Rejection::NotUnderstood { member: body.try_get_u64().ok()? }),
-            7 => Err(Rejection::DiskHung),
-            8 => Err(Rejection::TooLarge),
-            _ => return None,
-        });
-    }
-    body.is_empty().then_some(results)
+pub fn decode_results(body: &[u8]) -> Option<Vec<ProposalResult>> {
+    codec().deserialize(body).ok()
 }
 
-/// Decodes the version and count at the start of both bodies.
-fn decode_count(body: &mut &[u8]) -> Option<usize> {
-    let version = body.try_get_u8().ok()?;
-    (version == VERSION).then(|| body.try_get_u32().ok().map(|count| count as usize))?
+/// Counts and lengths are untrusted. Serde reserves at most 1 MiB for a count, and bincode checks a
+/// length against the body before it allocates.
+fn codec() -> impl Options {
+    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
 }
 
 #[cfg(test)]
@@ -123,19 +64,18 @@ mod tests {
     fn request_and_response_have_the_documented_bytes() {
         let id = RequestId { node: 1, boot: 2, counter: 3 };
         let body = encode_proposals(&[(id, Bytes::from_static(b"cmd"))]);
-        let expected = [&[1, 0, 0, 0, 1][..], &id.to_bytes(), &[0, 0, 0, 3], b"cmd"].concat();
+        let expected = [&1u64.to_le_bytes()[..], &id.to_bytes(), &3u64.to_le_bytes(), b"cmd"].concat();
         assert_eq!(body[..], expected);
         let body = encode_results(&[Ok(()), Err(Rejection::Busy)]);
-        assert_eq!(body[..], [1, 0, 0, 0, 2, 0, 2]);
+        assert_eq!(body[..], [2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0]);
     }
 
     #[test]
     fn wrong_count_is_rejected() {
-        assert_eq!(decode_proposals(&[1, 0xff, 0xff, 0xff, 0xff]), None);
-        assert_eq!(decode_results(&[1, 0xff, 0xff, 0xff, 0xff]), None);
-        assert_eq!(decode_proposals(&[2, 0, 0, 0, 0]), None, "another version");
-        assert_eq!(decode_proposals(&[1, 0, 0, 0, 0]), Some(vec![]));
-        assert_eq!(decode_proposals(&[1, 0, 0, 0, 0, 0]), None, "a byte after the last proposal");
+        assert_eq!(decode_proposals(&[0xff; 8]), None);
+        assert_eq!(decode_results(&[0xff; 8]), None);
+        assert_eq!(decode_proposals(&[0; 8]), Some(vec![]));
+        assert_eq!(decode_proposals(&[0; 9]), None, "a byte after the last proposal");
     }
 
     proptest! {
