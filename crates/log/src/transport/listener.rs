@@ -1,15 +1,14 @@
 //! Serves the peer port: accepts connections and handles requests from other members.
 
 use std::convert::Infallible;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use http_body_util::{BodyExt, Either, Full, LengthLimitError, Limited};
+use hyper::body::{Body, Incoming};
 use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
@@ -185,7 +184,7 @@ async fn open_stream(shared: &Arc<Shared>, peer: Arc<Peer>, connection: Cancella
     let id = peer.id;
     let stream = MessageStream::attach(shared.clone(), peer, connection);
     shared.events.send(Event::StreamOpened { peer: id }).await;
-    Response::new(ResponseBody::Stream(stream))
+    Response::new(Either::Right(stream))
 }
 
 async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
@@ -194,7 +193,7 @@ async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Respons
     drop(body);
     let results = shared.events.ask(|reply| Event::Propose { from: peer.id, proposals, reply }).await;
     let results = results.ok_or(RequestError::Timeout)?;
-    Ok(Response::new(ResponseBody::Full(Full::new(encode_results(&results)))))
+    Ok(Response::new(Either::Left(Full::new(encode_results(&results)))))
 }
 
 /// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.
@@ -243,19 +242,19 @@ async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<
 }
 
 fn empty(status: StatusCode) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Full(Full::default()));
+    let mut response = Response::new(Either::Left(Full::default()));
     *response.status_mut() = status;
     response
 }
 
 fn json(body: Bytes) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Full(Full::new(body)));
+    let mut response = Response::new(Either::Left(Full::new(body)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
 fn error_response(error: &RequestError) -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Full(Full::new(format!("{error}\n").into())));
+    let mut response = Response::new(Either::Left(Full::new(format!("{error}\n").into())));
     *response.status_mut() = error.status();
     let headers = response.headers_mut();
     headers.insert(REJECTION, HeaderValue::from_static(error.token()));
@@ -279,34 +278,5 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
     response
 }
 
-/// A response body: either complete or an endless stream.
-enum ResponseBody {
-    Full(Full<Bytes>),
-    Stream(MessageStream),
-}
-
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        match self.get_mut() {
-            ResponseBody::Full(body) => Pin::new(body).poll_frame(context),
-            ResponseBody::Stream(body) => Pin::new(body).poll_frame(context),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        match self {
-            ResponseBody::Full(body) => body.is_end_stream(),
-            ResponseBody::Stream(_) => false,
-        }
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            ResponseBody::Full(body) => body.size_hint(),
-            ResponseBody::Stream(_) => SizeHint::default(),
-        }
-    }
-}
+/// A complete body, or the stream of raft messages.
+type ResponseBody = Either<Full<Bytes>, MessageStream>;
