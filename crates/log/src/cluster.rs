@@ -260,7 +260,7 @@ pub struct InvalidPeerUrl {
 
 /// The URL of a client port: like a [`PeerUrl`], but it keeps its scheme.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct ClientUrl(String);
 
 impl ClientUrl {
@@ -296,12 +296,6 @@ impl TryFrom<String> for ClientUrl {
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
         ClientUrl::parse(&text)
-    }
-}
-
-impl From<ClientUrl> for String {
-    fn from(url: ClientUrl) -> String {
-        url.0
     }
 }
 
@@ -350,8 +344,7 @@ impl ClusterId {
     /// Parses 16 hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
         // `from_str_radix` alone would accept a sign.
-        let is_hex = text.len() == 16 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-        is_hex.then(|| u64::from_str_radix(text, 16).ok().and_then(ClusterId::new))?
+        parse_hex(text).and_then(ClusterId::new)
     }
 
     /// Returns the ID as a number, which is never 0.
@@ -364,6 +357,13 @@ impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
+}
+
+/// Parses a number of exactly 16 hexadecimal digits.
+pub fn parse_hex(text: &str) -> Option<u64> {
+    // `from_str_radix` alone would accept a sign.
+    let is_hex = text.len() == 16 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+    u64::from_str_radix(text, 16).ok().filter(|_| is_hex)
 }
 
 /// Formats cluster IDs as comma-separated hexadecimal numbers, or as 0 if there are none.

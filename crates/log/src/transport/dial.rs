@@ -1,7 +1,6 @@
 //! Opens connections to a peer.
 
 use std::error::Error;
-use std::future::Future;
 use std::io;
 use std::pin::pin;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
-use hyper::{Request, Response};
+use hyper::{HeaderMap, Request, Response};
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
@@ -141,16 +141,7 @@ pub async fn verify_response<T>(
     peer: &Peer,
     response: &Response<T>,
 ) -> Result<Responder, RequestError> {
-    let verified = match shared.identity.check_response(response.headers(), peer.id) {
-        Ok(responder) => match shared.known_peers.check(&shared.events, peer.id, &responder.sender).await {
-            Ok(()) => {
-                peer.record_cluster_id(responder.cluster_id);
-                peer.check_incarnation(responder.sender.incarnation).map(|()| responder).map_err(RequestError::from)
-            }
-            Err(error) => Err(error),
-        },
-        Err(rejection) => Err(rejection.into()),
-    };
+    let verified = check_responder(shared, peer, response.headers()).await;
     if let Err(error) = &verified {
         shared.count_rejected(error.token());
         // Both members learned their cluster IDs after they connected. The next handshake will
@@ -160,6 +151,14 @@ pub async fn verify_response<T>(
         }
     }
     verified
+}
+
+async fn check_responder(shared: &Shared, peer: &Peer, headers: &HeaderMap) -> Result<Responder, RequestError> {
+    let responder = shared.identity.check_response(headers, peer.id)?;
+    shared.known_peers.check(&shared.events, peer.id, &responder.sender).await?;
+    peer.record_cluster_id(responder.cluster_id);
+    peer.check_incarnation(responder.sender.incarnation)?;
+    Ok(responder)
 }
 
 /// Returns the rejection in a response, if it can be trusted.

@@ -23,8 +23,8 @@ pub async fn propose(
     leader: u64,
     proposals: &[(RequestId, Bytes)],
 ) -> Result<Vec<ProposalResult>, ForwardError> {
-    let decode = |body: Bytes| decode_results(&body).filter(|results| results.len() == proposals.len());
-    forward(supervisor, leader, PROPOSE, encode_proposals(proposals), decode).await
+    let body = forward(supervisor, leader, PROPOSE, encode_proposals(proposals)).await?;
+    decode_results(&body).filter(|results| results.len() == proposals.len()).ok_or_else(malformed)
 }
 
 /// Sends a call to a peer. Returns its response.
@@ -35,18 +35,16 @@ pub async fn call(supervisor: &Supervisor, peer: u64, request: Bytes) -> Result<
         let error = format!("the request has {} bytes, but the limit is {CALL_BYTES_MAX}", request.len());
         return Err(ForwardError::NotSent(error));
     }
-    let decode = |body: Bytes| (body.len() <= CALL_BYTES_MAX).then_some(body);
-    forward(supervisor, peer, CALL, request, decode).await
+    let body = forward(supervisor, peer, CALL, request).await?;
+    if body.len() <= CALL_BYTES_MAX { Ok(body) } else { Err(malformed()) }
 }
 
-/// Posts `body` to the leader. `decode` returns `None` if the response is malformed.
-async fn forward<T>(
-    supervisor: &Supervisor,
-    leader: u64,
-    path: &'static str,
-    body: Bytes,
-    decode: impl FnOnce(Bytes) -> Option<T>,
-) -> Result<T, ForwardError> {
+fn malformed() -> ForwardError {
+    ForwardError::Unknown("the response is malformed".to_owned())
+}
+
+/// Posts `body` to the leader, and returns the body of its response.
+async fn forward(supervisor: &Supervisor, leader: u64, path: &'static str, body: Bytes) -> Result<Bytes, ForwardError> {
     let shared = &supervisor.shared;
     let Some(peer) = supervisor.peer(leader) else {
         return Err(ForwardError::NotSent(format!("member {leader} has no known address")));
@@ -60,9 +58,7 @@ async fn forward<T>(
     let exchanged = peer.stop.run_until_cancelled(exchange(shared, &peer, request)).await;
     let response = exchanged.ok_or_else(|| ForwardError::Unknown("the connection was closed".to_owned()))??.response;
     match response.status() {
-        StatusCode::OK => {
-            decode(response.into_body()).ok_or(ForwardError::Unknown("the response is malformed".to_owned()))
-        }
+        StatusCode::OK => Ok(response.into_body()),
         // The leader's transport returns these statuses before its node sees the request.
         status if status.is_client_error() || status == StatusCode::SERVICE_UNAVAILABLE => {
             Err(ForwardError::NotSent(describe_failure(&response)))

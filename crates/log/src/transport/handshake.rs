@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::rejection::{PeerRejection, RequestError};
 use crate::cluster::{
-    ClusterId, LogSummary, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids,
+    ClusterId, LogSummary, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids, parse_hex,
 };
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
@@ -273,12 +273,8 @@ pub fn invitation(url: &PeerUrl, cluster_id: ClusterId, own_urls: &[PeerUrl]) ->
 
 /// Creates a joining member's request for an ID. It does not identify a cluster.
 pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
-    let mut request = Request::new(Full::new(body));
-    *request.method_mut() = Method::POST;
-    *request.uri_mut() = hyper::Uri::from_static(JOIN);
-    let headers = request.headers_mut();
-    headers.insert(HOST, PEER_HOST);
-    insert_versions(headers);
+    let mut request = Request::post(JOIN).header(HOST, PEER_HOST).body(Full::new(body)).expect("the path is valid");
+    insert_versions(request.headers_mut());
     request
 }
 
@@ -306,10 +302,7 @@ fn format_hex(value: u64) -> HeaderValue {
 }
 
 fn hex(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
-    let text = headers.get(name)?.to_str().ok()?;
-    // `from_str_radix` alone would accept a sign.
-    let is_hex = text.len() == 16 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    is_hex.then(|| u64::from_str_radix(text, 16).ok())?
+    parse_hex(headers.get(name)?.to_str().ok()?)
 }
 
 pub fn cluster_id(headers: &HeaderMap) -> Option<ClusterId> {

@@ -69,7 +69,6 @@ mod tasks;
 #[cfg(test)]
 mod tests;
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;

@@ -134,17 +134,14 @@ async fn send_block(blocks: &mpsc::Sender<Bytes>, block: BytesMut) -> Result<boo
 
 /// Returns the next bytes of a body, or `None` at its end.
 async fn read_chunk(body: &mut Incoming) -> Result<Option<Bytes>, RequestError> {
-    loop {
-        let part = timeout(STALL_TIMEOUT, body.frame()).await;
-        return match part.map_err(|_| RequestError::Malformed("timed out reading the body"))? {
-            Some(Ok(part)) => match part.into_data() {
-                Ok(bytes) => Ok(Some(bytes)),
-                Err(_trailers) => continue,
-            },
-            Some(Err(_)) => Err(RequestError::Malformed("the body is incomplete")),
-            None => Ok(None),
-        };
+    let timed_out = |_| RequestError::Malformed("timed out reading the body");
+    while let Some(part) = timeout(STALL_TIMEOUT, body.frame()).await.map_err(timed_out)? {
+        let part = part.map_err(|_| RequestError::Malformed("the body is incomplete"))?;
+        if let Ok(bytes) = part.into_data() {
+            return Ok(Some(bytes));
+        }
     }
+    Ok(None)
 }
 
 /// Writes all blocks. The file may be incomplete when the channel closes.

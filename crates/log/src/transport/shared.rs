@@ -48,36 +48,25 @@ pub struct Shared {
 
 impl Shared {
     pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
-        let Settings {
-            id,
-            bootstrap_hash,
-            process,
-            cluster_id,
-            replaces,
-            urls,
-            inbound_peers,
-            tls,
-            metrics,
-            snapshots,
-        } = settings;
+        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, .. } = settings;
         let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
         cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
         let (reversed_in, reversed) = mpsc::channel(1);
         Arc::new(Shared {
             identity,
-            metrics,
+            metrics: settings.metrics,
             events: EventSender::new(events),
             known_peers: KnownPeers::default(),
             tasks: Tasks::new(stop),
-            snapshot_files: snapshots,
+            snapshot_files: settings.snapshots,
             connections: Gauge::default(),
             reversed: (reversed_in, Mutex::new(reversed)),
             body_bytes: Semaphore::new(BODY_BYTES_MAX),
             snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
             leader: AtomicU64::new(0),
-            inbound_peers,
-            tls,
+            inbound_peers: settings.inbound_peers,
+            tls: settings.tls,
         })
     }
 

@@ -1,7 +1,5 @@
 //! The tasks of the transport.
 
-use std::future::Future;
-
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -11,6 +11,7 @@ use raftkv_net::rare_paths::Threshold;
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::record::seal_frame;
+use crate::cluster::parse_hex;
 
 /// The minimum WAL segment size: 16 MiB, twice the maximum frame length.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
@@ -262,11 +263,7 @@ pub fn draft_path(dir: &Path) -> PathBuf {
 /// Returns the IDs of the segments in a directory, lowest first.
 pub fn ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, Error> {
     let names = disk.list(dir)?;
-    let id = |name: &String| {
-        let hex = name.strip_suffix(SUFFIX).filter(|hex| hex.len() == 16)?;
-        u64::from_str_radix(hex, 16).ok()
-    };
-    let mut ids: Vec<u64> = names.iter().filter_map(id).collect();
+    let mut ids: Vec<u64> = names.iter().filter_map(|name| parse_hex(name.strip_suffix(SUFFIX)?)).collect();
     ids.sort_unstable();
     Ok(ids)
 }

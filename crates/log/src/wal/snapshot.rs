@@ -26,7 +26,7 @@ use self::synced_appender::{Destination, Outgoing, SyncedAppender};
 use super::disk::Disk;
 use super::error::Error;
 use super::identity::SNAPSHOT_DIR;
-use crate::cluster::{BOOTSTRAP, LogPosition};
+use crate::cluster::{BOOTSTRAP, LogPosition, parse_hex};
 
 const SUFFIX: &str = ".snap";
 /// The suffix of a file that is being written or received.
@@ -163,10 +163,9 @@ impl Snapshots {
     /// Returns the position of every snapshot, lowest index first.
     pub fn list(&self) -> Result<Vec<LogPosition>, Error> {
         let names = self.disk.list(&self.dir)?;
-        let hex = |digits: &str| u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 16);
         let parse = |name: &String| {
             let (term, index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
-            Some(LogPosition { index: hex(index)?, term: hex(term)? })
+            Some(LogPosition { index: parse_hex(index)?, term: parse_hex(term)? })
         };
         let mut found: Vec<LogPosition> = names.iter().filter_map(parse).collect();
         found.sort_unstable_by_key(|snapshot| (snapshot.index, snapshot.term));

@@ -1,7 +1,6 @@
 //! The sending end of a stream: the response body from which a peer reads this member's messages.
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
