@@ -127,6 +127,7 @@ struct Round {
 }
 
 /// The pending membership changes of this member.
+#[derive(Default)]
 pub struct Changes {
     id: u64,
     boot: u64,
@@ -147,18 +148,7 @@ pub struct Changes {
 impl Changes {
     /// `applied` holds the changes that were replayed at startup.
     pub fn new(id: u64, boot: u64, applied: VecDeque<(RequestId, u64)>) -> Self {
-        Changes {
-            id,
-            boot,
-            last_counter: 0,
-            waiting: VecDeque::new(),
-            in_flight: None,
-            applied,
-            rounds: BTreeMap::new(),
-            liveness_check: LivenessCheck::default(),
-            last_up: BTreeMap::new(),
-            forwards: JoinSet::new(),
-        }
+        Changes { id, boot, applied, ..Changes::default() }
     }
 
     /// Accepts a change from a local client.

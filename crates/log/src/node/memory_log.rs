@@ -25,7 +25,7 @@ const RESERVED_MAX: usize = 512;
 const ENTRY_BYTES: u64 = (size_of::<Entry>() + size_of::<Entry>() / 2) as u64;
 
 /// Entries that follow a known index and term.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct MemoryLog {
     /// The position just before the first retained entry.
     start: LogPosition,
@@ -59,17 +59,7 @@ impl MemoryLog {
     /// Creates a log of contiguous `entries` after `start`. `conf_state` is the membership as of
     /// the last applied entry.
     pub fn new(start: LogPosition, conf_state: ConfState, hard_state: HardState, entries: Vec<Entry>) -> Self {
-        let mut log = MemoryLog {
-            start,
-            entries: VecDeque::with_capacity(entries.len()),
-            start_bytes: 0,
-            start_hash: 0,
-            dropped: 0,
-            appended: 0,
-            appended_bytes: 0,
-            hard_state,
-            conf_state,
-        };
+        let mut log = MemoryLog { start, hard_state, conf_state, ..MemoryLog::default() };
         log.extend(entries);
         log
     }

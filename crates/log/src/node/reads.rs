@@ -25,6 +25,7 @@ const READS_MAX: usize = 65_536;
 const WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The pending reads, in arrival order.
+#[derive(Default)]
 pub struct Reads {
     node: u64,
     boot: u64,
@@ -52,15 +53,7 @@ struct Waiting {
 
 impl Reads {
     pub fn new(node: u64, boot: u64) -> Self {
-        Reads {
-            node,
-            boot,
-            waiting: VecDeque::new(),
-            last_request: 0,
-            open: None,
-            timer: Timer::default(),
-            confirmed: VecDeque::new(),
-        }
+        Reads { node, boot, ..Reads::default() }
     }
 
     pub fn len(&self) -> usize {

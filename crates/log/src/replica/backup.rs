@@ -21,17 +21,7 @@ pub struct Backup {
 impl Backup {
     pub(super) fn new(copy: StateCopy, write_data: WriteSnapshot, checks: Arc<StateChecks>) -> Self {
         let StateCopy { index, term, cluster_id, command_format, members, .. } = copy;
-        let voters = members.iter().map(|member| member.id).collect();
-        let meta = Meta {
-            index,
-            term,
-            cluster_id,
-            command_format,
-            voters,
-            initial_members: members.clone(),
-            members,
-            ..Meta::default()
-        };
+        let meta = Meta { index, term, cluster_id, command_format, ..Meta::bootstrap(&members) };
         Backup { meta, write_data, checks }
     }
 

@@ -158,6 +158,7 @@ struct Scanner {
 }
 
 /// The result of reading one segment.
+#[derive(Default)]
 struct Scan {
     /// Offset after the last valid frame.
     tail: u64,
@@ -192,13 +193,7 @@ impl Scanner {
     /// Applies the valid frames from the start of a segment.
     fn scan_frames(&mut self, path: &Path, segment: &mut OpenedSegment) -> Result<Scan, Error> {
         let frames = &mut segment.frames;
-        let mut scan = Scan {
-            tail: frames.tail(),
-            last_frame: None,
-            next_sequence: segment.header.first_sequence,
-            last_index: 0,
-            is_reset: false,
-        };
+        let mut scan = Scan { tail: frames.tail(), next_sequence: segment.header.first_sequence, ..Scan::default() };
         while let Some(frame) = frames.next()? {
             if frame.sequence != scan.next_sequence {
                 let why = format!("found frame {}, expected frame {}", frame.sequence, scan.next_sequence);

@@ -22,7 +22,7 @@ use crate::wal::snapshot::Meta;
 const EVICTED_MAX: usize = 64;
 
 /// The membership as this node knows it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Members {
     id: u64,
     /// The first cluster ID in the log wins.
@@ -72,21 +72,10 @@ impl Members {
         let process = |directory_id| Process { directory_id, ..Process::default() };
         let mut members = Members {
             id,
-            cluster_id: None,
             initial_members: meta.initial_members.clone(),
-            members: BTreeMap::new(),
-            address_book: AddressBook::default(),
-            voters: BTreeSet::new(),
-            held: BTreeSet::new(),
-            removed: BTreeSet::new(),
-            evicted: Vec::new(),
             processes: directory_ids.into_iter().map(|(id, directory_id)| (id, process(directory_id))).collect(),
-            logged: BTreeMap::new(),
-            unwritten_directory_ids: BTreeMap::new(),
-            command_format: 0,
-            rejected: BTreeMap::new(),
-            unlisted_peers: BTreeSet::new(),
             vote_guard: VoteGuard::new(id, fresh),
+            ..Members::default()
         };
         members.restore(meta);
         members
