@@ -83,7 +83,8 @@ impl DiskError {
     }
 }
 
-fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
+/// Returns a function that adds the operation and the path to an I/O error.
+pub fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DiskError {
     move |source| DiskError { operation, path: path.to_owned(), source }
 }
 

@@ -9,7 +9,7 @@
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use super::disk::{Disk, DiskError, create_private_dir, read_all};
+use super::disk::{Disk, create_private_dir, failed, read_all};
 use super::error::Error;
 use super::segment;
 use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
@@ -36,10 +36,6 @@ impl Lock {
     /// Creates the data directory if it is missing, and locks it. This always uses the real file
     /// system.
     pub fn take(data_dir: &Path) -> Result<Lock, Error> {
-        let failed = |operation, path: &Path| {
-            let path = path.to_owned();
-            move |source| Error::Disk(DiskError { operation, path, source })
-        };
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
         let path = data_dir.join(LOCK);
         let file = File::options().create(true).truncate(false).write(true).open(&path);
@@ -47,7 +43,7 @@ impl Lock {
         match file.try_lock() {
             Ok(()) => Ok(Lock { _file: file }),
             Err(TryLockError::WouldBlock) => Err(Error::Locked(data_dir.to_owned())),
-            Err(TryLockError::Error(source)) => Err(failed("lock", &path)(source)),
+            Err(TryLockError::Error(source)) => Err(failed("lock", &path)(source).into()),
         }
     }
 }

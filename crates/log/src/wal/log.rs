@@ -11,15 +11,14 @@ use parking_lot::Mutex;
 use raft::eraftpb::HardState;
 
 use super::disk::{Disk, DiskFile};
-use super::entries::Entries;
 use super::error::Error;
 use super::record::{self, FRAME_BYTES_MAX};
 use super::recovery;
+use super::replay::Replay;
 use super::segment::{self, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
 use super::spare::Spare;
-use super::terms::Terms;
 use super::{Append, FreeSpace, Options, Recovered};
-use crate::cluster::{BOOTSTRAP, LogPosition, Member};
+use crate::cluster::{LogPosition, Member};
 use crate::metrics::Metrics;
 
 /// An open log. It blocks on the disk, so [`Writer`](super::writer::Writer) runs it on its own
@@ -55,6 +54,19 @@ struct Checkpoint {
     /// The entry before the first one in the log.
     base: LogPosition,
     last_index: u64,
+}
+
+impl Checkpoint {
+    fn of(replay: &Replay) -> Self {
+        Checkpoint {
+            initial_members: replay.initial_members.clone().expect("recovery checks that the bootstrap record exists"),
+            boot: replay.boot,
+            hard_state: Some(replay.hard_state()),
+            directory_ids: replay.directory_ids.clone(),
+            base: replay.base.expect("recovery checks that the log has a beginning"),
+            last_index: replay.last_index(),
+        }
+    }
 }
 
 /// Statistics for other threads.
@@ -111,24 +123,9 @@ impl Wal {
         active.write(&mut frame)?;
         active.publish(disk.as_ref(), &options.dir)?;
 
-        let checkpoint = Checkpoint {
-            initial_members: initial_members.to_vec(),
-            boot: now_micros,
-            hard_state: None,
-            directory_ids: BTreeMap::new(),
-            base: BOOTSTRAP,
-            last_index: BOOTSTRAP.index,
-        };
-        let recovered = Recovered {
-            initial_members: initial_members.to_vec(),
-            boot: now_micros,
-            hard_state: HardState::default(),
-            entries: Entries::new(disk.clone(), &options.dir, FIRST_ID..=FIRST_ID, Terms::default()),
-            directory_ids: BTreeMap::new(),
-            compacted: None,
-            cut_bytes: 0,
-            segments: 1,
-        };
+        let replay = Replay { initial_members: Some(initial_members.to_vec()), boot: now_micros, ..Replay::new(true) };
+        let checkpoint = Checkpoint { hard_state: None, ..Checkpoint::of(&replay) };
+        let recovered = Recovered::new(replay, disk.clone(), &options.dir, FIRST_ID..=FIRST_ID);
         let wal = Wal::new(disk, options, metrics, VecDeque::new(), active, spare, checkpoint);
         wal.count_write(frame.len());
         Ok((wal, recovered))
@@ -160,35 +157,15 @@ impl Wal {
         found.active.sync()?;
 
         let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
-        let replay = found.replay;
-        let last_index = replay.last_index();
-        let hard_state = replay.hard_state();
-        let initial_members = replay.initial_members.expect("recovery checks that the bootstrap record exists");
-        let base = replay.base.expect("recovery checks that the log has a beginning");
-        let checkpoint = Checkpoint {
-            initial_members: initial_members.clone(),
-            boot: now_micros.max(replay.boot.saturating_add(1)),
-            hard_state: Some(hard_state.clone()),
-            directory_ids: replay.directory_ids.clone(),
-            base,
-            last_index,
-        };
+        found.replay.boot = now_micros.max(found.replay.boot.saturating_add(1));
+        let checkpoint = Checkpoint::of(&found.replay);
         let first = found.closed.front().map_or(found.active.header.id, |oldest| oldest.id);
-        let entries = Entries::new(disk.clone(), &options.dir, first..=found.active.header.id, replay.entries);
+        let recovered = Recovered::new(found.replay, disk.clone(), &options.dir, first..=found.active.header.id);
         let mut wal = Wal::new(disk, options, metrics, found.closed, found.active, spare, checkpoint);
         wal.begin_frame();
         record::put_boot(&mut wal.frame, wal.checkpoint.boot);
         wal.flush()?;
-        let recovered = Recovered {
-            initial_members,
-            boot: wal.checkpoint.boot,
-            hard_state,
-            entries,
-            directory_ids: replay.directory_ids,
-            compacted: Some(base).filter(|base| *base != BOOTSTRAP),
-            cut_bytes: found.cut_bytes,
-            segments: wal.closed.len() + 1,
-        };
+        let recovered = Recovered { cut_bytes: found.cut_bytes, segments: wal.closed.len() + 1, ..recovered };
         wal.stats.cut_bytes.store(recovered.cut_bytes, Ordering::Relaxed);
         Ok((wal, recovered))
     }

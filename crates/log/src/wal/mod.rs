@@ -47,6 +47,7 @@ mod tests;
 pub mod writer;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -56,6 +57,7 @@ use self::disk::Disk;
 pub use self::entries::Entries;
 pub use self::error::Error;
 pub use self::log::Wal;
+use self::replay::Replay;
 pub use self::scrubber::Scrubber;
 pub use self::segment::SEGMENT_BYTES_MIN;
 use crate::cluster::{BOOTSTRAP, LogPosition, Member};
@@ -121,21 +123,24 @@ impl Recovered {
         let ids = segment::ids(disk.as_ref(), dir)?;
         let (replay, corruption) = match recovery::recover(disk.as_ref(), dir) {
             Ok(whole) => (whole.replay, None),
-            Err(corruption) => (recovery::read_until_corruption(disk.as_ref(), dir, &ids).0, Some(corruption)),
+            Err(corruption) => (recovery::read_until_corruption(disk.as_ref(), dir, &ids), Some(corruption)),
         };
-        let first = ids.first().copied().unwrap_or(1);
-        let last = ids.last().copied().unwrap_or(0);
-        let recovered = Recovered {
-            initial_members: replay.initial_members.clone().unwrap_or_default(),
+        let segments = ids.first().copied().unwrap_or(1)..=ids.last().copied().unwrap_or(0);
+        Ok((Recovered { segments: ids.len(), ..Recovered::new(replay, disk, dir, segments) }, corruption))
+    }
+
+    /// Describes the log in `segments`, whose records `replay` has read.
+    fn new(replay: Replay, disk: Arc<dyn Disk>, dir: &Path, segments: RangeInclusive<u64>) -> Self {
+        Recovered {
             boot: replay.boot,
             hard_state: replay.hard_state(),
+            initial_members: replay.initial_members.unwrap_or_default(),
             compacted: replay.base.filter(|base| *base != BOOTSTRAP),
-            entries: Entries::new(disk, dir, first..=last, replay.entries),
+            entries: Entries::new(disk, dir, segments, replay.entries),
             directory_ids: replay.directory_ids,
             cut_bytes: 0,
-            segments: ids.len(),
-        };
-        Ok((recovered, corruption))
+            segments: 1,
+        }
     }
 }
 

@@ -162,28 +162,19 @@ pub fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
 }
 
 pub fn put_hard_state(out: &mut Vec<u8>, state: &HardState) {
-    put_header(out, KIND_HARD_STATE, 24);
-    put_u64(out, state.term);
-    put_u64(out, state.vote);
-    put_u64(out, state.commit);
+    put_numbers(out, KIND_HARD_STATE, &[state.term, state.vote, state.commit]);
 }
 
 pub fn put_boot(out: &mut Vec<u8>, number: u64) {
-    put_header(out, KIND_BOOT, 8);
-    put_u64(out, number);
+    put_numbers(out, KIND_BOOT, &[number]);
 }
 
 pub fn put_directory_id(out: &mut Vec<u8>, member: u64, directory_id: u64) {
-    put_header(out, KIND_DIRECTORY_ID, 16);
-    put_u64(out, member);
-    put_u64(out, directory_id);
+    put_numbers(out, KIND_DIRECTORY_ID, &[member, directory_id]);
 }
 
 pub fn put_compacted(out: &mut Vec<u8>, index: u64, term: u64, last: u64) {
-    put_header(out, KIND_COMPACTED, 24);
-    put_u64(out, index);
-    put_u64(out, term);
-    put_u64(out, last);
+    put_numbers(out, KIND_COMPACTED, &[index, term, last]);
 }
 
 /// Appends the initial members as JSON, as in the snapshot metadata.
@@ -191,6 +182,11 @@ pub fn put_bootstrap(out: &mut Vec<u8>, initial_members: &[Member]) {
     let initial_members = serde_json::to_vec(initial_members).expect("members are valid JSON");
     put_header(out, KIND_BOOTSTRAP, initial_members.len());
     out.extend_from_slice(&initial_members);
+}
+
+fn put_numbers(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
+    put_header(out, kind, size_of_val(numbers));
+    numbers.iter().for_each(|number| put_u64(out, *number));
 }
 
 fn put_header(out: &mut Vec<u8>, kind: u8, len: usize) {

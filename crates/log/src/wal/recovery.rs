@@ -39,9 +39,8 @@ pub struct RecoveredLog {
 /// Reads all segments in `dir`.
 pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     let ids = segment::ids(disk, dir)?;
-    let (first, last) = match (ids.first(), ids.last()) {
-        (Some(first), Some(last)) => (*first, *last),
-        _ => return Err(corrupt(dir, 0, "the directory contains no segments")),
+    let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else {
+        return Err(corrupt(dir, 0, "the directory contains no segments"));
     };
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         return Err(corrupt(&segment::path(dir, pair[0] + 1), 0, "this segment in the middle of the log is missing"));
@@ -80,33 +79,21 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         Some(start) => Some((start, read(file.as_ref(), start, scan.tail)?)),
         None => None,
     };
-    Ok(RecoveredLog {
-        replay,
-        closed,
-        active: Segment::resume(file, header, scan.tail, scan.next_sequence, scan.last_index),
-        last_frame,
-        cut_bytes,
-    })
+    let active = Segment::resume(file, header, scan.tail, scan.next_sequence, scan.last_index);
+    Ok(RecoveredLog { replay, closed, active, last_frame, cut_bytes })
 }
 
-/// Replays the segments up to the first corruption, which it also returns. The oldest segments may
-/// be missing.
-pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> (Replay, Option<Error>) {
+/// Replays the segments up to the first corruption. The oldest segments may be missing.
+pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> Replay {
     let replay = Replay::new(ids.first() == Some(&FIRST_ID));
     let mut scanner = Scanner { replay, closed: VecDeque::new(), previous: None };
-    let mut last = None;
-    for id in ids {
+    let consecutive = ids.chunk_by(|id, next| id + 1 == *next).next().unwrap_or_default();
+    for id in consecutive {
         let path = segment::path(dir, *id);
-        if last.is_some_and(|last| last + 1 != *id) {
-            return (scanner.replay, Some(corrupt(&path, 0, "the segment before this one is missing")));
-        }
-        match scanner.scan_segment(disk, &path, *id) {
-            Ok((_, scan)) => scanner.previous = Some((path, scan)),
-            Err(error) => return (scanner.replay, Some(error)),
-        }
-        last = Some(*id);
+        let Ok((_, scan)) = scanner.scan_segment(disk, &path, *id) else { break };
+        scanner.previous = Some((path, scan));
     }
-    (scanner.replay, None)
+    scanner.replay
 }
 
 /// Checks that a segment has all frames before the sequence number `end`. Returns its first one.

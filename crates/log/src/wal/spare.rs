@@ -9,8 +9,10 @@
 //! Both hold the lock while they rename the file. A file named `spare` is always complete.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+
+use parking_lot::Mutex;
 
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
@@ -66,7 +68,7 @@ impl Spare {
 
     /// Takes the spare, if it is ready, and renames it to the name of an unpublished segment.
     pub fn take(&self) -> Result<Option<Box<dyn DiskFile>>, Error> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if *state != SpareState::Ready {
             return Ok(None);
         }
@@ -83,7 +85,7 @@ impl Spare {
     /// Turns an old segment into the spare, or removes it if there is already one. The caller syncs
     /// the directory.
     pub fn recycle(&self, old_segment: &Path) -> Result<(), Error> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if *state == SpareState::Absent && self.disk.size(old_segment)? == Some(self.segment_bytes) {
             self.disk.rename(old_segment, &self.dir.join(NAME))?;
             self.set_state(&mut state, SpareState::Ready);
@@ -98,14 +100,14 @@ impl Spare {
     /// Preallocates a spare if there is none.
     pub fn prepare(&self) -> Result<(), Error> {
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if *state != SpareState::Absent {
                 return Ok(());
             }
             self.set_state(&mut state, SpareState::Preparing);
         }
         let reserved = self.reserve();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let result = reserved.and_then(|()| {
             self.disk.rename(&self.dir.join(PREPARED), &self.dir.join(NAME))?;
             Ok(self.disk.sync_dir(&self.dir)?)
@@ -175,10 +177,6 @@ impl Spare {
     fn set_state(&self, state: &mut SpareState, to: SpareState) {
         *state = to;
         self.ready.store(to == SpareState::Ready, Ordering::Relaxed);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SpareState> {
-        self.state.lock().expect("no thread panics while it holds the lock")
     }
 }
 

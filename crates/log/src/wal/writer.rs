@@ -81,7 +81,6 @@ impl Writer {
             queued_bytes: queued_bytes.clone(),
             current_write: current_write.clone(),
             writes: 0,
-            metrics: metrics.clone(),
             free_space: FreeSpace::Ok,
             spare_requests,
             spare_requested_at: 0,

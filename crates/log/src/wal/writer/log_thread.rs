@@ -7,7 +7,6 @@ use std::sync::mpsc::Sender;
 use raftkv_net::rare_paths::Threshold;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use crate::metrics::Metrics;
 use crate::wal::segment::{FIRST_ID, HEADER_BYTES};
 use crate::wal::{Append, Error, FreeSpace, Wal};
 
@@ -26,7 +25,6 @@ pub struct LogThread {
     pub current_write: Arc<AtomicU64>,
     /// The number of writes started so far.
     pub writes: u64,
-    pub metrics: Arc<Metrics>,
     /// The last reported value.
     pub free_space: FreeSpace,
     /// Requests a spare segment from the spare thread.
@@ -62,7 +60,7 @@ impl LogThread {
     /// the log was closed or has failed.
     pub fn iterate(&mut self, work: Work) -> bool {
         let (batch_bytes, next) = self.collect_batch(work);
-        if let Err(error) = self.write_batch(batch_bytes).and_then(|()| self.compact(&next)) {
+        if let Err(error) = self.write_batch(batch_bytes).and_then(|()| self.compact(next.as_ref())) {
             tracing::error!(%error, "the log failed");
             (self.events)(Event::Failed(error));
             return false;
@@ -71,12 +69,12 @@ impl LogThread {
             self.free_space = self.wal.free_space();
             (self.events)(Event::FreeSpace(self.free_space));
         }
-        !matches!(next, Next::Close)
+        !matches!(next, Some(Work::Close))
     }
 
     /// Collects queued appends into the batch, up to its maximum size or the first command that
     /// must come after them. Returns the size of the batch and that command.
-    fn collect_batch(&mut self, first: Work) -> (u64, Next) {
+    fn collect_batch(&mut self, first: Work) -> (u64, Option<Work>) {
         self.batch.clear();
         let mut bytes = 0;
         let mut work = first;
@@ -86,18 +84,16 @@ impl LogThread {
                     bytes += append.size_bytes();
                     self.batch.push(append);
                 }
-                Work::Compact { index, term } => return (bytes, Next::Compact { index, term }),
-                Work::RetireSegments => return (bytes, Next::RetireSegments),
+                Work::Compact { .. } | Work::RetireSegments | Work::Close => return (bytes, Some(work)),
                 Work::CheckSpace => {}
                 Work::NeedSpare => self.request_spare(),
-                Work::Close => return (bytes, Next::Close),
             }
             if bytes >= BATCH_BYTES_MAX.get() {
-                return (bytes, Next::Continue);
+                return (bytes, None);
             }
             match self.queue.try_recv() {
                 Ok(queued) => work = queued,
-                Err(_) => return (bytes, Next::Continue),
+                Err(_) => return (bytes, None),
             }
         }
     }
@@ -109,7 +105,7 @@ impl LogThread {
         };
         self.wal.append(&self.batch)?;
         let queued = self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed) - batch_bytes;
-        self.metrics.wal_queued_bytes.set(queued.cast_signed());
+        self.wal.metrics.wal_queued_bytes.set(queued.cast_signed());
         (self.events)(Event::Persisted { number });
         if self.wal.active.header.id == FIRST_ID || self.is_quarter_full() {
             self.request_spare();
@@ -117,11 +113,11 @@ impl LogThread {
         Ok(())
     }
 
-    fn compact(&mut self, next: &Next) -> Result<(), Error> {
+    fn compact(&mut self, next: Option<&Work>) -> Result<(), Error> {
         match next {
-            Next::Compact { index, term } => self.wal.compact(*index, *term),
-            Next::RetireSegments => self.wal.retire_segments(),
-            Next::Continue | Next::Close => Ok(()),
+            Some(Work::Compact { index, term }) => self.wal.compact(*index, *term),
+            Some(Work::RetireSegments) => self.wal.retire_segments(),
+            _ => Ok(()),
         }
     }
 
@@ -166,13 +162,5 @@ pub enum Work {
     CheckSpace,
     /// Request a spare segment: the free space is too small for the next appends.
     NeedSpare,
-    Close,
-}
-
-/// What the thread does after it has written a batch.
-enum Next {
-    Continue,
-    Compact { index: u64, term: u64 },
-    RetireSegments,
     Close,
 }
