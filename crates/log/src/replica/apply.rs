@@ -20,30 +20,20 @@ use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_stat
 const SLICE_WRITES: Threshold = Threshold { normal: 512, tiny: 2 };
 
 /// A read-only handle on the state. Clones are cheap.
+pub type View<S> = Arc<SharedState<S>>;
+
+/// What the applier shares with the readers of the state.
 #[derive(Debug)]
-pub struct View<S> {
-    state: Arc<RwLock<S>>,
-    cluster_id: Arc<OnceLock<ClusterId>>,
-    is_joining: Arc<AtomicBool>,
+pub struct SharedState<S> {
+    state: RwLock<S>,
+    cluster_id: OnceLock<ClusterId>,
+    is_joining: AtomicBool,
     changes: watch::Receiver<()>,
     pub(super) clock: Arc<Clock>,
     pub(super) checks: Arc<StateChecks>,
 }
 
-impl<S> Clone for View<S> {
-    fn clone(&self) -> Self {
-        View {
-            state: self.state.clone(),
-            cluster_id: self.cluster_id.clone(),
-            is_joining: self.is_joining.clone(),
-            changes: self.changes.clone(),
-            clock: self.clock.clone(),
-            checks: self.checks.clone(),
-        }
-    }
-}
-
-impl<S> View<S> {
+impl<S> SharedState<S> {
     /// Returns the state as of the last batch applied. Hold it briefly: writes wait meanwhile.
     pub fn state(&self) -> RwLockReadGuard<'_, S> {
         // A poisoned lock means that `apply` panicked, which ends the process. Until then, readers
@@ -102,14 +92,14 @@ impl<S: StateMachine> Applier<S> {
         let (changed, changes) = watch::channel(());
         let clock = Arc::<Clock>::default();
         clock.on_applied(0, state.last_entry_time());
-        let view = View {
-            state: Arc::new(RwLock::new(state)),
-            cluster_id: Arc::default(),
-            is_joining: Arc::default(),
+        let view = Arc::new(SharedState {
+            state: RwLock::new(state),
+            cluster_id: OnceLock::new(),
+            is_joining: AtomicBool::new(false),
             changes,
             clock,
             checks: Arc::default(),
-        };
+        });
         Applier { view, seen: Mutex::default(), changed }
     }
 
@@ -119,8 +109,8 @@ impl<S: StateMachine> Applier<S> {
 
     /// Returns the state. No [`View`] of it may exist.
     pub(super) fn into_state(self) -> S {
-        let state = Arc::into_inner(self.view.state).expect("the state has no readers");
-        state.into_inner().unwrap_or_else(PoisonError::into_inner)
+        let view = Arc::into_inner(self.view).expect("the state has no readers");
+        view.state.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the cluster ID. Later calls have no effect.

@@ -321,7 +321,7 @@ impl DataDir {
             None => (Meta { cluster_id: identity.cluster_id, ..Meta::bootstrap(&recovered.initial_members) }, 0),
         };
         meta.cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
-        let mut replay = self.replay(identity, recovered, &meta, snapshot_bytes);
+        let mut replay = Replay::new(identity.member, recovered, &meta, snapshot_bytes, self.policy.clone());
         let mut logged = Instant::now();
         let last = recovered.entries.last();
         for entry in recovered.entries.read() {
@@ -353,15 +353,7 @@ impl DataDir {
         // After a crash before this copy, the next start creates the unused log again.
         identity.save(disk.as_ref(), &self.log().dir)?;
         let snapshots = Arc::new(Snapshots::open(disk, &self.path)?.checked_by(Applier::<S>::check_snapshot));
-        let meta = Meta { cluster_id, ..Meta::bootstrap(initial_members) };
-        let applier = Applier::new(S::initial(meta.index));
-        cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
-        let replay = self.replay(&identity, &recovered, &meta, 0);
-        applier.set_joining(replay.is_joining());
+        let (meta, replay, applier) = self.restore(&identity, &recovered, &snapshots, None)?;
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
-    }
-
-    fn replay(&self, identity: &Identity, recovered: &Recovered, meta: &Meta, snapshot_bytes: u64) -> Replay {
-        Replay::new(identity.member, recovered, meta, snapshot_bytes, self.policy.clone())
     }
 }

@@ -139,7 +139,6 @@ async fn run(
 /// A member that is ready to start: its data directory is open, and its peers can connect.
 pub struct Prepared<S> {
     options: Options,
-    metrics: Arc<Metrics>,
     /// Nothing else may use the directory until the last task of this member has ended.
     lock: Arc<Lock>,
     data_dir: DataDir,
@@ -174,7 +173,7 @@ impl<S: StateMachine> Prepared<S> {
             path: options.data_dir.clone(),
             segment_bytes: options.segment_bytes,
             policy: options.snapshots.clone(),
-            metrics: metrics.clone(),
+            metrics,
             _lock: Some(lock.clone()),
         };
         let environment = RealEnvironment::new(&options.startup, options.tls.clone());
@@ -183,7 +182,6 @@ impl<S: StateMachine> Prepared<S> {
         let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
         Ok(Prepared {
             options,
-            metrics,
             lock,
             data_dir,
             started,
@@ -229,7 +227,7 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
-        let Prepared { options, metrics, lock, data_dir, started, environment, profile, raft_runtime } = self;
+        let Prepared { options, lock, data_dir, started, environment, profile, raft_runtime } = self;
         let Started { opened, members, own_urls, monitor } = started;
         let Identity { member: id, bootstrap_hash, .. } = opened.identity;
         info!(
@@ -241,7 +239,7 @@ impl<S: StateMachine> Prepared<S> {
         );
         let seed = getrandom::u64().map_err(wal::Error::Random)?;
         let Options { tick, election_ticks, request_timeout, dead_voter_timeout, leader_priority, tls, .. } = options;
-        let defaults = WireOptions::new(&opened, profile, seed, metrics.clone());
+        let defaults = WireOptions::new(&opened, profile, seed, data_dir.metrics.clone());
         let node = node::Settings {
             tick,
             election_ticks,
@@ -260,7 +258,7 @@ impl<S: StateMachine> Prepared<S> {
             inbound_peers: environment.inbound_peers.clone(),
             tls: tls.clone(),
             snapshots: opened.snapshots.clone(),
-            metrics,
+            metrics: data_dir.metrics.clone(),
         };
         let Wired { handle, node, commits, applier } = wire(
             opened,

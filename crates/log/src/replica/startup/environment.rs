@@ -61,9 +61,7 @@ type Bound = Option<(Vec<PeerUrl>, StartupPort)>;
 /// The environment of a real process.
 #[derive(Clone)]
 pub struct RealEnvironment {
-    listen: Option<String>,
-    listed: Vec<Member>,
-    join: Vec<PeerUrl>,
+    flags: Startup,
     tls: Tls,
     pub inbound_peers: InboundPeers,
     bound: Arc<Mutex<Bound>>,
@@ -71,14 +69,7 @@ pub struct RealEnvironment {
 
 impl RealEnvironment {
     pub fn new(flags: &Startup, tls: Tls) -> Self {
-        RealEnvironment {
-            listen: flags.listen.clone(),
-            listed: flags.members.clone(),
-            join: flags.join.clone().unwrap_or_default(),
-            tls,
-            inbound_peers: InboundPeers::default(),
-            bound: Arc::default(),
-        }
+        RealEnvironment { flags: flags.clone(), tls, inbound_peers: InboundPeers::default(), bound: Arc::default() }
     }
 
     /// Passes the peer port on to the transport.
@@ -94,11 +85,11 @@ impl Environment for RealEnvironment {
     }
 
     async fn listen(&self, own_urls: &[PeerUrl], report: Report) -> Result<(), StartError> {
-        let bound = self.bound.lock().take().filter(|(urls, _)| urls == own_urls || self.listen.is_some());
+        let bound = self.bound.lock().take().filter(|(urls, _)| urls == own_urls || self.flags.listen.is_some());
         let port = match bound {
             Some((_, port)) => port,
             None => {
-                let listeners = listen(self.listen.as_deref(), own_urls).await?;
+                let listeners = listen(self.flags.listen.as_deref(), own_urls).await?;
                 let port = StartupPort::serve(listeners, self.tls.clone(), report.clone(), self.inbound_peers.clone());
                 port.map_err(|source| StartError::Bind { address: own_urls[0].authority(), source })?
             }
@@ -115,9 +106,9 @@ impl Environment for RealEnvironment {
     fn trust_hosts(&self, members: &[Member]) {
         let host = |url: &PeerUrl| url.host().to_owned();
         // A join URL may name a load balancer, whose certificate must not make it a member.
-        let join = self.join.iter().filter(|_| members.is_empty());
-        let urls = members.iter().chain(&self.listed).flat_map(|member| &member.urls).chain(join);
-        self.tls.peer_names.set_hosts(urls.map(host).collect(), self.join.iter().map(host).collect());
+        let join = self.flags.join.iter().flatten().filter(|_| members.is_empty());
+        let urls = members.iter().chain(&self.flags.members).flat_map(|member| &member.urls).chain(join);
+        self.tls.peer_names.set_hosts(urls.map(host).collect(), self.flags.join.iter().flatten().map(host).collect());
     }
 
     async fn discover(self, url: PeerUrl) -> Result<Report, DiscoveryError> {
