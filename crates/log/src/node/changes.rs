@@ -142,7 +142,7 @@ pub struct Changes {
     pub liveness_check: LivenessCheck,
     /// The last tick at which this leader considered each member up, or else its first tick.
     last_up: BTreeMap<u64, u64>,
-    forwards: JoinSet<Forwarded>,
+    pub forwards: JoinSet<Forwarded>,
 }
 
 impl Changes {
@@ -303,11 +303,6 @@ impl Changes {
                 waiting.acknowledge()
             }
         }
-    }
-
-    /// Waits for the leader's response to a forwarded change.
-    pub async fn forwarded(&mut self) -> Option<Result<Forwarded, JoinError>> {
-        self.forwards.join_next().await
     }
 
     pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
@@ -526,7 +521,7 @@ impl Requester {
 }
 
 fn respond(reply: oneshot::Sender<Bytes>, response: &LeaderResponse) {
-    channel::respond(reply, serde_json::to_vec(response).expect("a response is serializable").into());
+    channel::respond(reply, to_json(response));
 }
 
 #[cfg(test)]

@@ -109,15 +109,6 @@ pub struct CoreStatus {
     pub last: u64,
 }
 
-/// Why a membership change cannot be proposed now.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NotProposed {
-    /// This node is not the leader, or is transferring leadership.
-    NotLeader,
-    /// Another change is not applied yet.
-    ChangePending,
-}
-
 impl Core {
     pub fn new(start: Start) -> Self {
         let Start { id, base, applied, mut hard_state, entries, election_ticks, seed, message_bytes_max } = start;
@@ -187,7 +178,7 @@ impl Core {
 
     /// Returns the voters and learners as of the last applied entry.
     pub fn conf_state(&self) -> &ConfState {
-        self.raw.store().conf_state()
+        &self.raw.store().conf_state
     }
 
     pub fn is_member(&self, id: u64) -> bool {
@@ -349,16 +340,12 @@ impl Core {
     /// Proposes a membership change.
     ///
     /// This node must be the leader, and no other change may be pending.
-    pub fn propose_change(&mut self, change: ConfChangeV2) -> Result<(), NotProposed> {
-        let raft = &self.raw.raft;
-        if !self.is_leader() || raft.lead_transferee.is_some() {
-            return Err(NotProposed::NotLeader);
+    pub fn propose_change(&mut self, change: ConfChangeV2) -> raft::Result<()> {
+        // While another change is pending, raft would silently append an empty entry instead.
+        if !self.may_change() {
+            return Err(raft::Error::ProposalDropped);
         }
-        // Raft would accept the change and log it as an empty entry.
-        if raft.has_pending_conf() {
-            return Err(NotProposed::ChangePending);
-        }
-        self.raw.propose_conf_change(Vec::new(), change).map_err(|_| NotProposed::ChangePending)
+        self.raw.propose_conf_change(Vec::new(), change)
     }
 
     /// Whether a membership change can be proposed now.

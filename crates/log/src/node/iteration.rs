@@ -109,7 +109,7 @@ impl<A: Send + 'static> Node<A> {
             }
             // A diverged state gives wrong results. Without them, the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();
-            let reply_to = |request| self.proposals.committed(request).filter(|_| !has_diverged);
+            let reply_to = |request| self.proposals.pending.committed(request).filter(|_| !has_diverged);
             self.commits.add(entry, &mut self.members, reply_to)?;
         }
         Ok(())

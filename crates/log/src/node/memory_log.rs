@@ -40,8 +40,8 @@ pub struct MemoryLog {
     start_hash: u64,
     /// Total on-disk size of the entries appended since startup.
     appended_bytes: u64,
-    hard_state: HardState,
-    conf_state: ConfState,
+    pub hard_state: HardState,
+    pub conf_state: ConfState,
 }
 
 /// An entry and the cumulative memory size of all entries up to it since startup.
@@ -130,14 +130,6 @@ impl MemoryLog {
         self.conf_state = snapshot.get_conf_state().clone();
     }
 
-    pub fn set_conf_state(&mut self, conf_state: ConfState) {
-        self.conf_state = conf_state;
-    }
-
-    pub fn conf_state(&self) -> &ConfState {
-        &self.conf_state
-    }
-
     /// Returns the position of the last dropped entry.
     pub fn start(&self) -> LogPosition {
         self.start
@@ -164,14 +156,6 @@ impl MemoryLog {
     /// Returns the total on-disk size of the entries appended since startup.
     pub fn appended_bytes(&self) -> u64 {
         self.appended_bytes
-    }
-
-    pub fn hard_state(&self) -> &HardState {
-        &self.hard_state
-    }
-
-    pub fn set_hard_state(&mut self, hard_state: HardState) {
-        self.hard_state = hard_state;
     }
 
     /// Returns the index of the last entry.

@@ -392,7 +392,7 @@ impl<A: Send + 'static> Node<A> {
                     self.proposals.on_forwarded(done, self.now);
                     Ok(())
                 }
-                Some(done) = self.changes.forwarded() => { self.changes.on_forwarded(done, self.now); Ok(()) }
+                Some(done) = self.changes.forwards.join_next() => { self.changes.on_forwarded(done, self.now); Ok(()) }
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done),
                 () = self.proposals.group_commit.due() => Ok(()),
                 () = self.commits.notifier.due() => Ok(()),
@@ -499,7 +499,7 @@ impl<A: Send + 'static> Node<A> {
         match request {
             Request::Write { command, reply } => match self.write_rejection(|| (self.rules.space)(&command)) {
                 Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
-                None => self.proposals.accept(command, reply, deadline),
+                None => self.proposals.pending.accept(command, reply, deadline),
             },
             Request::Read { reply } if self.stop_by.is_some() => channel::respond(reply, Err(Rejection::Stopping)),
             Request::Read { reply } if self.integrity.has_diverged() => {
@@ -557,7 +557,8 @@ impl<A: Send + 'static> Node<A> {
     /// Whether the writes that are not applied yet take all the memory that the log may use.
     fn exceeds_memory(&self) -> bool {
         // Pending writes share their memory with their entries.
-        let unpublished = self.core.log_memory_bytes_after(self.commits.published()).max(self.proposals.bytes() as u64);
+        let unpublished =
+            self.core.log_memory_bytes_after(self.commits.published()).max(self.proposals.pending.bytes() as u64);
         unpublished + self.commits.backlog_bytes() as u64 > self.snapshotter.memory_bytes_max()
     }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use raftkv_net::blocking;
 use raftkv_net::rare_paths::mark_reached;
 use tokio::task::{JoinError, JoinSet};
@@ -14,7 +13,7 @@ use super::durable_log::DurableLog;
 use super::group_commit::GroupCommit;
 use super::members::Members;
 use super::pending::{Expired, Pending, Proposed};
-use crate::channel::{Rejection, RequestId, Responder, Writes};
+use crate::channel::{Rejection, Writes};
 use crate::clock::Clock;
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{ForwardError, Peers};
@@ -31,7 +30,7 @@ type Forwarded = (Vec<Proposed>, Result<Vec<Result<(), Rejection>>, ForwardError
 /// The writes that this member accepted and that have no outcome yet.
 pub struct Proposals<A> {
     id: u64,
-    pending: Pending<A>,
+    pub pending: Pending<A>,
     /// Decides when to flush a batch.
     pub group_commit: GroupCommit,
     /// Batches in flight to the leader.
@@ -59,19 +58,6 @@ impl<A> Proposals<A> {
             clock,
             metrics,
         }
-    }
-
-    pub fn len(&self) -> usize {
-        self.pending.len()
-    }
-
-    pub fn bytes(&self) -> usize {
-        self.pending.bytes()
-    }
-
-    /// Accepts a client's write, or rejects it if too many are pending.
-    pub fn accept(&mut self, command: Bytes, reply: Responder<A>, deadline: u64) {
-        self.pending.accept(command, reply, deadline);
     }
 
     /// Proposes the waiting writes if there is a leader and a group commit is due.
@@ -198,11 +184,6 @@ impl<A> Proposals<A> {
         self.not_before = now + 1;
     }
 
-    /// Returns the reply channel of a committed write if its client waits here.
-    pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
-        self.pending.committed(request)
-    }
-
     /// Tells group commit how far the log is committed.
     pub fn note_committed(&mut self) {
         self.group_commit.committed(self.pending.oldest());
@@ -247,7 +228,7 @@ mod tests {
 
     use super::super::tests::{FakePeers, new_core, new_log, settle};
     use super::*;
-    use crate::channel::{Applied, Failure, Space};
+    use crate::channel::{Applied, Failure, RequestId, Space};
     use crate::wal::FreeSpace;
     use crate::wal::snapshot::Meta;
     use crate::wal::writer::Event;
@@ -256,7 +237,7 @@ mod tests {
 
     fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        proposals.accept(vec![0; bytes].into(), reply, 5);
+        proposals.pending.accept(vec![0; bytes].into(), reply, 5);
         response
     }
 
@@ -294,7 +275,7 @@ mod tests {
             let reason = if is_full { Rejection::DiskFull } else { Rejection::Busy };
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
         }
-        assert_eq!((core.status().last, proposals.len()), (last, 0));
+        assert_eq!((core.status().last, proposals.pending.len()), (last, 0));
     }
 
     #[test]
@@ -302,7 +283,7 @@ mod tests {
         let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
         wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let (reply, mut response) = oneshot::channel();
-        proposals.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
+        proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
         propose(&mut proposals, &mut core, &mut wal, 0);
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
     }
@@ -313,7 +294,7 @@ mod tests {
         let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
         let (last, (reply, _held)) = (core.status().last, oneshot::channel());
         proposals.batch_bytes_max = 100;
-        proposals.accept(vec![1].into(), reply, 5);
+        proposals.pending.accept(vec![1].into(), reply, 5);
         let _response = write(&mut proposals, 100);
         propose(&mut proposals, &mut core, &mut wal, 0);
         assert_eq!((core.status().last, proposals.pending.waiting()), (last + 1, 1));

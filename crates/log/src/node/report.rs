@@ -48,8 +48,8 @@ impl<A: Send + 'static> Node<A> {
             snapshot: self.snapshotter.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
             queues: Queues {
-                proposals: self.proposals.len(),
-                proposed_bytes: self.proposals.bytes(),
+                proposals: self.proposals.pending.len(),
+                proposed_bytes: self.proposals.pending.bytes(),
                 reads: self.reads.len(),
                 unapplied_bytes: self.commits.backlog_bytes(),
             },

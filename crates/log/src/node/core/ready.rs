@@ -61,11 +61,11 @@ impl Core {
                 self.raw.mut_store().append(entries.clone());
             }
             if let Some(hard_state) = ready.hs() {
-                self.raw.mut_store().set_hard_state(hard_state.clone());
+                self.raw.mut_store().hard_state = hard_state.clone();
                 self.has_unwritten_hard_state = true;
             }
             if ready.must_sync() {
-                let hard_state = self.raw.store().hard_state();
+                let hard_state = &self.raw.store().hard_state;
                 let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
                 if self.written_vote != vote {
                     self.written_vote = vote;
@@ -118,7 +118,7 @@ impl Core {
 
     /// Returns the hard state if it has unwritten changes, and marks it as written.
     pub fn unwritten_hard_state(&mut self) -> Option<HardState> {
-        std::mem::take(&mut self.has_unwritten_hard_state).then(|| self.raw.store().hard_state().clone())
+        std::mem::take(&mut self.has_unwritten_hard_state).then(|| self.raw.store().hard_state.clone())
     }
 
     /// Sends messages as soon as the write with this number is durable.
@@ -203,7 +203,7 @@ impl Core {
         };
         match applied {
             Ok(conf_state) => {
-                self.raw.mut_store().set_conf_state(conf_state);
+                self.raw.mut_store().conf_state = conf_state;
                 Some(change)
             }
             Err(error) => {

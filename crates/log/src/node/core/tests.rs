@@ -547,7 +547,10 @@ fn voter_that_is_up_with_longest_log_takes_over() {
     assert!(core.transfer_leadership(|id| id != 4));
     assert_eq!(core.raw.raft.lead_transferee, Some(3));
     assert_eq!(core.propose(write(2)), Err(Rejection::NoLeader), "the next leader would lack it");
-    assert_eq!((core.may_change(), core.propose_change(ConfChangeV2::default())), (false, Err(NotProposed::NotLeader)));
+    assert_eq!(
+        (core.may_change(), core.propose_change(ConfChangeV2::default())),
+        (false, Err(raft::Error::ProposalDropped))
+    );
 }
 
 /// Until then, it may not know the previous leader's last commit.
