@@ -378,28 +378,24 @@ impl<A: Send + 'static> Node<A> {
             if self.has_stopped() || until(self) {
                 return Ok(());
             }
-            let event = tokio::select! {
+            tokio::select! {
                 biased;
-                () = &mut stopped, if self.stop_by.is_none() => { self.begin_stop(); Ok(()) }
-                _ = ticks.tick() => self.tick(),
+                () = &mut stopped, if self.stop_by.is_none() => self.begin_stop(),
+                _ = ticks.tick() => self.tick()?,
                 _ = fast_ticks.tick(), if self.election.has_fast_ticks() && !self.hung_disk.is_late() => {
                     self.election.fast_tick(&mut self.core);
-                    Ok(())
                 }
-                Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core),
-                Some(event) = self.peer_events.recv() => self.on_peer(event),
-                Some(done) = self.proposals.forwards.join_next() => {
-                    self.proposals.on_forwarded(done, self.now);
-                    Ok(())
-                }
-                Some(done) = self.changes.forwards.join_next() => { self.changes.on_forwarded(done, self.now); Ok(()) }
-                Some(done) = self.snapshotter.done() => self.on_snapshot(done),
-                () = self.proposals.group_commit.due() => Ok(()),
-                () = self.commits.notifier.due() => Ok(()),
-                () = self.reads.due() => Ok(()),
-                Some(request) = self.requests.recv() => { self.on_request(request); Ok(()) }
-            };
-            event.and_then(|()| self.drain())?;
+                Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core)?,
+                Some(event) = self.peer_events.recv() => self.on_peer(event)?,
+                Some(done) = self.proposals.forwards.join_next() => self.proposals.on_forwarded(done, self.now),
+                Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
+                Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
+                () = self.proposals.group_commit.due() => {}
+                () = self.commits.notifier.due() => {}
+                () = self.reads.due() => {}
+                Some(request) = self.requests.recv() => self.on_request(request),
+            }
+            self.drain()?;
         }
     }
 
