@@ -74,11 +74,7 @@ impl Error {
                     | StartError::OwnUrls(_),
             } => 2,
             Error::Usage(_) | Error::Tls(_) => 2,
-            Error::Start { .. }
-            | Error::Bind { .. }
-            | Error::Secured { .. }
-            | Error::Stopped(_)
-            | Error::Runtime(_) => 1,
+            _ => 1,
         }
     }
 }

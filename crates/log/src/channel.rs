@@ -249,12 +249,7 @@ impl<A> Commit<A> {
     fn size_bytes(&self) -> usize {
         match self {
             Commit::Apply { writes, .. } => writes.commands().len(),
-            Commit::Skip { .. }
-            | Commit::Identify { .. }
-            | Commit::Joined
-            | Commit::Barrier { .. }
-            | Commit::Snapshot { .. }
-            | Commit::Restore { .. } => 0,
+            _ => 0,
         }
     }
 }

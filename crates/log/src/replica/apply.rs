@@ -299,12 +299,7 @@ struct SlowCommit<S: StateMachine> {
 fn count<A>(commit: &Commit<A>) -> usize {
     match commit {
         Commit::Apply { writes, .. } => writes.count(),
-        Commit::Skip { .. }
-        | Commit::Identify { .. }
-        | Commit::Joined
-        | Commit::Barrier { .. }
-        | Commit::Snapshot { .. }
-        | Commit::Restore { .. } => 1,
+        _ => 1,
     }
 }
 

@@ -125,19 +125,11 @@ impl RequestError {
         match self {
             RequestError::NotFound => StatusCode::NOT_FOUND,
             RequestError::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
-            RequestError::Rejected(
-                PeerRejection::BootstrapMismatch
-                | PeerRejection::AnotherCluster
-                | PeerRejection::Replaced
-                | PeerRejection::WrongReceiver
-                | PeerRejection::Version
-                | PeerRejection::OtherDirectory
-                | PeerRejection::Superseded,
-            ) => StatusCode::PRECONDITION_FAILED,
             RequestError::Rejected(PeerRejection::NotAMember) => StatusCode::FORBIDDEN,
             RequestError::Rejected(PeerRejection::Removed | PeerRejection::Evicted | PeerRejection::Diverged) => {
                 StatusCode::GONE
             }
+            RequestError::Rejected(_) => StatusCode::PRECONDITION_FAILED,
             RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             RequestError::Malformed(_)
             | RequestError::Frame(_)
