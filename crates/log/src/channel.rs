@@ -216,23 +216,6 @@ pub enum Commit<A> {
     Restore { index: u64, cluster_id: Option<ClusterId>, data: Box<dyn io::Read + Send> },
 }
 
-impl<A> fmt::Debug for Commit<A> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Commit::Apply { index, term, writes, .. } => {
-                let requests: Vec<RequestId> = writes.iter().map(|(request, _)| request).collect();
-                write!(f, "Apply({index}, term {term}, {requests:?})")
-            }
-            Commit::Skip { index, term } => write!(f, "Skip({index}, term {term})"),
-            Commit::Identify { index, term, cluster_id } => write!(f, "Identify({index}, term {term}, {cluster_id})"),
-            Commit::Joined => write!(f, "Joined"),
-            Commit::Barrier { replies } => write!(f, "Barrier({} reads)", replies.len()),
-            Commit::Snapshot { .. } => write!(f, "Snapshot"),
-            Commit::Restore { index, .. } => write!(f, "Restore({index})"),
-        }
-    }
-}
-
 impl<A> Commit<A> {
     /// Returns the applied index after this commit, if the commit changes it.
     pub(crate) fn index(&self) -> Option<u64> {

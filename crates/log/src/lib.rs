@@ -121,6 +121,9 @@ pub mod status;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../testing/cluster.rs"]
 mod test_cluster;
+#[cfg(any(test, feature = "testing"))]
+#[path = "../testing/extensions.rs"]
+mod test_extensions;
 
 #[cfg(not(any(test, feature = "testing")))]
 mod channel;

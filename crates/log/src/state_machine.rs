@@ -133,12 +133,6 @@ pub struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Returns the entry that holds these writes.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn new(index: u64, term: u64, writes: &'a Writes) -> Self {
-        Entry { index, term, writes }
-    }
-
     /// Returns when the leader appended the entry, or `None` if the entry has no commands.
     pub fn time(&self) -> Option<Timestamp> {
         self.writes.stamp().map(|stamp| stamp.time)

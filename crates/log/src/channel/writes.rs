@@ -48,12 +48,6 @@ impl Writes {
         Writes { context: Bytes::new(), data: Bytes::new() }
     }
 
-    /// Returns an entry with a single write, at time 0.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn one(request: RequestId, command: Bytes) -> Self {
-        Writes::single(Stamp::default(), request, command)
-    }
-
     /// Packs writes into as few entries as possible, in order.
     pub fn pack(stamp: Stamp, mut writes: &[(RequestId, Bytes)]) -> Vec<Writes> {
         let mut packed = Vec::new();
@@ -68,7 +62,7 @@ impl Writes {
         packed
     }
 
-    fn single(stamp: Stamp, request: RequestId, command: Bytes) -> Self {
+    pub(crate) fn single(stamp: Stamp, request: RequestId, command: Bytes) -> Self {
         let mut context = [0; STAMP_BYTES + RequestId::BYTES];
         context[..STAMP_BYTES].copy_from_slice(&write_stamp(stamp));
         context[STAMP_BYTES..].copy_from_slice(&request.to_bytes());

@@ -24,12 +24,12 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::flow_control::APPENDS_MAX;
 pub use self::ready::Effects;
+#[cfg(test)]
+pub use self::tests::bootstrap;
 use super::logger;
 use super::memory_log::MemoryLog;
 use super::notice::Notice;
 use crate::channel::{Rejection, Writes};
-#[cfg(test)]
-use crate::cluster::BOOTSTRAP;
 use crate::cluster::LogPosition;
 use crate::status::{Progress, ProgressState, Role};
 
@@ -497,14 +497,6 @@ impl Core {
     pub fn appended_bytes(&self) -> u64 {
         self.raw.store().appended_bytes()
     }
-}
-
-/// Returns the synthetic snapshot that every initial member starts from.
-#[cfg(test)]
-pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {
-    let mut snapshot = SnapshotMetadata { index: BOOTSTRAP.index, term: BOOTSTRAP.term, ..SnapshotMetadata::default() };
-    snapshot.set_conf_state((voters.to_vec(), learners.to_vec()).into());
-    snapshot
 }
 
 #[cfg(test)]

@@ -56,13 +56,7 @@ impl<S> SharedState<S> {
         self.changes.clone()
     }
 
-    /// Changes the state outside of the log, as faulty memory or a bug would.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn tamper<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
-        change(&mut self.state_mut())
-    }
-
-    fn state_mut(&self) -> RwLockWriteGuard<'_, S> {
+    pub(crate) fn state_mut(&self) -> RwLockWriteGuard<'_, S> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

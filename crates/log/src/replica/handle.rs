@@ -26,12 +26,12 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 /// cheap.
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
-    pub(super) id: u64,
+    pub(crate) id: u64,
     pub(crate) requests: mpsc::Sender<Request<S::Output>>,
-    pub(super) leadership: watch::Receiver<Leadership>,
-    pub(super) view: View<S>,
-    pub(super) own_urls: Arc<[PeerUrl]>,
-    pub(super) tls: Tls,
+    pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) view: View<S>,
+    pub(crate) own_urls: Arc<[PeerUrl]>,
+    pub(crate) tls: Tls,
 }
 
 impl<S: StateMachine> Clone for Handle<S> {
@@ -48,17 +48,6 @@ impl<S: StateMachine> Clone for Handle<S> {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// Creates a handle for member 1 from the ends of its channels.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn new(
-        requests: mpsc::Sender<Request<S::Output>>,
-        leadership: watch::Receiver<Leadership>,
-        view: View<S>,
-        own_urls: Vec<PeerUrl>,
-    ) -> Self {
-        Handle { id: 1, requests, leadership, view, own_urls: own_urls.into(), tls: Tls::default() }
-    }
-
     /// Replicates a command, and returns its result once this member has applied it.
     ///
     /// If the caller drops the future, the command may still be applied.

@@ -1,7 +1,7 @@
 //! A running member: opens its data directory, connects to the others, and replicates a
 //! [`StateMachine`].
 
-mod apply;
+pub(crate) mod apply;
 mod backup;
 pub mod data_dir;
 mod disk_usage;

@@ -212,7 +212,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::super::Settings;
-    use super::super::snapshot::NoSnapshots;
+    use super::super::tests::NoSnapshots;
     use super::*;
     use crate::cluster::Process;
 

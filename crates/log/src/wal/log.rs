@@ -252,13 +252,6 @@ impl Wal {
         })
     }
 
-    /// Prepares a spare segment now. [`Writer`](super::writer::Writer) does it on another thread;
-    /// benchmarks and tests call this method.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn prepare_spare(&mut self) -> Result<(), Error> {
-        self.spare.prepare()
-    }
-
     /// Returns `Full` if the disk had no space for the last spare segment.
     pub fn free_space(&self) -> FreeSpace {
         self.spare.free_space()

@@ -83,3 +83,11 @@ impl ManualWriter {
         }
     }
 }
+
+impl Wal {
+    /// Prepares a spare segment now. [`Writer`](super::writer::Writer) does it on another thread;
+    /// benchmarks and tests call this method.
+    pub fn prepare_spare(&mut self) -> Result<(), Error> {
+        self.spare.prepare()
+    }
+}

@@ -12,9 +12,17 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType};
 
 use super::*;
 use crate::channel::RequestId;
+use crate::cluster::BOOTSTRAP;
 use crate::node::admit::admit;
 use crate::node::tests::{new_core, settle};
 use crate::wal::Append;
+
+/// Returns the synthetic snapshot that every initial member starts from.
+pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {
+    let mut snapshot = SnapshotMetadata { index: BOOTSTRAP.index, term: BOOTSTRAP.term, ..SnapshotMetadata::default() };
+    snapshot.set_conf_state((voters.to_vec(), learners.to_vec()).into());
+    snapshot
+}
 
 fn request(counter: u64) -> RequestId {
     RequestId { node: 1, boot: 1, counter }

@@ -65,14 +65,3 @@ pub trait SnapshotSink: Send {
     /// corrupt; it is removed. Any other error is a disk error.
     fn finish(self: Box<Self>) -> io::Result<LogPosition>;
 }
-
-/// The files of a member that cannot receive snapshots.
-#[cfg(test)]
-pub struct NoSnapshots;
-
-#[cfg(test)]
-impl SnapshotFiles for NoSnapshots {
-    fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-}

@@ -26,12 +26,20 @@ use tokio::time::timeout;
 use super::forward::CALL_BYTES_MAX;
 use super::frame::{Decoder, encode};
 use super::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, SNAPSHOT, STREAM};
-use super::snapshot::NoSnapshots;
 use super::*;
 use crate::metrics::Reason;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;
 const DEADLINE: Duration = Duration::from_secs(20);
+
+/// The files of a member that cannot receive snapshots.
+pub struct NoSnapshots;
+
+impl SnapshotFiles for NoSnapshots {
+    fn receive(&self) -> std::io::Result<Box<dyn SnapshotSink>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+}
 
 /// A transport with a test double of its node, which accepts all peers by default.
 struct Node {
