@@ -6,7 +6,7 @@
 
 use raftkv_http::{etcd, rest};
 use raftkv_kv::store;
-use raftkv_log::{node, transport, wal};
+use raftkv_log::internal::{node, transport, wal};
 
 /// A target's name, which is also its directory in `fuzz/corpus`, and its function.
 type Target = (&'static str, fn(&[u8]));

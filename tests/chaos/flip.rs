@@ -6,7 +6,7 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raftkv_log::wal::record::read_frame;
+use raftkv_log::internal::wal::record::read_frame;
 
 use crate::random::Random;
 

@@ -39,9 +39,9 @@ use protobuf::ProtobufEnum as _;
 use raft::eraftpb::MessageType;
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Consistency, Service};
-use raftkv_log::channel::{Change, ChangeFailure};
+use raftkv_log::internal::channel::{Change, ChangeFailure};
+use raftkv_log::internal::wal::{Options, Wal};
 use raftkv_log::status::Role;
-use raftkv_log::wal::{Options, Wal};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use raftkv_kv::Consistency;
-use raftkv_log::node::SMALL_STATE_BYTES;
-use raftkv_log::wal::disk::Disk as _;
+use raftkv_log::internal::node::SMALL_STATE_BYTES;
+use raftkv_log::internal::wal::disk::Disk as _;
 use raftkv_net::rare_paths::mark_reached;
 use tokio::task::JoinHandle;
 

@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
-use raftkv_log::channel::{Change, ChangeFailure};
-use raftkv_log::cluster::Member;
+use raftkv_log::internal::channel::{Change, ChangeFailure};
+use raftkv_log::internal::cluster::Member;
 
 use crate::clients::{self, ClientLoad};
 use crate::corruption;

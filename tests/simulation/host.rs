@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use raftkv_kv::{Service, Store};
 use raftkv_log::StartError;
-use raftkv_log::cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_log::discovery::ClusterView;
+use raftkv_log::internal::cluster::{Member, PeerUrl, bootstrap_hash};
+use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
+use raftkv_log::internal::transport::Event;
+use raftkv_log::internal::wal::disk_memory::MemoryDisk;
 use raftkv_log::metrics::Metrics;
-use raftkv_log::replica::data_dir::{DataDir, Opened};
-use raftkv_log::transport::Event;
-use raftkv_log::wal::disk_memory::MemoryDisk;
 use tokio::sync::{oneshot, watch};
 
 use crate::dns::Dns;

@@ -13,10 +13,9 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use raftkv_log::channel::{Rejection, RequestId};
-use raftkv_log::cluster::{ClusterId, LogSummary, Member, PeerUrl};
-use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{
+use raftkv_log::internal::channel::{Rejection, RequestId};
+use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl};
+use raftkv_log::internal::transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate,
 };
 use raftkv_log::wal;

@@ -14,8 +14,8 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raftkv_kv::store::{CommandResult, Page, State};
 use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
-use raftkv_log::channel::Commit;
-use raftkv_log::cluster::{BOOTSTRAP, ClusterId, LogPosition};
+use raftkv_log::internal::channel::Commit;
+use raftkv_log::internal::cluster::{BOOTSTRAP, ClusterId, LogPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::auth_model::AuthModel;
@@ -314,7 +314,7 @@ impl Oracle {
         });
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
-            let none = raftkv_log::channel::Writes::none();
+            let none = raftkv_log::internal::channel::Writes::none();
             self.apply(LogPosition { index, term: entry_term }, what.unwrap_or(&none));
             let revision = self.reference.model.revision;
             let writes = what.map_or(0, |writes| writes.count() as u64);
@@ -398,7 +398,7 @@ impl Oracle {
         self.base + self.committed.len() as u64
     }
 
-    fn apply(&mut self, position: LogPosition, writes: &raftkv_log::channel::Writes) {
+    fn apply(&mut self, position: LogPosition, writes: &raftkv_log::internal::channel::Writes) {
         let written = match self.reference.apply(position, writes) {
             Ok(written) => written,
             Err(why) => return self.fail(why),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftkv_kv::Error;
-use raftkv_log::channel::Leadership;
+use raftkv_log::internal::channel::Leadership;
 use raftkv_net::rare_paths::mark_reached;
 use tokio::time::sleep;
 

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use raftkv_kv::command::{Command, Envelope};
 use raftkv_kv::store::{CommandResult, HISTORY_BYTES_MIN, State, read_snapshot};
 use raftkv_kv::{Header, Store};
-use raftkv_log::channel::{RequestId, Writes};
-use raftkv_log::cluster::{BOOTSTRAP, LogPosition};
-use raftkv_log::replica::WINDOW_SIZE;
+use raftkv_log::internal::channel::{RequestId, Writes};
+use raftkv_log::internal::cluster::{BOOTSTRAP, LogPosition};
+use raftkv_log::internal::replica::WINDOW_SIZE;
 use raftkv_log::{Entry, StateMachine};
 
 use crate::auth_model::AuthModel;

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_kv::Store;
-use raftkv_log::node::Policy;
-use raftkv_log::replica::data_dir::{DataDir, Opened};
-use raftkv_log::replica::wiring::WireOptions;
-use raftkv_log::{Profile, node};
+use raftkv_log::Profile;
+use raftkv_log::internal::node;
+use raftkv_log::internal::node::Policy;
+use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
+use raftkv_log::internal::replica::wiring::WireOptions;
 
 use crate::faults::pick;
 

@@ -12,8 +12,8 @@ use raftkv_kv::store::{
     Cost, HISTORY_BYTES_MIN, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot,
     write_snapshot,
 };
-use raftkv_log::channel::{RequestId, Writes};
-use raftkv_log::state_machine::{Entry, StateMachine, apply_entry};
+use raftkv_log::internal::channel::{RequestId, Writes};
+use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::{Stamp, Timestamp};
 
 use crate::model::{self, Model};

@@ -5,7 +5,7 @@ use std::hint::black_box;
 use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{Message, MessageType};
 use raftkv_kv::command::{Command, Envelope};
-use raftkv_log::transport::frame;
+use raftkv_log::internal::transport::frame;
 
 use super::{Run, VALUE, command, entry, key};
 

@@ -11,16 +11,16 @@ use raft::eraftpb::Message;
 use raftkv_kv::Service;
 use raftkv_kv::Store;
 use raftkv_kv::testing::caller;
-use raftkv_log::channel::{self, Leadership, RequestId};
-use raftkv_log::cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
-use raftkv_log::node::Policy;
-use raftkv_log::replica::data_dir::{DataDir, Opened};
-use raftkv_log::replica::wiring::{WireOptions, Wired, wire};
-use raftkv_log::state_machine::StateMachine;
+use raftkv_log::internal::channel::{self, Leadership, RequestId};
+use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
+use raftkv_log::internal::node::Policy;
+use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
+use raftkv_log::internal::replica::wiring::{WireOptions, Wired, wire};
+use raftkv_log::internal::state_machine::StateMachine;
+use raftkv_log::internal::transport::{ForwardFuture, OutgoingSnapshot, Packet, Peers};
+use raftkv_log::internal::wal::SEGMENT_BYTES_MIN;
+use raftkv_log::internal::wal::writer::ManualWriter;
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{ForwardFuture, OutgoingSnapshot, Packet, Peers};
-use raftkv_log::wal::SEGMENT_BYTES_MIN;
-use raftkv_log::wal::writer::ManualWriter;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -136,7 +136,7 @@ async fn write_log(mut writer: ManualWriter) {
 /// The transport of a member without peers.
 struct NoPeers {
     /// Keeps the channel open: the node expects peer events while it has a transport.
-    _events: mpsc::Sender<raftkv_log::transport::Event>,
+    _events: mpsc::Sender<raftkv_log::internal::transport::Event>,
 }
 
 impl Peers for NoPeers {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use raftkv_log::cluster::BOOTSTRAP;
-use raftkv_log::wal::{Append, Options, SEGMENT_BYTES_MIN, Wal, record};
+use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_log::internal::wal::{Append, Options, SEGMENT_BYTES_MIN, Wal, record};
 
 use super::disk::PlainDisk;
 use super::{COMPACT_EVERY, Run, command, entry};

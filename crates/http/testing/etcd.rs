@@ -8,7 +8,7 @@ use futures_util::stream::{self, StreamExt};
 use raftkv_api::{Api, Limits};
 use raftkv_kv::command::Command;
 use raftkv_kv::testing::{Member, caller};
-use raftkv_log::channel::Request;
+use raftkv_log::internal::channel::Request;
 use tokio::task::yield_now;
 
 use super::Etcd;

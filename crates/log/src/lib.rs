@@ -113,58 +113,27 @@
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 #![warn(clippy::disallowed_types)]
 
+mod channel;
 mod clock;
+mod cluster;
 pub mod discovery;
 pub mod metrics;
+mod node;
+mod replica;
 mod state_checks;
+mod state_machine;
 pub mod status;
+mod transport;
+mod wal;
+mod window;
+
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+#[path = "../testing/internal.rs"]
+pub mod internal;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../testing/cluster.rs"]
 mod test_cluster;
-#[cfg(any(test, feature = "testing"))]
-#[path = "../testing/extensions.rs"]
-mod test_extensions;
-
-#[cfg(not(any(test, feature = "testing")))]
-mod channel;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod channel;
-#[cfg(not(any(test, feature = "testing")))]
-mod cluster;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod cluster;
-#[cfg(not(any(test, feature = "testing")))]
-mod node;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod node;
-#[cfg(not(any(test, feature = "testing")))]
-mod replica;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod replica;
-#[cfg(not(any(test, feature = "testing")))]
-mod state_machine;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod state_machine;
-#[cfg(not(any(test, feature = "testing")))]
-mod transport;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod transport;
-#[cfg(not(any(test, feature = "testing")))]
-mod wal;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod wal;
-#[cfg(not(any(test, feature = "testing")))]
-mod window;
-#[cfg(any(test, feature = "testing"))]
-#[doc(hidden)]
-pub mod window;
 
 pub use channel::{
     Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, JoinRequest, Leadership,

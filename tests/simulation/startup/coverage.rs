@@ -3,7 +3,7 @@
 //! The names come from the tables in `docs/design/startup.md`, so a new row fails the tests until a
 //! fault leads to it.
 
-use raftkv_log::replica::startup::decision::WaitsFor;
+use raftkv_log::internal::replica::startup::decision::WaitsFor;
 
 use crate::reached::Counts;
 use crate::world::World;

@@ -4,9 +4,10 @@
 
 use std::io::ErrorKind;
 
-use raftkv_log::node::Stopped;
-use raftkv_log::wal::mark::Marked;
-use raftkv_log::{StartError, wal};
+use raftkv_log::StartError;
+use raftkv_log::internal::node::Stopped;
+use raftkv_log::internal::wal;
+use raftkv_log::internal::wal::mark::Marked;
 
 use super::Defect;
 use crate::world::World;

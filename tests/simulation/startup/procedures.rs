@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use raftkv_kv::Store;
 use raftkv_kv::store::State;
-use raftkv_log::cluster::BOOTSTRAP;
+use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_log::internal::replica::Applier;
+use raftkv_log::internal::replica::data_dir::DataDir;
+use raftkv_log::internal::replica::startup::decision::WaitsFor;
+use raftkv_log::internal::wal::disk_memory::MemoryDisk;
+use raftkv_log::internal::wal::identity::Identity;
+use raftkv_log::internal::wal::snapshot::SnapshotReader;
 use raftkv_log::offline::new_cluster::NewCluster;
-use raftkv_log::replica::Applier;
-use raftkv_log::replica::data_dir::DataDir;
-use raftkv_log::replica::startup::decision::WaitsFor;
-use raftkv_log::wal::disk_memory::MemoryDisk;
-use raftkv_log::wal::identity::Identity;
-use raftkv_log::wal::snapshot::SnapshotReader;
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
 use tokio::time::sleep;
 

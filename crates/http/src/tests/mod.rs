@@ -22,12 +22,12 @@ use raftkv_api::{Api, Availability, Limits};
 use raftkv_kv::store::{Results, State};
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Caller, Service, Session};
-use raftkv_log::channel::{
+use raftkv_log::internal::channel::{
     self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
     StateCopy, Writes,
 };
-use raftkv_log::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
-use raftkv_log::replica::{Applier, Handle};
+use raftkv_log::internal::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
+use raftkv_log::internal::replica::{Applier, Handle};
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
 use raftkv_net::Budget;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

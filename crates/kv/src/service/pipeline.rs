@@ -255,7 +255,7 @@ impl<'a> Pipeline<'a> {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_log::channel::Request;
+    use raftkv_log::internal::channel::Request;
     use raftkv_log::{Failure, Rejection};
 
     use super::*;

@@ -5,8 +5,8 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::command::Command;
 use crate::store::{CommandResult, Output};
-use raftkv_log::channel::{Applied, Commit, RequestId, Writes, commits};
-use raftkv_log::replica::Applier;
+use raftkv_log::internal::channel::{Applied, Commit, RequestId, Writes, commits};
+use raftkv_log::internal::replica::Applier;
 
 fn written(revision: u64) -> Results {
     [CommandResult { revision, result: Ok(Output::Put) }].into()
@@ -113,8 +113,8 @@ async fn snapshot_has_state_at_its_log_position() {
 /// A file that ends too early changes nothing.
 #[tokio::test]
 async fn state_is_restored_from_snapshot_file() {
-    use raftkv_log::wal::disk_memory::MemoryDisk;
-    use raftkv_log::wal::snapshot::{Meta, Snapshots};
+    use raftkv_log::internal::wal::disk_memory::MemoryDisk;
+    use raftkv_log::internal::wal::snapshot::{Meta, Snapshots};
 
     let (reply, snapshot) = oneshot::channel();
     let original = Applier::new(Store::initial(1));

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};
 use raftkv_log::Timestamp;
-use raftkv_log::channel::{Commit, Request};
+use raftkv_log::internal::channel::{Commit, Request};
 
 use super::*;
 use crate::command::{Command, Envelope, LeaseOption, RANGE_COMPARES_MAX};

@@ -7,8 +7,8 @@ use tokio::time::timeout;
 use super::*;
 use crate::command::{Block, Command, Envelope, LeaseOption, Op};
 use crate::store::{Results, State};
-use raftkv_log::channel::{Commit, Leadership, RequestId, Writes};
-use raftkv_log::replica::Applier;
+use raftkv_log::internal::channel::{Commit, Leadership, RequestId, Writes};
+use raftkv_log::internal::replica::Applier;
 
 fn text(text: &'static str) -> Cow<'static, [u8]> {
     text.as_bytes().into()

@@ -2,7 +2,7 @@ use argon2::password_hash::PasswordHasher;
 use argon2::{Argon2, Params};
 use raftkv_log::Rejection;
 use raftkv_log::Timestamp;
-use raftkv_log::channel::{Commit, Request};
+use raftkv_log::internal::channel::{Commit, Request};
 use tokio::time::Instant;
 
 use super::*;

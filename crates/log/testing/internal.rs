@@ -1,0 +1,35 @@
+//! Exposes the private modules to the tests of other crates, the simulation and the fuzzer.
+
+mod extensions;
+
+pub mod channel {
+    pub use crate::channel::*;
+}
+
+pub mod cluster {
+    pub use crate::cluster::*;
+}
+
+pub mod node {
+    pub use crate::node::*;
+}
+
+pub mod replica {
+    pub use crate::replica::*;
+}
+
+pub mod state_machine {
+    pub use crate::state_machine::*;
+}
+
+pub mod transport {
+    pub use crate::transport::*;
+}
+
+pub mod wal {
+    pub use crate::wal::*;
+}
+
+pub mod window {
+    pub use crate::window::*;
+}
