@@ -134,11 +134,8 @@ fn if_supported(bound: Result<TcpListener, Error>) -> Result<Option<TcpListener>
 }
 
 async fn bind_loopback(address: &str) -> Result<TcpListener, Error> {
-    raftkv_net::bind(address).await.map_err(|source| Error::Bind {
-        flag: "--port",
-        address: address.to_owned(),
-        source,
-    })
+    let bound = raftkv_net::bind(address).await;
+    bound.map_err(|source| Error::Bind { flag: "--port", address: address.to_owned(), source })
 }
 
 /// Binds the address in a flag, and waits for it if necessary.

@@ -59,12 +59,9 @@ impl RequestId {
     }
 
     fn from_array(bytes: &[u8; Self::BYTES]) -> Self {
-        let number = |offset: usize| {
-            let mut number = [0; 8];
-            number.copy_from_slice(&bytes[offset..offset + 8]);
-            u64::from_le_bytes(number)
-        };
-        RequestId { node: number(0), boot: number(8), counter: number(16) }
+        let (numbers, _) = bytes.as_chunks();
+        let [node, boot, counter] = std::array::from_fn(|field| u64::from_le_bytes(numbers[field]));
+        RequestId { node, boot, counter }
     }
 }
 

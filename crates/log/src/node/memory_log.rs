@@ -206,10 +206,8 @@ impl Storage for MemoryLog {
         if index < self.start.index {
             return Err(Error::Store(StorageError::Compacted));
         }
-        match self.entries.get(self.position(index)) {
-            Some(held) => Ok(held.entry.term),
-            None => Err(Error::Store(StorageError::Unavailable)),
-        }
+        let held = self.entries.get(self.position(index)).ok_or(StorageError::Unavailable)?;
+        Ok(held.entry.term)
     }
 
     fn first_index(&self) -> Result<u64> {

@@ -35,6 +35,7 @@ impl<A: Send + 'static> Node<A> {
             progress: self.core.progress(member.id),
             connection: connections.iter().find(|peer| peer.id == member.id).cloned(),
         });
+        let oldest_finding = self.now.saturating_sub(ticks(FINDING_AGE_MAX, self.settings.tick));
         NodeStatus {
             id: core.id,
             bootstrap_hash: format!("{:016x}", self.settings.bootstrap_hash),
@@ -53,10 +54,7 @@ impl<A: Send + 'static> Node<A> {
                 reads: self.reads.len(),
                 unapplied_bytes: self.commits.backlog_bytes(),
             },
-            findings: self
-                .integrity
-                .findings
-                .open_after(self.now.saturating_sub(ticks(FINDING_AGE_MAX, self.settings.tick))),
+            findings: self.integrity.findings.open_after(oldest_finding),
         }
     }
 

@@ -142,10 +142,6 @@ impl Iterator for Reader<'_> {
         if self.remaining == 0 {
             return None;
         }
-        let read = self.read_next();
-        if read.is_err() {
-            self.remaining = 0;
-        }
-        Some(read)
+        Some(self.read_next().inspect_err(|_| self.remaining = 0))
     }
 }

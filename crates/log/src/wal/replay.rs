@@ -112,12 +112,9 @@ impl Replay {
         if self.base.is_none() {
             return Err("earlier segments are missing".to_owned());
         }
-        if self.hard_state.commit > self.last_index() {
-            return Err(format!(
-                "entry {} was committed, but the log ends at entry {}",
-                self.hard_state.commit,
-                self.last_index()
-            ));
+        let (commit, last) = (self.hard_state.commit, self.last_index());
+        if commit > last {
+            return Err(format!("entry {commit} was committed, but the log ends at entry {last}"));
         }
         Ok(())
     }

@@ -223,15 +223,11 @@ impl SegmentHeader {
         if fields[..8] != MAGIC || fields[CRC_AT..CRC_END] != crc(fields) {
             return Err(BadHeader::Corrupt);
         }
-        match number(8) as u32 {
-            VERSION => Ok(SegmentHeader {
-                id: number(16),
-                salt: number(24),
-                first_sequence: number(32),
-                size_bytes: number(40),
-            }),
-            version => Err(BadHeader::OtherFormat { version }),
+        let version = number(8) as u32;
+        if version != VERSION {
+            return Err(BadHeader::OtherFormat { version });
         }
+        Ok(SegmentHeader { id: number(16), salt: number(24), first_sequence: number(32), size_bytes: number(40) })
     }
 
     /// Returns whether the header block has an end marker, which means that another segment
@@ -270,11 +266,9 @@ pub fn ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, Error> {
 
 /// Writes zeros from offset `from` up to offset `to`.
 fn write_zeros(file: &mut dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
-    let mut at = from;
-    while at < to {
+    for at in (from..to).step_by(ZEROS.len()) {
         let len = (to - at).min(ZEROS.len() as u64);
         file.write_at(at, &ZEROS[..len as usize])?;
-        at += len;
     }
     Ok(())
 }

@@ -44,13 +44,8 @@ impl Terms {
         if self.len == 0 {
             self.first = index;
         }
-        assert_eq!(
-            index - self.first,
-            self.len,
-            "entry {index} does not follow the {} entries from index {}",
-            self.len,
-            self.first
-        );
+        let Terms { first, len, .. } = *self;
+        assert_eq!(index - first, len, "entry {index} does not follow the {len} entries from index {first}");
         if self.runs.last().is_none_or(|last| last.term != term) {
             self.runs.push(LogPosition { index, term });
         }

@@ -425,11 +425,8 @@ impl Startup {
 
 /// Returns the peer URL of a member that knows the leader. A seed may be a client URL.
 fn choose_join_url(url: &PeerUrl, view: &ClusterView, views: &[(&PeerUrl, &ClusterView)]) -> Result<PeerUrl, Blocked> {
-    match views
-        .iter()
-        .filter(|(url, view)| view.leader != 0 && view.urls.contains(url))
-        .max_by_key(|(_, view)| rank(view))
-    {
+    let usable = views.iter().filter(|(url, view)| view.leader != 0 && view.urls.contains(url));
+    match usable.max_by_key(|(_, view)| rank(view)) {
         Some((url, _)) => Ok((*url).clone()),
         None if view.leader == 0 => wait(
             Leader,
