@@ -182,7 +182,9 @@ impl Integrity {
         peers: &dyn Peers,
         now: u64,
     ) -> Result<(), Stopped> {
-        if self.checks.needs_verification.swap(false, Relaxed) && !self.faults.contains_key(&FindingKind::Memory) {
+        // A verification that finds the state corrupt sets this flag, too.
+        let is_suspect = self.verifier.is_idle() && self.checks.needs_verification.swap(false, Relaxed);
+        if is_suspect && !self.verifier.faults.contains_key(&FindingKind::Memory) {
             self.verifier.expedite();
         }
         if now == UNCONFIRMED_TIMEOUTS * self.timeout {
@@ -233,7 +235,11 @@ impl Integrity {
     }
 
     fn update_diverged(&self, core: &Core) {
-        let has_other_log = self.faults.contains_key(&FindingKind::Log) || self.contradicts(core.status().leader);
+        let is_undecided = |difference: Difference| difference.kind == FindingKind::Log && !difference.is_settled;
+        let has_other_log = match core.status().leader {
+            0 => self.comparisons.differences().any(is_undecided),
+            leader => self.contradicts(leader) || self.faults.contains_key(&FindingKind::Log),
+        };
         self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
     }
 

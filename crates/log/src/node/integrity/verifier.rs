@@ -52,6 +52,10 @@ impl Verifier {
         }
     }
 
+    pub fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
     /// Makes the next verification due now.
     pub fn expedite(&mut self) {
         self.due_at = 0;
@@ -73,7 +77,7 @@ impl Verifier {
 
     /// Starts a verification if one is due. `snapshot` is the one that a restart would load.
     pub fn start_if_due<A>(&mut self, commits: &mut Commits<A>, snapshot: LogPosition, now: u64) {
-        if now < self.due_at || !self.running.is_empty() {
+        if now < self.due_at || !self.is_idle() {
             return;
         }
         self.due_at = now + self.interval_ticks;

@@ -183,7 +183,7 @@ async fn rejected_snapshot_makes_the_sender_verify() {
     node.others.emit(Event::SnapshotRejected);
     sleep(50 * TICK).await;
     assert_eq!(node.findings().await, [(1, Memory, true)]);
-    assert!(node.verifications() <= 2, "a failed verification must not repeat endlessly");
+    assert_eq!(node.verifications(), 1, "a failed verification does not repeat");
     assert_eq!(node.handle.write("x".into()).await.map(drop), Ok(()), "no other member could serve");
 }
 
