@@ -59,8 +59,9 @@ impl LockedDir {
         let lock = Lock::take(path)?;
         check_is_whole(path)?;
         for source in [path.to_owned(), path.join(SET_ASIDE)] {
-            let has_data = source.join(LOG_DIR).exists() || source.join(SNAPSHOT_DIR).exists();
-            if has_data
+            let has_files =
+                |name| RealDisk.list(&source.join(name)).map(|files| !files.is_empty()).map_err(wal::Error::from);
+            if (has_files(LOG_DIR)? || has_files(SNAPSHOT_DIR)?)
                 && let Some(identity) = Identity::salvage(&RealDisk, &source)?.filter(|identity| identity.member != 0)
             {
                 return Ok(LockedDir { path: path.to_owned(), source, identity, _lock: lock });
