@@ -388,7 +388,7 @@ fn rejection(file: &str, change: impl FnOnce(&mut Vec<u8>)) -> String {
     let recorded = recorded().into_iter().find(|recorded| recorded.dir.ends_with("snapshot")).unwrap();
     let mut node = recorded.member(1, root.path());
     let mut directory = recorded.directory(1);
-    let name = directory.files.keys().rfind(|name| name.contains(file)).unwrap().clone();
+    let name = directory.files.keys().rfind(|name| name.contains(file) && *name != "wal/identity").unwrap().clone();
     let mut bytes = directory.files[&name].bytes();
     change(&mut bytes);
     directory.files.insert(name.clone(), Content::of(&bytes));

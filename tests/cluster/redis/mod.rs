@@ -531,9 +531,9 @@ fn get_after_rejected_set_is_not_stale() {
     let lagging = &mut cluster.nodes[2];
     lagging.start();
     wait_for("the log is replayed", || (lagging.status()?["keys"] == 2).then_some(()));
-    assert_eq!(lagging.must_get("lock?consistency=stale"), b"old");
     let replies = pipeline(ports[2], &[&too_much, "GET lock"]);
     assert!(replies[0].starts_with("-OOM ") && replies[1].starts_with("-TRYAGAIN "), "{replies:?}");
+    assert_eq!(lagging.must_get("lock?consistency=stale"), b"old");
 
     cluster.nodes[0].start();
     cluster.nodes[2].wait_ready();
