@@ -17,7 +17,7 @@ const HASHES_MAX: usize = 16_384;
 #[derive(Debug, Default)]
 pub struct StateChecks {
     recent: Mutex<RecentHashes>,
-    /// The state has failed a check outside of a verification.
+    /// The state has failed its check while it was written.
     pub needs_verification: AtomicBool,
     /// The member has just restarted, and no leader has compared its log yet.
     pub is_unconfirmed: AtomicBool,

@@ -1,8 +1,9 @@
 //! Decides whether a removed member may rejoin.
 //!
-//! An evicted member sets its files aside and rejoins, unless its log contradicts the cluster's. It
-//! may then hold the only copy of acknowledged writes. Its peers reject its handshake, so it sends a
-//! summary of its log there.
+//! An evicted member is one that the cluster has removed automatically. It sets its files aside and
+//! rejoins, unless its log contradicts the cluster's. Such a log may hold the only copy of
+//! acknowledged writes. Peers accept no messages from a removed member, so the handshake itself
+//! carries a summary of the log.
 
 use super::{Node, Stopped};
 use crate::cluster::LogSummary;

@@ -3,10 +3,11 @@
 //! Each message reports its sender's health. The leader ranks the voters by it, and transfers
 //! leadership when another voter outranks it. Elections ignore the ranks, so any voter can win one.
 //!
-//! A leader that cannot serve acts at once. One that is only slow, or has a lower priority, acts
-//! after [`STABLE_TIMEOUTS`], and passes over members that are on probation. For example, member 1
-//! has the highest priority, and a disk that stalls under load. It gives up leadership, recovers,
-//! and gets it back after one minute, then after two, and so on up to an hour.
+//! A leader that is corrupt, or whose disk is hung or full, acts at once. One that is only slow, or
+//! has a lower priority, acts after [`STABLE_TIMEOUTS`], and passes over members that are on
+//! probation. For example, member 1 has the highest priority, and a disk that stalls under load. It
+//! gives up leadership, recovers, and gets it back after one minute, then after two, and so on up
+//! to an hour.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,7 @@ const SLOW_MILLIS_MIN: u32 = 50;
 /// election needs two fsyncs in a row within its timeout, so on slower disks it may never end.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
-/// Election timeouts for which a leader that can serve must be outranked.
+/// Election timeouts for which a healthy or slow leader must be outranked.
 const STABLE_TIMEOUTS: u64 = 5;
 
 /// Backoff between transfers, in election timeouts. It doubles each time, because writes wait

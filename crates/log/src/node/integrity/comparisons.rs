@@ -62,7 +62,8 @@ impl Comparisons {
         Some(Hashes { index, log: core.log_hash(index)?, state: self.checks.hash_at(index)? })
     }
 
-    /// Compares a peer's hashes, unless it is ahead. The peer then compares this member's.
+    /// Compares the hashes at a peer's applied index. If this member is not there yet, the peer
+    /// compares at this member's.
     pub fn compare(&mut self, peer: u64, header: &Header, core: &Core, now: u64) {
         let Some(Hashes { index, log, state }) = header.hashes else { return };
         let status = core.status();

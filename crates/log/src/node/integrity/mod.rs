@@ -44,6 +44,9 @@ const VERDICT_TIMEOUTS: u64 = 3;
 /// Election timeouts after a restart from which stale reads no longer wait for a leader.
 const UNCONFIRMED_TIMEOUTS: u64 = 2;
 
+/// Failed repairs of the files after which a leader gives way.
+const FILE_REPAIRS_MAX: u32 = 2;
+
 /// The integrity checks of a member. Times are in ticks.
 pub struct Integrity {
     id: u64,
@@ -93,7 +96,7 @@ impl Integrity {
 
     /// Whether this member has a fault that it cannot repair while it runs.
     pub fn is_corrupt(&self) -> bool {
-        self.fault_request.is_some() || self.verifier.file_failures > 2
+        self.fault_request.is_some() || self.verifier.file_failures > FILE_REPAIRS_MAX
     }
 
     /// Whether a file is bad, and the state is good enough to replace it.
@@ -182,7 +185,7 @@ impl Integrity {
         peers: &dyn Peers,
         now: u64,
     ) -> Result<(), Stopped> {
-        // A verification that finds the state corrupt sets this flag, too.
+        // A failed verification also sets this flag, and must not cause the next one.
         let is_suspect = self.verifier.is_idle() && self.checks.needs_verification.swap(false, Relaxed);
         if is_suspect && !self.verifier.faults.contains_key(&FindingKind::Memory) {
             self.verifier.expedite();
@@ -259,6 +262,7 @@ impl Integrity {
         let kind = match self.outvoted(&verified, core) {
             Some(Difference { peer, kind: FindingKind::Log, .. }) => return Some(Stopped::Diverged { peer }),
             Some(difference) => difference.kind,
+            // A member that is not outvoted stops only if it has a memory fault.
             None => FindingKind::Memory,
         };
         let detail = self.faults.get(&kind)?.clone();
