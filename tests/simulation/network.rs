@@ -18,8 +18,9 @@ use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::internal::transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate,
 };
-use raftkv_log::wal;
-use raftkv_log::window::{Seen, Window};
+use raftkv_log::internal::wal;
+use raftkv_log::internal::window::{Seen, Window};
+use raftkv_log::status::PeerStatus;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
 

@@ -172,7 +172,7 @@ async fn request_is_served_once_by_a_later_verification() {
         sleep(TICK).await;
     }
     assert_eq!(node.verifications(), 2);
-    node.handshake(2).await;
+    node.handshake(2).await.unwrap();
     assert!(!node.exchange(request(1)).await.has_served(2, 1), "a new process counts from 1 again");
 }
 

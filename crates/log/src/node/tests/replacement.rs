@@ -20,7 +20,7 @@ impl TestNode {
 
     /// Stops a member that has run, and waits until the leader considers it silent.
     async fn lose(&self, id: u64) {
-        self.handshake(id).await;
+        self.handshake(id).await.unwrap();
         self.others.state().up.remove(&id);
         sleep(25 * TICK).await;
     }
@@ -62,7 +62,7 @@ async fn wiped_member_returns_as_learner_with_new_id() {
 #[tokio::test(start_paused = true)]
 async fn member_is_replaced_only_after_silence() {
     let node = TestNode::leader().await;
-    node.handshake(3).await;
+    node.handshake(3).await.unwrap();
     sleep(25 * TICK).await;
     assert_eq!((node.replace(1).await, node.replace(3).await), (in_use(1), in_use(3)));
     node.others.state().up.remove(&3);
