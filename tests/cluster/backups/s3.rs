@@ -223,6 +223,8 @@ fn any_revision_is_restored_despite_kills_and_pauses() {
                 true => cluster.nodes[leader].signal(Signal::CONT),
                 false => cluster.nodes[leader].start(),
             }
+            // Until then, a resumed member still reports that it leads.
+            cluster.nodes[leader].wait_ready();
             wait_archived(&cluster.nodes[follower]);
         }
         drop(stopper);
