@@ -4,13 +4,12 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::Client;
 
-use super::error::{CLIENT_EXIT_CODES, CommandError, fail, warn};
+use super::error::{CLIENT_EXIT_CODES, CommandError, warn};
 use super::printer::{Output, Printer};
 use super::security::Security;
 use crate::config::values::duration;
@@ -81,9 +80,9 @@ pub struct Connection {
 }
 
 impl<R: Request> Remote<R> {
-    /// Sends the request, prints the response, and returns the exit code.
-    pub fn run(self) -> ExitCode {
-        exit_code(block_on(self.send()))
+    /// Sends the request, and prints the response.
+    pub fn run(self) -> Result<(), CommandError> {
+        block_on(self.send())
     }
 
     async fn send(self) -> Result<(), CommandError> {
@@ -106,20 +105,10 @@ pub struct Local {
 }
 
 impl Local {
-    /// Runs a command that prints its result, and returns the exit code.
-    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<(), CommandError>) -> ExitCode {
+    /// Runs a command that prints its result.
+    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<(), CommandError>) -> Result<(), CommandError> {
         let mut out = Printer::new(self.output);
-        exit_code(command(&mut out).and_then(|()| out.flush()))
-    }
-}
-
-fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
-    match outcome {
-        Ok(()) => ExitCode::SUCCESS,
-        // The reader closed the pipe, as in `raftkv list | head`.
-        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
-        Err(CommandError::Child(code)) => ExitCode::from(code),
-        Err(failure) => fail(&failure, failure.exit_code()),
+        command(&mut out).and_then(|()| out.flush())
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 use raftkv_client::{Error, HandshakeFailure};
 
@@ -20,7 +19,7 @@ Exit codes:
   3  not applied: nothing was changed
   4  the outcome is unknown or could not be printed: a write may have been applied";
 
-/// Why a client command failed.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     #[error("{0}{hint}", hint = hint(.0))]
@@ -30,15 +29,18 @@ pub enum CommandError {
     Source(Error),
     #[error("{0}")]
     Usage(String),
+    /// A command has failed that does not use the exit codes of the clients.
+    #[error("{0}")]
+    Failed(String),
     /// The command failed after some of its writes were applied.
     #[error("{done} before this error: {error}. Run the command again")]
     Partial { done: String, error: Error },
     /// The cluster is not equal to the source after a revert or an import.
     #[error("{keys} keys still differ from the source; {advice}")]
     Differs { keys: usize, advice: &'static str },
-    /// A command that this one has run failed, and has printed its own error.
+    /// The failure is already printed, for example by a child process. This is its exit code.
     #[error("the command has exited with {0}")]
-    Child(u8),
+    Reported(u8),
     #[error("the lock was lost while the command ran: {0}")]
     LockLost(Error),
     /// The user has not confirmed a step.
@@ -56,6 +58,14 @@ pub enum CommandError {
 }
 
 impl CommandError {
+    pub fn usage(why: impl Display) -> Self {
+        CommandError::Usage(why.to_string())
+    }
+
+    pub fn failed(why: impl Display) -> Self {
+        CommandError::Failed(why.to_string())
+    }
+
     pub fn no_key(key: &str) -> Self {
         Error::NotFound(format!("the key {key:?} does not exist")).into()
     }
@@ -72,11 +82,12 @@ impl CommandError {
 
     pub fn exit_code(&self) -> u8 {
         match self {
-            CommandError::Child(code) => *code,
+            CommandError::Reported(code) => *code,
             CommandError::LockLost(_) => LOCK_LOST,
             CommandError::Client(Error::NotFound(_) | Error::Condition(_))
             | CommandError::Unhealthy(_)
             | CommandError::Differs { .. }
+            | CommandError::Failed(_)
             | CommandError::Declined => FAILED,
             CommandError::Usage(_) | CommandError::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
             CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(..))
@@ -113,25 +124,18 @@ fn hint(error: &Error) -> &'static str {
     }
 }
 
-/// Flushes stdout after a write, and returns the exit code.
-pub fn printed(written: io::Result<()>) -> ExitCode {
+/// Flushes stdout after a write. This is for commands without the exit codes of the clients.
+pub fn printed(written: io::Result<()>) -> Result<(), CommandError> {
     match written.and_then(|()| io::stdout().flush()) {
-        Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe, as in `raftkv --help | head -1`.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
-        Err(error) => fail(CommandError::Output(error), FAILED),
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        flushed => flushed.map_err(|error| CommandError::failed(CommandError::Output(error))),
     }
 }
 
-/// Prints a result to stdout, and returns the exit code.
-pub fn succeed(result: impl Display) -> ExitCode {
+/// Prints a result to stdout.
+pub fn succeed(result: impl Display) -> Result<(), CommandError> {
     printed(writeln!(io::stdout(), "{result}"))
-}
-
-/// Prints an error to stderr, and returns `code`.
-pub fn fail(error: impl Display, code: u8) -> ExitCode {
-    warn(error);
-    ExitCode::from(code)
 }
 
 /// Prints a message to stderr, after the program name.

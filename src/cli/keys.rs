@@ -43,9 +43,7 @@ impl KeySelection {
         let mut names = Vec::from_iter(self.names.iter().map(|name| name.clone().into_bytes()));
         // An unset variable in a script must not select the whole store.
         if names.iter().any(Vec::is_empty) {
-            return Err(CommandError::Usage(
-                "a key or a prefix is empty; check the variables in the command".to_owned(),
-            ));
+            return Err(CommandError::usage("a key or a prefix is empty; check the variables in the command"));
         }
         names.sort();
         names.dedup_by(|later, first| if self.prefix { later.starts_with(first) } else { later == first });

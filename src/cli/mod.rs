@@ -15,11 +15,13 @@ mod security;
 mod source;
 
 use std::ffi::OsString;
+use std::io;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
 
 use self::commands::Command;
+use self::error::CommandError;
 use crate::config::sources;
 
 const EXAMPLES: &str = "\
@@ -48,14 +50,24 @@ struct Cli {
 
 /// Runs the command in `args`, which start with the program name, and returns its exit code.
 pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
-    match parse(args) {
+    let outcome = match parse(args) {
         Ok(command) => command.run(Cli::command),
         // clap also returns the help and the version as errors.
         Err(help) if !help.use_stderr() => error::printed(help.print()),
         Err(invalid) => {
             // If stderr is closed, the exit code still reports the failure.
             invalid.print().ok();
-            ExitCode::from(error::USAGE)
+            Err(CommandError::Reported(error::USAGE))
+        }
+    };
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        // The reader closed the pipe, as in `raftkv list | head`.
+        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(CommandError::Reported(code)) => ExitCode::from(code),
+        Err(failure) => {
+            error::warn(&failure);
+            ExitCode::from(failure.exit_code())
         }
     }
 }

@@ -28,7 +28,7 @@ impl PasswordSource<'_> {
         }
         let password = self.prompt(&format!("New password of {user}: "))?;
         if password != self.prompt("Repeat the password: ")? {
-            return Err(CommandError::Usage("the passwords differ; run the command again".to_owned()));
+            return Err(CommandError::usage("the passwords differ; run the command again"));
         }
         Ok(password)
     }

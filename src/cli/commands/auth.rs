@@ -47,7 +47,7 @@ impl Request for Auth {
             Command::Status => client.is_auth_enabled().await?,
             Command::Token => {
                 let Some(Credentials::Password { user, password }) = client.current_credentials() else {
-                    return Err(CommandError::Usage("a token needs a login: add --user NAME".to_owned()));
+                    return Err(CommandError::usage("a token needs a login: add --user NAME"));
                 };
                 let token = client.login(user, password).await?;
                 return out.result(&json!({ "token": token }), &token);

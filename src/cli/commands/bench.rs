@@ -2,7 +2,6 @@
 //! load on a production cluster.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -17,7 +16,7 @@ use raftkv_etcd_proto::etcdserverpb::DeleteRangeRequest;
 use raftkv_log::ClientUrl;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
-use crate::cli::error::{CommandError, FAILED, USAGE, fail, warn};
+use crate::cli::error::{CommandError, USAGE, warn};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
@@ -166,12 +165,11 @@ pub struct Bench {
 }
 
 impl Bench {
-    pub fn run(self) -> ExitCode {
+    pub fn run(self) -> Result<(), CommandError> {
         let keep_keys = self.keep_keys;
-        let (settings, output, client) = match self.settings() {
-            Ok(valid) => valid,
-            Err(failure) => return fail(&failure, if failure.exit_code() == USAGE { USAGE } else { FAILED }),
-        };
+        let classify =
+            |error: CommandError| if error.exit_code() == USAGE { error } else { CommandError::failed(error) };
+        let (settings, output, client) = self.settings().map_err(classify)?;
         crate::server::raise_open_files_limit();
         interrupt_on_signal(settings.interrupted.clone());
         let report = raftkv_bench::run(&settings);
@@ -188,10 +186,7 @@ impl Bench {
         {
             warn(format_args!("cannot delete the keys of the load: {error}. Run: raftkv del {KEY_PREFIX} --prefix"));
         }
-        match outcome {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(format_args!("{error:#}"), FAILED),
-        }
+        outcome.map_err(|error| CommandError::Failed(format!("{error:#}")))
     }
 
     fn settings(self) -> Result<(Settings, Output, Client), CommandError> {

@@ -4,7 +4,6 @@ use std::fs::Permissions;
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use raftkv_tls::{SECRET_VARIABLE, Secrets};
@@ -57,7 +56,7 @@ enum Command {
 }
 
 impl Cert {
-    pub fn run(self) -> ExitCode {
+    pub fn run(self) -> Result<(), CommandError> {
         self.local.run(|out| {
             let missing = || CommandError::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
             let secrets = read_secrets(self.secret_file.as_deref(), SECRET_VARIABLE)?.ok_or_else(missing)?;

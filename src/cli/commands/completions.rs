@@ -1,12 +1,11 @@
 //! `raftkv completions`.
 
 use std::io::{self, Write};
-use std::process::ExitCode;
 
 use clap::Args;
 use clap_complete::Shell;
 
-use crate::cli::error::printed;
+use crate::cli::error::{CommandError, printed};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,7 +20,7 @@ pub struct Completions {
 }
 
 impl Completions {
-    pub fn run(self, mut definition: clap::Command) -> ExitCode {
+    pub fn run(self, mut definition: clap::Command) -> Result<(), CommandError> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut definition, "raftkv", &mut script);
         printed(io::stdout().write_all(&script))

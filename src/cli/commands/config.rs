@@ -1,12 +1,11 @@
 //! `raftkv config`.
 
-use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Args;
 use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
 
-use crate::cli::error::{USAGE, fail, succeed};
+use crate::cli::error::{CommandError, succeed, warn};
 use crate::config::Config;
 use crate::config::sources::{Setting, Source};
 use crate::server::Shares;
@@ -36,10 +35,8 @@ pub struct ShowConfig {
 }
 
 impl ShowConfig {
-    pub fn run(self) -> ExitCode {
-        if let Err(error) = self.config.check() {
-            return fail(error, USAGE);
-        }
+    pub fn run(self) -> Result<(), CommandError> {
+        self.config.check().map_err(CommandError::Usage)?;
         let sources = self.config.tls.sources();
         let mut lines = Vec::from_iter(self.settings.iter().map(|setting| self.line(setting)));
         if matches!(sources.secret, Some(SecretSource::Environment)) {
@@ -48,11 +45,11 @@ impl ShowConfig {
         match Keyring::load(sources, Arc::new(PeerNames::new(Vec::new()))) {
             Ok(_) => succeed(lines.join("\n")),
             // The settings would show the secret.
-            Err(error @ raftkv_tls::Error::SecretAsPath) => fail(error, USAGE),
+            Err(error @ raftkv_tls::Error::SecretAsPath) => Err(CommandError::usage(error)),
             // Print the settings anyway, because they show where the wrong value is set.
             Err(error) => {
-                succeed(lines.join("\n"));
-                fail(error, USAGE)
+                succeed(lines.join("\n")).unwrap_or_else(warn);
+                Err(CommandError::usage(error))
             }
         }
     }

@@ -32,7 +32,7 @@ impl Request for Del {
         let deleted = match self.key {
             None => client.delete_all().await?,
             Some(key) if key.is_empty() => {
-                return Err(CommandError::Usage("KEY is empty; to delete every key, use --all".to_owned()));
+                return Err(CommandError::usage("KEY is empty; to delete every key, use --all"));
             }
             Some(prefix) if self.prefix => client.delete_range(&Range::Prefix(prefix.into_bytes())).await?,
             Some(key) if client.delete(&key, self.when.condition()).await? => {

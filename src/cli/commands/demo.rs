@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufRead, Write};
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use std::{env, thread};
 
@@ -17,7 +17,6 @@ use tokio::sync::mpsc;
 
 use super::CommandError;
 use crate::cli::client::block_on;
-use crate::cli::error::{FAILED, fail};
 use crate::cli::process_group::ProcessGroup;
 use crate::server::Signals;
 
@@ -46,11 +45,8 @@ struct Member {
 }
 
 impl Demo {
-    pub fn run(self) -> ExitCode {
-        match block_on(run()) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(error, FAILED),
-        }
+    pub fn run(self) -> Result<(), CommandError> {
+        block_on(run()).map_err(CommandError::failed)
     }
 }
 

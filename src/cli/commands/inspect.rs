@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use std::fs::DirEntry;
 use std::io::{self, Write};
 use std::path::Path;
-use std::process::ExitCode;
 
 use clap::Args;
 use raftkv_backup::inspect::{Findings, inspect};
@@ -13,7 +12,7 @@ use raftkv_backup::restore::Summary;
 use raftkv_backup::{Location, Name};
 
 use crate::cli::client::block_on;
-use crate::cli::error::{FAILED, USAGE, fail, printed};
+use crate::cli::error::{CommandError, FAILED, printed};
 use crate::cli::printer::{Output, Printer, describe};
 use crate::cli::source::{self, BackupAccess};
 
@@ -46,24 +45,18 @@ pub struct Inspect {
 }
 
 impl Inspect {
-    pub fn run(self) -> ExitCode {
-        let findings = match Location::parse(&self.url) {
-            Err(error) => return fail(error, USAGE),
-            Ok(Location::Path(path)) if is_data_directory(&path) => inspect(&path).map_err(|error| error.to_string()),
-            Ok(location) => self.inspect_backup(&location),
+    pub fn run(self) -> Result<(), CommandError> {
+        let findings = match Location::parse(&self.url).map_err(CommandError::Usage)? {
+            Location::Path(path) if is_data_directory(&path) => inspect(&path).map_err(CommandError::failed)?,
+            location => self.inspect_backup(&location)?,
         };
-        let findings = match findings {
-            Ok(findings) => findings,
-            Err(error) => return fail(error, FAILED),
-        };
-        let code = printed(print(&findings, self.keys));
-        if findings.is_corrupt { ExitCode::from(FAILED) } else { code }
+        printed(print(&findings, self.keys))?;
+        if findings.is_corrupt { Err(CommandError::Reported(FAILED)) } else { Ok(()) }
     }
 
-    fn inspect_backup(&self, location: &Location) -> Result<Findings, String> {
-        let fetched = block_on(self.access.fetch(location, None, &env::temp_dir()));
-        let backup = fetched.map_err(|error| error.to_string())?;
-        let mut findings = inspect(backup.path()).map_err(|error| backup.explain(&error))?;
+    fn inspect_backup(&self, location: &Location) -> Result<Findings, CommandError> {
+        let backup = block_on(self.access.fetch(location, None, &env::temp_dir())).map_err(CommandError::failed)?;
+        let mut findings = inspect(backup.path()).map_err(|error| CommandError::Failed(backup.explain(&error)))?;
         if !findings.is_corrupt
             && let Some(state) = &mut findings.state
         {

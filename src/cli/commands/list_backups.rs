@@ -1,7 +1,6 @@
 //! `raftkv list-backups`.
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use clap::Args;
@@ -34,7 +33,7 @@ pub struct ListBackups {
 }
 
 impl ListBackups {
-    pub fn run(self) -> ExitCode {
+    pub fn run(self) -> Result<(), CommandError> {
         self.local.run(|out| {
             let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
             block_on(list(&location, out))

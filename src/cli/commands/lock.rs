@@ -79,7 +79,7 @@ impl Request for Lock {
         let acquired = tokio::select! {
             biased;
             error = &mut lost => Err(Error::NotApplied(format!("the lease was lost while waiting for the lock: {error}")).into()),
-            signal = signals.next() => Err(CommandError::Child(128 + signal as u8)),
+            signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
             lock = timeout(wait_max, self.acquire(client, lease)) => lock.unwrap_or_else(|_| {
                 Err(Error::Condition(format!("the cluster did not grant the lock {:?} in time", self.name)).into())
             }),
@@ -184,7 +184,7 @@ impl Lock {
         if let Some(error) = deletion(client, &lock.key).await {
             return Err(CommandError::LockLost(error));
         }
-        if code == 0 { Ok(()) } else { Err(CommandError::Child(code)) }
+        if code == 0 { Ok(()) } else { Err(CommandError::Reported(code)) }
     }
 }
 

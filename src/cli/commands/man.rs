@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 
-use crate::cli::error::{FAILED, fail};
+use super::CommandError;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -21,10 +20,9 @@ pub struct Man {
 }
 
 impl Man {
-    pub fn run(self, definition: clap::Command) -> ExitCode {
-        match fs::create_dir_all(&self.dir).and_then(|()| clap_mangen::generate_to(definition, &self.dir)) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => fail(format_args!("cannot write to {}: {error}", self.dir.display()), FAILED),
-        }
+    pub fn run(self, definition: clap::Command) -> Result<(), CommandError> {
+        let failed = |error| CommandError::Failed(format!("cannot write to {}: {error}", self.dir.display()));
+        fs::create_dir_all(&self.dir).map_err(failed)?;
+        clap_mangen::generate_to(definition, &self.dir).map_err(failed)
     }
 }

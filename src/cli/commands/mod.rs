@@ -38,8 +38,6 @@ mod user;
 mod verify;
 mod watch;
 
-use std::process::ExitCode;
-
 use clap::Subcommand;
 
 use super::client::{Remote, Request};
@@ -90,7 +88,7 @@ pub enum Command {
 impl Command {
     /// Runs the command. `definition` describes the whole command line, for completions and man
     /// pages.
-    pub fn run(self, definition: fn() -> clap::Command) -> ExitCode {
+    pub fn run(self, definition: fn() -> clap::Command) -> Result<(), CommandError> {
         match self {
             Command::Serve(serve) => serve.run(),
             Command::Demo(demo) => demo.run(),

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Args;
@@ -14,7 +13,7 @@ use tokio::sync::watch;
 
 use super::restore::{NEXT_STEPS, NewCluster};
 use crate::cli::confirm::Confirmation;
-use crate::cli::error::{FAILED, USAGE, fail, succeed};
+use crate::cli::error::{CommandError, succeed};
 
 const EXAMPLES: &str = "\
 Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines
@@ -86,38 +85,18 @@ impl PeerSecurity {
 }
 
 impl Recover {
-    pub fn run(self) -> ExitCode {
-        match raftkv_log::offline::finish_recovery(&self.data_dir) {
-            Ok(None) => {}
-            Ok(Some(old)) => {
-                let old = old.display();
-                return succeed(format_args!("the interrupted recovery is now complete; the old files are in {old}"));
-            }
-            Err(error) => return fail(error, FAILED),
+    pub fn run(self) -> Result<(), CommandError> {
+        if let Some(old) = raftkv_log::offline::finish_recovery(&self.data_dir).map_err(CommandError::failed)? {
+            let old = old.display();
+            return succeed(format_args!("the interrupted recovery is now complete; the old files are in {old}"));
         }
-        let tls = match self.security.load() {
-            Ok(tls) => tls,
-            Err(error) => return fail(error, USAGE),
-        };
-        let survivor = match Survivor::open(&self.data_dir) {
-            Ok(survivor) => survivor,
-            Err(error) => return fail(error, FAILED),
-        };
-        if let Err(error) = survivor.check_quorum_is_lost(&tls) {
-            return fail(error, FAILED);
-        }
-        if let Err(error) = explain(&survivor) {
-            return fail(format_args!("print what may be lost: {error}"), FAILED);
-        }
-        if let Err(error) = self.confirmation.ask("recovery") {
-            return fail(&error, error.exit_code());
-        }
-        match survivor.recover(self.new_cluster.bump_revision) {
-            Ok((summary, old)) => {
-                succeed(format_args!("{summary} recovered; {NEXT_STEPS}\nThe old files are in {}.", old.display()))
-            }
-            Err(error) => fail(error, FAILED),
-        }
+        let tls = self.security.load().map_err(CommandError::usage)?;
+        let survivor = Survivor::open(&self.data_dir).map_err(CommandError::failed)?;
+        survivor.check_quorum_is_lost(&tls).map_err(CommandError::failed)?;
+        explain(&survivor).map_err(|error| CommandError::Failed(format!("print what may be lost: {error}")))?;
+        self.confirmation.ask("recovery")?;
+        let (summary, old) = survivor.recover(self.new_cluster.bump_revision).map_err(CommandError::failed)?;
+        succeed(format_args!("{summary} recovered; {NEXT_STEPS}\nThe old files are in {}.", old.display()))
     }
 }
 

@@ -2,15 +2,13 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
-use raftkv_backup::Location;
-use raftkv_backup::restore;
+use raftkv_backup::{Location, restore};
 use raftkv_log::{Member, PeerUrl};
 
 use crate::cli::client::block_on;
-use crate::cli::error::{FAILED, USAGE, fail, succeed};
+use crate::cli::error::{CommandError, succeed};
 use crate::cli::source::{BackupAccess, MomentArg};
 use crate::config::CLUSTER_DEFAULT;
 
@@ -70,24 +68,15 @@ pub struct NewCluster {
 }
 
 impl Restore {
-    pub fn run(self) -> ExitCode {
-        let location = match Location::parse(&self.url) {
-            Ok(location) => location,
-            Err(error) => return fail(error, USAGE),
-        };
-        match self.restore(&location) {
-            Ok(summary) => succeed(format_args!("{summary} restored; {NEXT_STEPS}")),
-            Err(error) => fail(error, FAILED),
-        }
-    }
-
-    fn restore(&self, location: &Location) -> Result<restore::Summary, String> {
-        raftkv_log::offline::begin_restore(&self.data_dir).map_err(|error| error.to_string())?;
-        let source = block_on(self.access.fetch(location, self.to.as_ref(), &self.data_dir));
-        let source = source.map_err(|error| error.to_string())?;
+    pub fn run(self) -> Result<(), CommandError> {
+        let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
+        let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
+        let source = source.map_err(CommandError::failed)?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
         let bump = self.new_cluster.bump_revision;
         let restored = restore::restore(source.path(), |state| source.replay(state), &self.data_dir, own, bump);
-        restored.map_err(|error| source.explain(&error))
+        let summary = restored.map_err(|error| CommandError::Failed(source.explain(&error)))?;
+        succeed(format_args!("{summary} restored; {NEXT_STEPS}"))
     }
 }

@@ -90,7 +90,7 @@ impl Selection {
         let Some(key) = self.key.map(Vec::from) else { return Ok(Range::Prefix(Vec::new())) };
         // An unset variable in a script must not select the whole store.
         if key.is_empty() && self.end.is_none() {
-            return Err(CommandError::Usage("the key is empty; use --all for every key".to_owned()));
+            return Err(CommandError::usage("the key is empty; use --all for every key"));
         }
         if self.prefix {
             Ok(Range::Prefix(key))

@@ -1,7 +1,5 @@
 //! `raftkv secret`.
 
-use std::process::ExitCode;
-
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -34,7 +32,7 @@ enum Command {
 }
 
 impl Secret {
-    pub fn run(self) -> ExitCode {
+    pub fn run(self) -> Result<(), CommandError> {
         let Command::New = self.command;
         self.local.run(new)
     }

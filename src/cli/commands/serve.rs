@@ -1,10 +1,8 @@
 //! `raftkv serve`, the default command.
 
-use std::process::ExitCode;
-
 use clap::Args;
 
-use crate::cli::error::{USAGE, fail};
+use super::CommandError;
 use crate::config::Config;
 use crate::{logging, server};
 
@@ -51,19 +49,13 @@ pub struct Serve {
 }
 
 impl Serve {
-    pub fn run(self) -> ExitCode {
-        if let Err(error) = logging::init(self.config.log_format) {
-            return fail(error, USAGE);
+    pub fn run(self) -> Result<(), CommandError> {
+        logging::init(self.config.log_format).map_err(CommandError::usage)?;
+        if let Err(error) = server::run(self.config) {
+            logging::finish(&format!("raftkv: {error}\n"));
+            return Err(CommandError::Reported(error.exit_code()));
         }
-        match server::run(self.config) {
-            Ok(()) => {
-                logging::finish("");
-                ExitCode::SUCCESS
-            }
-            Err(error) => {
-                logging::finish(&format!("raftkv: {error}\n"));
-                ExitCode::from(error.exit_code())
-            }
-        }
+        logging::finish("");
+        Ok(())
     }
 }

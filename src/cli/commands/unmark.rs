@@ -1,13 +1,12 @@
 //! `raftkv unmark`.
 
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use raftkv_log::offline;
 
 use crate::cli::confirm::Confirmation;
-use crate::cli::error::{FAILED, fail, succeed, warn};
+use crate::cli::error::{CommandError, succeed, warn};
 
 const EXAMPLES: &str = "\
 A member marks its data directory when it learns that the directory is unsafe, and never starts with it again. Clear
@@ -35,23 +34,17 @@ pub struct Unmark {
 }
 
 impl Unmark {
-    pub fn run(self) -> ExitCode {
+    pub fn run(self) -> Result<(), CommandError> {
         let data_dir = self.data_dir.display();
-        match offline::marked(&self.data_dir) {
-            Ok(Some(marked)) if marked.mark.is_unfinished() => return fail(marked, FAILED),
-            Ok(Some(marked)) => {
-                warn(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."))
-            }
-            Ok(None) if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} has no mark")),
-            Ok(None) => return fail(format_args!("{data_dir} does not exist"), FAILED),
-            Err(error) => return fail(error, FAILED),
-        }
-        if let Err(error) = self.confirmation.ask("clearing the mark") {
-            return fail(&error, error.exit_code());
-        }
-        match offline::clear_marks(&self.data_dir) {
-            Ok(()) => succeed(format_args!("cleared the mark of {data_dir}")),
-            Err(error) => fail(error, FAILED),
-        }
+        let marked = match offline::marked(&self.data_dir).map_err(CommandError::failed)? {
+            Some(marked) if marked.mark.is_unfinished() => return Err(CommandError::failed(marked)),
+            Some(marked) => marked,
+            None if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} has no mark")),
+            None => return Err(CommandError::Failed(format!("{data_dir} does not exist"))),
+        };
+        warn(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."));
+        self.confirmation.ask("clearing the mark")?;
+        offline::clear_marks(&self.data_dir).map_err(CommandError::failed)?;
+        succeed(format_args!("cleared the mark of {data_dir}"))
     }
 }
