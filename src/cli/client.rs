@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use raftkv_client::Client;
 
-use super::error::{CLIENT_EXIT_CODES, CommandError, warn};
+use super::error::{CLIENT_EXIT_CODES, CommandError, Result, warn};
 use super::printer::{Output, Printer};
 use super::security::Security;
 use crate::config::values::duration;
@@ -30,7 +30,7 @@ pub trait Request: Args {
         Output::Plain
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError>;
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()>;
 }
 
 /// Returns the end of a command's `--help`: its own examples, and the exit codes of all clients.
@@ -81,11 +81,11 @@ pub struct Connection {
 
 impl<R: Request> Remote<R> {
     /// Sends the request, and prints the response.
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         block_on(self.send())
     }
 
-    async fn send(self) -> Result<(), CommandError> {
+    async fn send(self) -> Result<()> {
         let Connection { endpoints, timeout, output, security } = self.connection;
         let client = security.client(&endpoints)?;
         let client = client.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
@@ -106,14 +106,14 @@ pub struct Local {
 
 impl Local {
     /// Runs a command that prints its result.
-    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<(), CommandError>) -> Result<(), CommandError> {
+    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<()>) -> Result<()> {
         let mut out = Printer::new(self.output);
         command(&mut out).and_then(|()| out.flush())
     }
 }
 
 /// Runs requests on a runtime of their own.
-pub fn block_on<T>(requests: impl Future<Output = Result<T, CommandError>>) -> Result<T, CommandError> {
+pub fn block_on<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CommandError::Runtime)?;
     let outcome = runtime.block_on(requests);
     // Do not wait for a DNS lookup that is still running.
@@ -131,7 +131,7 @@ pub fn lease_id(text: &str) -> Result<u64, String> {
 }
 
 /// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.
-pub fn content(argument: &OsStr) -> Result<Vec<u8>, CommandError> {
+pub fn content(argument: &OsStr) -> Result<Vec<u8>> {
     if argument == "-" {
         let mut content = Vec::new();
         let read = io::stdin().lock().read_to_end(&mut content);

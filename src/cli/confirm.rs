@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
 
-use super::error::CommandError;
+use super::error::{CommandError, Result};
 
 #[derive(Debug, Args)]
 pub struct Confirmation {
@@ -15,7 +15,7 @@ pub struct Confirmation {
 
 impl Confirmation {
     /// Asks on the terminal whether `action` may happen, unless `--yes` is set.
-    pub fn ask(&self, action: &str) -> Result<(), CommandError> {
+    pub fn ask(&self, action: &str) -> Result<()> {
         if self.yes {
             return Ok(());
         }

@@ -19,6 +19,8 @@ Exit codes:
   3  not applied: nothing was changed
   4  the outcome is unknown or could not be printed: a write may have been applied";
 
+pub type Result<T, E = CommandError> = std::result::Result<T, E>;
+
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
@@ -125,7 +127,7 @@ fn hint(error: &Error) -> &'static str {
 }
 
 /// Flushes stdout after a write. This is for commands without the exit codes of the clients.
-pub fn printed(written: io::Result<()>) -> Result<(), CommandError> {
+pub fn printed(written: io::Result<()>) -> Result<()> {
     match written.and_then(|()| io::stdout().flush()) {
         // The reader closed the pipe, as in `raftkv --help | head -1`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -134,7 +136,7 @@ pub fn printed(written: io::Result<()>) -> Result<(), CommandError> {
 }
 
 /// Prints a result to stdout.
-pub fn succeed(result: impl Display) -> Result<(), CommandError> {
+pub fn succeed(result: impl Display) -> Result<()> {
     printed(writeln!(io::stdout(), "{result}"))
 }
 

@@ -3,7 +3,7 @@
 use clap::Args;
 use raftkv_client::Range;
 
-use super::error::CommandError;
+use super::error::{CommandError, Result};
 
 #[derive(Debug, Args)]
 pub struct KeySelection {
@@ -39,7 +39,7 @@ impl OneKey {
 
 impl KeySelection {
     /// Returns disjoint ranges in key order. Without a key, they cover the whole store.
-    pub fn ranges(&self) -> Result<Vec<Range>, CommandError> {
+    pub fn ranges(&self) -> Result<Vec<Range>> {
         let mut names = Vec::from_iter(self.names.iter().map(|name| name.clone().into_bytes()));
         // An unset variable in a script must not select the whole store.
         if names.iter().any(Vec::is_empty) {

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
-use super::error::CommandError;
+use super::error::{CommandError, Result};
 
 /// Where a password comes from: a file, or else a variable, or else a prompt.
 pub struct PasswordSource<'a> {
@@ -17,12 +17,12 @@ pub struct PasswordSource<'a> {
 
 impl PasswordSource<'_> {
     /// Returns the current password of a user.
-    pub fn read(&self, user: &str) -> Result<String, CommandError> {
+    pub fn read(&self, user: &str) -> Result<String> {
         self.stored()?.map_or_else(|| self.prompt(&format!("Password of {user}: ")), Ok)
     }
 
     /// Returns a new password for a user. The prompt asks twice.
-    pub fn read_new(&self, user: &str) -> Result<String, CommandError> {
+    pub fn read_new(&self, user: &str) -> Result<String> {
         if let Some(password) = self.stored()? {
             return Ok(password);
         }
@@ -33,7 +33,7 @@ impl PasswordSource<'_> {
         Ok(password)
     }
 
-    fn stored(&self) -> Result<Option<String>, CommandError> {
+    fn stored(&self) -> Result<Option<String>> {
         let Some(file) = self.file else { return variable(self.variable) };
         let invalid = |why: String| CommandError::Usage(format!("--{} {}: {why}", self.flag, file.display()));
         let text = fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
@@ -41,7 +41,7 @@ impl PasswordSource<'_> {
         Ok(Some(line.ok_or_else(|| invalid("the first line is empty".to_owned()))?.to_owned()))
     }
 
-    fn prompt(&self, prompt: &str) -> Result<String, CommandError> {
+    fn prompt(&self, prompt: &str) -> Result<String> {
         let missing =
             |why: &str| CommandError::Usage(format!("no password: {why}; use --{} or {}", self.flag, self.variable));
         // A script must fail instead of waiting for input.
@@ -54,7 +54,7 @@ impl PasswordSource<'_> {
 }
 
 /// Returns a confidential variable. An empty one counts as unset, and an error never shows it.
-pub fn variable(name: &str) -> Result<Option<String>, CommandError> {
+pub fn variable(name: &str) -> Result<Option<String>> {
     match env::var(name) {
         Ok(value) if !value.is_empty() => Ok(Some(value)),
         Ok(_) | Err(VarError::NotPresent) => Ok(None),

@@ -8,7 +8,7 @@ use comfy_table::presets::ASCII_FULL_CONDENSED;
 use raftkv_client::{Entry, Event, Field, Found};
 use serde_json::{Value, json};
 
-use super::error::CommandError;
+use super::error::Result;
 
 /// Longer table cells are truncated, because every row is padded to the widest one.
 const CELL_CHARS_MAX: usize = 200;
@@ -82,13 +82,13 @@ impl Printer {
 
     /// Prints a result: as JSON, as a table of all its fields, or as the `plain` line unless it is
     /// empty.
-    pub fn result(&mut self, json: &Value, plain: &str) -> Result<(), CommandError> {
+    pub fn result(&mut self, json: &Value, plain: &str) -> Result<()> {
         let columns: Vec<&str> = json.as_object().into_iter().flatten().map(|(name, _)| name.as_str()).collect();
         self.row(json, &columns, plain)
     }
 
     /// Like [`Printer::result`], but a table shows only `columns`: field paths such as `status/id`.
-    pub fn row(&mut self, json: &Value, columns: &[&str], plain: &str) -> Result<(), CommandError> {
+    pub fn row(&mut self, json: &Value, columns: &[&str], plain: &str) -> Result<()> {
         match self.output {
             Output::Json => self.json(json)?,
             Output::Table => {
@@ -101,7 +101,7 @@ impl Printer {
     }
 
     /// Prints the value of one key, as raw bytes unless stdout is a terminal.
-    pub fn value(&mut self, key: &str, found: &Found) -> Result<(), CommandError> {
+    pub fn value(&mut self, key: &str, found: &Found) -> Result<()> {
         if self.output != Output::Plain {
             let mut json = json!({ "key": key, "mod_revision": found.revision });
             set_bytes(&mut json, "value", &found.value);
@@ -115,7 +115,7 @@ impl Printer {
     }
 
     /// Prints one line of a list.
-    pub fn entry(&mut self, entry: &Entry, keys_only: bool) -> Result<(), CommandError> {
+    pub fn entry(&mut self, entry: &Entry, keys_only: bool) -> Result<()> {
         let [key, value] = [&entry.key, &entry.value].map(|bytes| escape_line(bytes));
         match self.output {
             Output::Json if keys_only => self.json(&describe_key(entry))?,
@@ -129,7 +129,7 @@ impl Printer {
     }
 
     /// Prints a watch event immediately. A watch has no last row, so it is never a table.
-    pub fn event(&mut self, event: &Event) -> Result<(), CommandError> {
+    pub fn event(&mut self, event: &Event) -> Result<()> {
         let kind = if event.is_delete { "delete" } else { "put" };
         if self.output == Output::Json {
             let mut json = describe(&event.entry);
@@ -155,7 +155,7 @@ impl Printer {
     }
 
     /// Prints the pending table, if any, and flushes stdout.
-    pub fn flush(&mut self) -> Result<(), CommandError> {
+    pub fn flush(&mut self) -> Result<()> {
         if let Some(table) = self.table.take() {
             writeln!(self.out, "{table}")?;
         }

@@ -10,7 +10,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raftkv_client::{Client, Credentials, is_loopback};
 use raftkv_tls::{ClientSettings, KeyFiles, SecretSource, Secrets, permission_warning};
 
-use super::error::{CommandError, warn};
+use super::error::{CommandError, Result, warn};
 use super::password::{PasswordSource, variable};
 use crate::config::sources::variable_for;
 
@@ -31,7 +31,7 @@ pub struct Flags<const IS_SOURCE: bool> {
 
 impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
     /// Returns a client. Reads the files, and asks for a password if necessary.
-    pub fn client(&self, endpoints: &str) -> Result<Client, CommandError> {
+    pub fn client(&self, endpoints: &str) -> Result<Client> {
         let secrets = read_secrets(self.secret_file.as_deref(), &Self::variable("secret"))?;
         let has_credentials = self.user.is_some() || variable(&Self::variable("token"))?.is_some();
         let needs_tls = has_credentials && !is_loopback(endpoints);
@@ -48,7 +48,7 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         }
     }
 
-    fn identity(&self) -> Result<Option<KeyFiles>, CommandError> {
+    fn identity(&self) -> Result<Option<KeyFiles>> {
         match (self.cert.clone(), self.key.clone()) {
             (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate, key })),
             (Some(_), None) => Err(Self::needs("cert", "key")),
@@ -57,7 +57,7 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         }
     }
 
-    fn credentials(&self) -> Result<Option<Credentials>, CommandError> {
+    fn credentials(&self) -> Result<Option<Credentials>> {
         let Some(user) = self.user.clone() else {
             if self.password_file.is_some() {
                 return Err(Self::needs("password-file", "user"));
@@ -142,7 +142,7 @@ impl<const IS_SOURCE: bool> FromArgMatches for Flags<IS_SOURCE> {
 
 /// Reads the secrets from a file, or else from the variable `name`. Warns if everyone can read the
 /// file.
-pub fn read_secrets(file: Option<&Path>, name: &str) -> Result<Option<Secrets>, CommandError> {
+pub fn read_secrets(file: Option<&Path>, name: &str) -> Result<Option<Secrets>> {
     let Some(file) = file else {
         // An empty variable is an error, so that a failed `$(cat secret)` never turns TLS off.
         return Ok(env::var_os(name).map(|text| Secrets::parse(&text.to_string_lossy(), name)).transpose()?);

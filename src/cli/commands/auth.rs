@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, Credentials};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 
 const EXAMPLES: &str = "\
 While authentication is enabled, each request needs a user whose roles permit it. A cluster that is bootstrapped with a
@@ -40,7 +40,7 @@ enum Command {
 }
 
 impl Request for Auth {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let enabled = match self.command {
             Command::Enable => client.set_auth_enabled(true).await.map(|()| true)?,
             Command::Disable => client.set_auth_enabled(false).await.map(|()| false)?,

@@ -17,7 +17,7 @@ use raftkv_kv::moment::Time;
 use raftkv_log::SNAPSHOT_MAGIC;
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
 
 const EXAMPLES: &str = "\
@@ -55,7 +55,7 @@ struct Saved {
 }
 
 impl Request for Backup {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let parsed = self.recipients.as_deref().map_or(Ok(Recipients::default()), Recipients::parse);
         let recipients = parsed.map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?;
         if self.url == "-" {
@@ -78,7 +78,7 @@ impl Request for Backup {
 
 impl Backup {
     /// Writes a file at `typed`, or in that directory.
-    async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved, CommandError> {
+    async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved> {
         let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", typed.display()));
         // Replace the target of a symlink, not the symlink itself.
         let mut resolved = fs::canonicalize(&typed).or_else(|_| path::absolute(&typed)).map_err(failed)?;
@@ -116,7 +116,7 @@ impl Backup {
     }
 
     /// Writes an S3 object at `url`, or under that prefix.
-    async fn upload(&self, client: &Client, url: &S3Url, recipients: &Recipients) -> Result<Saved, CommandError> {
+    async fn upload(&self, client: &Client, url: &S3Url, recipients: &Recipients) -> Result<Saved> {
         let (bucket, key) = Bucket::resolve(url).await?;
         let Some(key) = key else {
             let target = Target::Bucket(bucket.clone());
@@ -143,7 +143,7 @@ impl Backup {
 }
 
 /// Uploads a file. A failure leaves no unfinished object behind.
-async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<(), CommandError> {
+async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
     let content =
         file.reopen().map_err(|error| CommandError::File(format!("read {}: {error}", file.path().display())))?;
     let progress = progress("uploading", file.size_bytes());
@@ -158,11 +158,7 @@ async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<(), Comma
 }
 
 /// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
-async fn download(
-    client: &Client,
-    directory: &Path,
-    recipients: &Recipients,
-) -> Result<(PartialFile, BackupHeader), CommandError> {
+async fn download(client: &Client, directory: &Path, recipients: &Recipients) -> Result<(PartialFile, BackupHeader)> {
     let failed = |directory: &Path, error| CommandError::File(format!("write to {}: {error}", directory.display()));
     // The plaintext must not reach the target of an encrypted backup.
     let plain_directory = if recipients.is_empty() { directory.to_owned() } else { env::temp_dir() };
@@ -182,7 +178,7 @@ async fn download_named(
     target: &Target,
     directory: &Path,
     recipients: &Recipients,
-) -> Result<(PartialFile, BackupHeader, String), CommandError> {
+) -> Result<(PartialFile, BackupHeader, String)> {
     let earlier = target.list().await?;
     let (file, header) = download(client, directory, recipients).await?;
     let cluster_id = header.cluster_id.ok_or_else(|| CommandError::File("the backup has no cluster ID".to_owned()))?;
@@ -229,7 +225,7 @@ fn starts_like_backup(file: &Path) -> bool {
     read.is_ok() && SNAPSHOT_MAGIC.starts_with(&start)
 }
 
-async fn receive(client: &Client, out: &mut dyn Write, destination: impl Display) -> Result<(), CommandError> {
+async fn receive(client: &Client, out: &mut dyn Write, destination: impl Display) -> Result<()> {
     let mut backup = client.backup().await?;
     let progress = progress("receiving", backup.about_bytes.unwrap_or(0));
     while let Some(chunk) = backup.next().await? {

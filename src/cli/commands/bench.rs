@@ -16,7 +16,7 @@ use raftkv_etcd_proto::etcdserverpb::DeleteRangeRequest;
 use raftkv_log::ClientUrl;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
-use crate::cli::error::{CommandError, USAGE, warn};
+use crate::cli::error::{CommandError, Result, USAGE, warn};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
@@ -165,7 +165,7 @@ pub struct Bench {
 }
 
 impl Bench {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         let keep_keys = self.keep_keys;
         let classify =
             |error: CommandError| if error.exit_code() == USAGE { error } else { CommandError::failed(error) };
@@ -189,7 +189,7 @@ impl Bench {
         outcome.map_err(|error| CommandError::Failed(format!("{error:#}")))
     }
 
-    fn settings(self) -> Result<(Settings, Output, Client), CommandError> {
+    fn settings(self) -> Result<(Settings, Output, Client)> {
         let connections = self.connections;
         let servers = self.endpoints.len();
         if connections < servers {
@@ -245,7 +245,7 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
 
 /// Returns the `Authorization` of each request. The load only counts its failures, so a request
 /// with a clear error tries TLS and the credentials first.
-async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>, CommandError> {
+async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>> {
     if matches!(protocol, Protocol::Etcd | Protocol::EtcdJson) {
         return Ok(client.etcd().await?.token().map(str::to_owned));
     }
@@ -256,7 +256,7 @@ async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>,
     Ok(authorization)
 }
 
-async fn delete_keys(client: Client, protocol: Protocol) -> Result<(), CommandError> {
+async fn delete_keys(client: Client, protocol: Protocol) -> Result<()> {
     let deleted: Result<(), Error> = match protocol {
         Protocol::Etcd | Protocol::EtcdJson => {
             let range_end = raftkv_kv::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();

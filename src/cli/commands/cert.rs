@@ -10,7 +10,7 @@ use raftkv_tls::{SECRET_VARIABLE, Secrets};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::{CommandError, Printer};
+use super::{CommandError, Printer, Result};
 use crate::cli::client::Local;
 use crate::cli::security::read_secrets;
 use crate::config::values::value;
@@ -56,7 +56,7 @@ enum Command {
 }
 
 impl Cert {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         self.local.run(|out| {
             let missing = || CommandError::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
             let secrets = read_secrets(self.secret_file.as_deref(), SECRET_VARIABLE)?.ok_or_else(missing)?;
@@ -76,7 +76,7 @@ fn user_name(text: &str) -> Result<String, String> {
     is_valid.then(|| text.to_owned()).ok_or_else(|| "use a name without a slash, because it names the files".to_owned())
 }
 
-fn write_user(secrets: &Secrets, name: &str, dir: &Path, out: &mut Printer) -> Result<(), CommandError> {
+fn write_user(secrets: &Secrets, name: &str, dir: &Path, out: &mut Printer) -> Result<()> {
     let issued = secrets.user_certificate(name)?;
     let [cert, key] = ["crt", "key"].map(|extension| dir.join(format!("{name}.{extension}")));
     if let Some(path) = [&cert, &key].into_iter().find(|path| path.exists()) {

@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Error, Range};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 use crate::cli::source::MomentArg;
 
 const EXAMPLES: &str = "\
@@ -24,7 +24,7 @@ pub struct Compact {
 }
 
 impl Request for Compact {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         match compact(client, &self.moment).await {
             Ok(revision) => out.result(&json!({ "revision": revision }), &format!("compacted to revision {revision}")),
             Err(Error::Compacted(_)) => out.result(&json!({ "revision": null }), "there is no earlier history"),

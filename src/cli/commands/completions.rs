@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use clap::Args;
 use clap_complete::Shell;
 
-use crate::cli::error::{CommandError, printed};
+use crate::cli::error::{Result, printed};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -20,7 +20,7 @@ pub struct Completions {
 }
 
 impl Completions {
-    pub fn run(self, mut definition: clap::Command) -> Result<(), CommandError> {
+    pub fn run(self, mut definition: clap::Command) -> Result<()> {
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut definition, "raftkv", &mut script);
         printed(io::stdout().write_all(&script))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use clap::Args;
 use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
 
-use crate::cli::error::{CommandError, succeed, warn};
+use crate::cli::error::{CommandError, Result, succeed, warn};
 use crate::config::Config;
 use crate::config::sources::{Setting, Source};
 use crate::server::Shares;
@@ -35,7 +35,7 @@ pub struct ShowConfig {
 }
 
 impl ShowConfig {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         self.config.check().map_err(CommandError::Usage)?;
         let sources = self.config.tls.sources();
         let mut lines = Vec::from_iter(self.settings.iter().map(|setting| self.line(setting)));

@@ -5,7 +5,7 @@ use raftkv_client::{Client, Range};
 use serde_json::json;
 
 use super::put::When;
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 
 /// Delete a key, or all keys with a prefix
 #[derive(Debug, Args)]
@@ -28,7 +28,7 @@ pub struct Del {
 }
 
 impl Request for Del {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let deleted = match self.key {
             None => client.delete_all().await?,
             Some(key) if key.is_empty() => {

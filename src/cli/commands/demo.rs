@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
-use super::CommandError;
+use super::{CommandError, Result};
 use crate::cli::client::block_on;
 use crate::cli::process_group::ProcessGroup;
 use crate::server::Signals;
@@ -45,12 +45,12 @@ struct Member {
 }
 
 impl Demo {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         block_on(run()).map_err(CommandError::failed)
     }
 }
 
-async fn run() -> Result<(), CommandError> {
+async fn run() -> Result<()> {
     let failed = |error: io::Error| CommandError::File(format!("cannot start the demo: {error}"));
     let mut signals = Signals::listen().and_then(|signals| signals.and(SignalKind::hangup())).map_err(failed)?;
     // The members are dropped first, so they stop before their directory is deleted.
@@ -131,7 +131,7 @@ fn configure(directory: &Path) -> io::Result<Vec<Member>> {
     Ok(members)
 }
 
-async fn print_status(members: &mut [Member]) -> Result<(), CommandError> {
+async fn print_status(members: &mut [Member]) -> Result<()> {
     for member in members {
         let state = match Client::new(&member.url)?.timeout(STATUS_TIMEOUT).status(0).await {
             Ok(status) => {

@@ -3,7 +3,7 @@
 use clap::Args;
 use raftkv_client::{Client, Entry};
 
-use super::{CommandError, Output, Printer, Request};
+use super::{CommandError, Output, Printer, Request, Result};
 use crate::cli::keys::KeySelection;
 use crate::cli::source::{self, MomentArg, SourceArgs};
 
@@ -36,7 +36,7 @@ impl Request for Export {
         Output::Json
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         let at = self.at.as_ref();
         let mut print = |page: Vec<Entry>| page.iter().try_for_each(|entry| out.entry(entry, false));

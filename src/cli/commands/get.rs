@@ -3,7 +3,7 @@
 use clap::Args;
 use raftkv_client::{Client, Found, Range};
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 use crate::cli::source::{MomentArg, SourceArgs};
 
 /// Print the value of a key
@@ -29,7 +29,7 @@ pub struct Get {
 }
 
 impl Request for Get {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.prefix {
             let contents = self.source.read(client, self.at.as_ref(), &[Range::Prefix(self.key.into())]).await?;
             return contents.entries.iter().try_for_each(|entry| out.entry(entry, false));

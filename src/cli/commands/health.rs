@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::Client;
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 
 /// Check that each endpoint is ready to serve requests
 ///
@@ -14,7 +14,7 @@ use super::{CommandError, Printer, Request};
 pub struct Health {}
 
 impl Request for Health {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let mut problems = Vec::new();
         for (index, endpoint) in client.endpoints().iter().enumerate() {
             let error = client.ready(index).await.err().map(|error| CommandError::from(error).to_string());

@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Change, Client, Error};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 use crate::cli::keys::OneKey;
 use crate::cli::printer::{escape_line, set_bytes};
 use crate::cli::source::MomentArg;
@@ -39,7 +39,7 @@ pub struct History {
 }
 
 impl Request for History {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let range = self.key.range();
         let since = self.since.map(|since| since.text);
         let mut left = self.limit.unwrap_or(usize::MAX);
@@ -64,7 +64,7 @@ fn suggest_alternatives(error: Error) -> Error {
     Error::Compacted(format!("{why}. Omit --since, or read earlier values from backups with `raftkv export --from`"))
 }
 
-fn print(out: &mut Printer, change: &Change) -> Result<(), CommandError> {
+fn print(out: &mut Printer, change: &Change) -> Result<()> {
     let Change { revision, time, user, kind, entry, prev } = change;
     let mut json = json!({ "revision": revision, "time": time, "user": user, "type": kind });
     set_bytes(&mut json, "key", &entry.key);

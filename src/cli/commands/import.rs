@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Args;
 use raftkv_client::{Client, Range};
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
 use crate::cli::reconcile::{Options, Reconcile};
 use crate::cli::security::SourceSecurity;
@@ -61,7 +61,7 @@ pub struct Import {
 }
 
 impl Request for Import {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let prefix = self.prefix.as_deref().unwrap_or_default().as_bytes();
         let ranges = [Range::Prefix(prefix.to_vec())];
         let etcd = self.connect_to_etcd(prefix).await?;
@@ -104,7 +104,7 @@ impl Request for Import {
 
 impl Import {
     /// Returns `None` unless the source is a running etcd.
-    async fn connect_to_etcd(&self, prefix: &[u8]) -> Result<Option<EtcdSource>, CommandError> {
+    async fn connect_to_etcd(&self, prefix: &[u8]) -> Result<Option<EtcdSource>> {
         let endpoints = match self.source.to_str() {
             Some(source) if is_endpoint(source) => source,
             _ => return Ok(None),

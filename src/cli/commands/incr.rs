@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::Client;
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 
 /// Increment an integer and print its new value
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub struct Incr {
 }
 
 impl Request for Incr {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let number = client.add(&self.key, self.by).await?;
         out.result(&json!({ "key": self.key, "value": number }), &number.to_string())
     }

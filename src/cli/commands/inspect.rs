@@ -12,7 +12,7 @@ use raftkv_backup::restore::Summary;
 use raftkv_backup::{Location, Name};
 
 use crate::cli::client::block_on;
-use crate::cli::error::{CommandError, FAILED, printed};
+use crate::cli::error::{CommandError, FAILED, Result, printed};
 use crate::cli::printer::{Output, Printer, describe};
 use crate::cli::source::{self, BackupAccess};
 
@@ -45,7 +45,7 @@ pub struct Inspect {
 }
 
 impl Inspect {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         let findings = match Location::parse(&self.url).map_err(CommandError::Usage)? {
             Location::Path(path) if is_data_directory(&path) => inspect(&path).map_err(CommandError::failed)?,
             location => self.inspect_backup(&location)?,
@@ -54,7 +54,7 @@ impl Inspect {
         if findings.is_corrupt { Err(CommandError::Reported(FAILED)) } else { Ok(()) }
     }
 
-    fn inspect_backup(&self, location: &Location) -> Result<Findings, CommandError> {
+    fn inspect_backup(&self, location: &Location) -> Result<Findings> {
         let backup = block_on(self.access.fetch(location, None, &env::temp_dir())).map_err(CommandError::failed)?;
         let mut findings = inspect(backup.path()).map_err(|error| CommandError::Failed(backup.explain(&error)))?;
         if !findings.is_corrupt

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, Error};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 
 /// Make another member the leader
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ enum Command {
 }
 
 impl Request for Leader {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let Command::Transfer { id } = self.command;
         let id = match id {
             Some(id) => id,

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::Client;
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 use crate::cli::client::{TTL_MAX, TTL_MIN, lease_id};
 use crate::cli::printer::{describe_name, escape_line};
 use crate::config::values::duration;
@@ -51,7 +51,7 @@ struct Id {
 }
 
 impl Request for Lease {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         match self.command {
             Command::Grant { ttl } => {
                 let id = client.grant(ttl).await?;
@@ -79,7 +79,7 @@ impl Request for Lease {
     }
 }
 
-async fn get(client: &Client, id: u64, out: &mut Printer) -> Result<(), CommandError> {
+async fn get(client: &Client, id: u64, out: &mut Printer) -> Result<()> {
     let lease = client.lease(id).await?;
     let mut plain = format!("{} ms left of {} ms", lease.left_ms, lease.ttl_ms);
     if let Some(owner) = &lease.owner {

@@ -5,7 +5,7 @@ use indicatif::ProgressBar;
 use raftkv_client::{Client, Range};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 use crate::cli::printer::{describe_name, escape_line};
 use crate::cli::source::MomentArg;
 
@@ -48,7 +48,7 @@ pub struct List {
 }
 
 impl Request for List {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.shallow {
             return list_level(client, self.prefix.as_bytes(), out).await;
         }
@@ -83,7 +83,7 @@ impl Request for List {
     }
 }
 
-async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result<(), CommandError> {
+async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result<()> {
     let mut cursor = None;
     loop {
         let level = client.browse(prefix, cursor.as_deref()).await?;

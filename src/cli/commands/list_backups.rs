@@ -7,7 +7,7 @@ use clap::Args;
 use raftkv_backup::{ListedFile, Location, Target};
 use serde_json::json;
 
-use super::{CommandError, Printer};
+use super::{CommandError, Printer, Result};
 use crate::cli::client::{Local, block_on};
 use crate::cli::error::warn;
 
@@ -33,7 +33,7 @@ pub struct ListBackups {
 }
 
 impl ListBackups {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         self.local.run(|out| {
             let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
             block_on(list(&location, out))
@@ -41,7 +41,7 @@ impl ListBackups {
     }
 }
 
-async fn list(location: &Location, out: &mut Printer) -> Result<(), CommandError> {
+async fn list(location: &Location, out: &mut Printer) -> Result<()> {
     let target = Target::open(location).await?;
     let listing = target.list().await?;
     if listing.backups.is_empty() {

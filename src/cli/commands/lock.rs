@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 use crate::cli::client::TTL_MAX;
 use crate::cli::error::warn;
 use crate::cli::process_group::ProcessGroup;
@@ -68,7 +68,7 @@ pub struct Lock {
 }
 
 impl Request for Lock {
-    async fn send(self, client: &Client, _: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, _: &mut Printer) -> Result<()> {
         let lease = client.grant(self.ttl).await?;
         // The grant may have waited for an election, which would use up the time for renewals.
         let mut lost = pin!(client.keep_alive(lease).await?);
@@ -106,7 +106,7 @@ impl Request for Lock {
 }
 
 impl Lock {
-    async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock, CommandError> {
+    async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock> {
         let client = client.clone().timeout(REQUEST_TIMEOUT);
         let began = Instant::now();
         let poll_time = REQUEST_TIMEOUT / client.endpoints().len() as u32 / 2;
@@ -147,7 +147,7 @@ impl Lock {
         lock: &raftkv_client::Lock,
         lost: impl Future<Output = Error>,
         signals: &mut Signals,
-    ) -> Result<(), CommandError> {
+    ) -> Result<()> {
         let mut command = Command::new(&self.command[0]);
         command
             .args(&self.command[1..])

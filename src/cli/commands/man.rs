@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::CommandError;
+use super::{CommandError, Result};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -20,7 +20,7 @@ pub struct Man {
 }
 
 impl Man {
-    pub fn run(self, definition: clap::Command) -> Result<(), CommandError> {
+    pub fn run(self, definition: clap::Command) -> Result<()> {
         let failed = |error| CommandError::Failed(format!("cannot write to {}: {error}", self.dir.display()));
         fs::create_dir_all(&self.dir).map_err(failed)?;
         clap_mangen::generate_to(definition, &self.dir).map_err(failed)

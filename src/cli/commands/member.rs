@@ -5,7 +5,7 @@ use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_log::PeerUrl;
 use serde_json::json;
 
-use super::{CommandError, Output, Printer, Request};
+use super::{Output, Printer, Request, Result};
 use crate::cli::error::warn;
 
 const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "client_urls", "secrets"];
@@ -58,7 +58,7 @@ impl Request for Member {
         if matches!(self.command, Command::List) { Output::Table } else { Output::Plain }
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let id = match self.command {
             Command::List => return list(client, out).await,
             Command::Add { url, learner } => {
@@ -88,7 +88,7 @@ async fn join_url(peer_url: &str, client: &Client) -> String {
     urls.find(|url| !is_loopback(url) && has_same_scheme(url)).unwrap_or_else(|| first.clone())
 }
 
-async fn list(client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+async fn list(client: &Client, out: &mut Printer) -> Result<()> {
     let members = match client.members().await {
         // An operator needs the list most when quorum is lost.
         Err(Error::NotApplied(why)) => {

@@ -41,7 +41,7 @@ mod watch;
 use clap::Subcommand;
 
 use super::client::{Remote, Request};
-use super::error::CommandError;
+use super::error::{CommandError, Result};
 use super::printer::{Output, Printer};
 
 #[derive(Debug, Subcommand)]
@@ -88,7 +88,7 @@ pub enum Command {
 impl Command {
     /// Runs the command. `definition` describes the whole command line, for completions and man
     /// pages.
-    pub fn run(self, definition: fn() -> clap::Command) -> Result<(), CommandError> {
+    pub fn run(self, definition: fn() -> clap::Command) -> Result<()> {
         match self {
             Command::Serve(serve) => serve.run(),
             Command::Demo(demo) => demo.run(),

@@ -7,7 +7,7 @@ use clap::Args;
 use raftkv_client::{Client, Condition};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 use crate::cli::client::{TTL_MAX, TTL_MIN, content, lease_id};
 use crate::config::values::duration;
 
@@ -74,7 +74,7 @@ impl When {
 }
 
 impl Request for Put {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let value = if self.literal { self.value.into_encoded_bytes() } else { content(&self.value)? };
         let condition = if self.if_absent { Some(Condition::Absent) } else { self.when.condition() };
         let mut put = client.put(&self.key, value);

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::restore::{NEXT_STEPS, NewCluster};
 use crate::cli::confirm::Confirmation;
-use crate::cli::error::{CommandError, succeed};
+use crate::cli::error::{CommandError, Result, succeed};
 
 const EXAMPLES: &str = "\
 Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines
@@ -85,7 +85,7 @@ impl PeerSecurity {
 }
 
 impl Recover {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         if let Some(old) = raftkv_log::offline::finish_recovery(&self.data_dir).map_err(CommandError::failed)? {
             let old = old.display();
             return succeed(format_args!("the interrupted recovery is now complete; the old files are in {old}"));

@@ -8,7 +8,7 @@ use raftkv_backup::{Location, restore};
 use raftkv_log::{Member, PeerUrl};
 
 use crate::cli::client::block_on;
-use crate::cli::error::{CommandError, succeed};
+use crate::cli::error::{CommandError, Result, succeed};
 use crate::cli::source::{BackupAccess, MomentArg};
 use crate::config::CLUSTER_DEFAULT;
 
@@ -68,7 +68,7 @@ pub struct NewCluster {
 }
 
 impl Restore {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
         raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
         let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));

@@ -3,7 +3,7 @@
 use clap::{ArgGroup, Args};
 use raftkv_client::Client;
 
-use super::{CommandError, Printer, Request};
+use super::{Printer, Request, Result};
 use crate::cli::error::warn;
 use crate::cli::keys::KeySelection;
 use crate::cli::reconcile::{Options, Reconcile};
@@ -47,7 +47,7 @@ pub struct Revert {
 }
 
 impl Request for Revert {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
         if self.to.is_some() {

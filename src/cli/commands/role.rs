@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Access, Client, Permission, Range, Role as Listed};
 use serde_json::json;
 
-use super::{CommandError, Output, Printer, Request};
+use super::{CommandError, Output, Printer, Request, Result};
 use crate::cli::printer::escape_line;
 
 const EXAMPLES: &str = "\
@@ -86,7 +86,7 @@ struct Selection {
 }
 
 impl Selection {
-    fn keys(self) -> Result<Range, CommandError> {
+    fn keys(self) -> Result<Range> {
         let Some(key) = self.key.map(Vec::from) else { return Ok(Range::Prefix(Vec::new())) };
         // An unset variable in a script must not select the whole store.
         if key.is_empty() && self.end.is_none() {
@@ -112,7 +112,7 @@ impl Request for Role {
         if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let name = match self.command {
             Command::List => return client.roles().await?.iter().try_for_each(|role| print(role, out)),
             Command::Get(Name { name }) => return print(&client.role(&name).await?, out),
@@ -129,7 +129,7 @@ impl Request for Role {
     }
 }
 
-fn print(role: &Listed, out: &mut Printer) -> Result<(), CommandError> {
+fn print(role: &Listed, out: &mut Printer) -> Result<()> {
     if out.output() == Output::Json {
         return out.result(&json!(role), "");
     }

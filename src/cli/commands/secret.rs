@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{CommandError, Printer};
+use super::{Printer, Result};
 use crate::cli::client::Local;
 
 const EXAMPLES: &str = "\
@@ -32,13 +32,13 @@ enum Command {
 }
 
 impl Secret {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         let Command::New = self.command;
         self.local.run(new)
     }
 }
 
-fn new(out: &mut Printer) -> Result<(), CommandError> {
+fn new(out: &mut Printer) -> Result<()> {
     let secret = raftkv_tls::Secret::generate()?;
     out.result(&json!({ "secret": secret.to_string(), "fingerprint": secret.fingerprint() }), &secret.to_string())
 }

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::CommandError;
+use super::{CommandError, Result};
 use crate::config::Config;
 use crate::{logging, server};
 
@@ -49,7 +49,7 @@ pub struct Serve {
 }
 
 impl Serve {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         logging::init(self.config.log_format).map_err(CommandError::usage)?;
         if let Err(error) = server::run(self.config) {
             logging::finish(&format!("raftkv: {error}\n"));

@@ -9,7 +9,7 @@ use raftkv_log::status::Finding;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{CommandError, Output, Printer, Request};
+use super::{CommandError, Output, Printer, Request, Result};
 use crate::cli::error::warn;
 
 const COLUMNS: &[&str] = &[
@@ -36,7 +36,7 @@ impl Request for ShowStatus {
         Output::Table
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let mut requests = Vec::new();
         for index in 0..client.endpoints().len() {
             let client = client.clone();

@@ -6,7 +6,7 @@ use clap::Args;
 use raftkv_client::{Client, Error, Range};
 use serde_json::json;
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 
 /// Print the time until a key expires, in seconds, or "none"
 #[derive(Debug, Args)]
@@ -16,7 +16,7 @@ pub struct Ttl {
 }
 
 impl Request for Ttl {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let (lease, left) = self.read_lease(client).await?;
         let left_ms = left.map(|left| left.as_millis() as u64);
         let plain = match left {
@@ -29,7 +29,7 @@ impl Request for Ttl {
 
 impl Ttl {
     /// Returns the key's lease and its time left, or 0 and `None` if the key does not expire.
-    async fn read_lease(&self, client: &Client) -> Result<(u64, Option<Duration>), CommandError> {
+    async fn read_lease(&self, client: &Client) -> Result<(u64, Option<Duration>)> {
         loop {
             let page = client.list(&Range::Key(self.key.clone().into()), true, None, None).await?;
             let entry = page.kvs.first().ok_or_else(|| CommandError::no_key(&self.key))?;

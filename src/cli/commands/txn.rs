@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Error};
 use serde_json::Value;
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 use crate::cli::client::content;
 
 const EXAMPLES: &str = r#"The exit code is 1 if a condition has failed, and the operations in "else" have run instead.
@@ -24,7 +24,7 @@ pub struct Txn {
 }
 
 impl Request for Txn {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let txn: Value = serde_json::from_slice(&content(self.txn.as_ref())?)
             .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;
         let response = client.txn(&txn).await?;

@@ -6,7 +6,7 @@ use clap::Args;
 use raftkv_log::offline;
 
 use crate::cli::confirm::Confirmation;
-use crate::cli::error::{CommandError, succeed, warn};
+use crate::cli::error::{CommandError, Result, succeed, warn};
 
 const EXAMPLES: &str = "\
 A member marks its data directory when it learns that the directory is unsafe, and never starts with it again. Clear
@@ -34,7 +34,7 @@ pub struct Unmark {
 }
 
 impl Unmark {
-    pub fn run(self) -> Result<(), CommandError> {
+    pub fn run(self) -> Result<()> {
         let data_dir = self.data_dir.display();
         let marked = match offline::marked(&self.data_dir).map_err(CommandError::failed)? {
             Some(marked) if marked.mark.is_unfinished() => return Err(CommandError::failed(marked)),

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, User as Listed};
 use serde_json::json;
 
-use super::{CommandError, Output, Printer, Request};
+use super::{Output, Printer, Request, Result};
 use crate::cli::password::PasswordSource;
 use crate::cli::printer::escape_line;
 
@@ -76,7 +76,7 @@ struct Assignment {
 }
 
 impl Login {
-    fn password(&self) -> Result<String, CommandError> {
+    fn password(&self) -> Result<String> {
         let file = self.new_password_file.as_deref();
         PasswordSource { file, flag: "new-password-file", variable: "RAFTKV_NEW_PASSWORD" }.read_new(&self.name)
     }
@@ -87,7 +87,7 @@ impl Request for User {
         if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let name = match self.command {
             Command::List => return client.users().await?.iter().try_for_each(|user| print(user, out)),
             Command::Get(Name { name }) => return print(&client.user(&name).await?, out),
@@ -106,7 +106,7 @@ impl Request for User {
     }
 }
 
-fn print(user: &Listed, out: &mut Printer) -> Result<(), CommandError> {
+fn print(user: &Listed, out: &mut Printer) -> Result<()> {
     let [name, roles] = [&user.name, &user.roles.join(" ")].map(|text| escape_line(text.as_bytes()));
     out.row(&json!(user), &["name", "roles", "has_password"], &format!("{name}\t{roles}"))
 }

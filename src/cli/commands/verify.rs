@@ -5,7 +5,7 @@ use raftkv_client::{Client, Error};
 use raftkv_log::status::Verification;
 use serde::Deserialize;
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
 
 /// Check the memory and the files of all members for corruption, and compare the members
@@ -17,7 +17,7 @@ use crate::cli::error::warn;
 pub struct Verify {}
 
 impl Request for Verify {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         warn("verifying all members; this takes as long as reading their files");
         let json = client.verify().await?;
         let unexpected = |error| Error::Rejected(format!("unexpected response: {error}"));

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use clap::Args;
 use raftkv_client::{Client, Event};
 
-use super::{CommandError, Printer, Request};
+use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
 use crate::cli::keys::OneKey;
 use crate::cli::source;
@@ -43,7 +43,7 @@ pub struct Watch {
 }
 
 impl Request for Watch {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let range = self.key.range();
         let mut revision = self.revision;
         let mut handle = |event: &Event| match &self.command[..] {
@@ -65,7 +65,7 @@ impl Request for Watch {
     }
 }
 
-fn run(command: &mut Command, event: &Event) -> Result<(), CommandError> {
+fn run(command: &mut Command, event: &Event) -> Result<()> {
     let program = command.get_program().display().to_string();
     let failed = |error: io::Error| CommandError::Usage(format!("cannot run {program}: {error}"));
     // A variable cannot hold a zero byte.

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use self::difference::{Difference, compare};
 use super::confirm::Confirmation;
-use super::error::{CommandError, warn};
+use super::error::{CommandError, Result, warn};
 use super::printer::{Printer, escape_line};
 
 /// The server's limits on a transaction. A single value may exceed the size.
@@ -78,7 +78,7 @@ pub struct Counts {
 impl<'a> Reconcile<'a> {
     /// Compares the cluster with the source, and shows the differences. Returns `None` after a dry
     /// run.
-    pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>, CommandError> {
+    pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>> {
         let plan = self.compare().await?;
         for write in &plan.writes {
             check_key(write.key())?;
@@ -117,14 +117,14 @@ impl<'a> Reconcile<'a> {
     }
 
     /// Asks the user to confirm the writes of a plan.
-    pub fn confirm(&self, plan: &Plan<'_>) -> Result<(), CommandError> {
+    pub fn confirm(&self, plan: &Plan<'_>) -> Result<()> {
         let Counts { created, updated, deleted } = Counts::of(&plan.writes);
         self.options.confirmation.ask(&format!("creating {created}, updating {updated} and deleting {deleted} keys"))
     }
 
     /// Writes the differences. If they fit into one transaction, it writes all or none. Otherwise
     /// it leaves out the keys that other clients have changed.
-    pub async fn write(&self, plan: &Plan<'_>) -> Result<Counts, CommandError> {
+    pub async fn write(&self, plan: &Plan<'_>) -> Result<Counts> {
         let mut batches = batches(&plan.writes);
         let is_atomic = batches.len() == 1;
         let mut counts = Counts::default();
@@ -159,7 +159,7 @@ impl<'a> Reconcile<'a> {
 
     /// Compares again, and prints the result. Fails if a key still differs, except for the skipped
     /// keys with a lease.
-    pub async fn verify(&self, out: &mut Printer, plan: &Plan<'_>, counts: Counts) -> Result<(), CommandError> {
+    pub async fn verify(&self, out: &mut Printer, plan: &Plan<'_>, counts: Counts) -> Result<()> {
         let mut rest = self.compare().await.map_err(|error| counts.interrupted(error))?;
         // Another client may have given a lease to a key that was to be written.
         let newly_leased = rest.leased.extract_if(.., |left| plan.find_write(left.key()).is_some());
@@ -242,7 +242,7 @@ fn check_key(key: &[u8]) -> Result<(), Error> {
     Err(Error::Rejected(format!("the key \"{start}\" has {len} bytes; keys have 1 to {KEY_BYTES_MAX}")))
 }
 
-fn summarize(out: &mut Printer, label: &str, counts: Counts, plan: &Plan<'_>) -> Result<(), CommandError> {
+fn summarize(out: &mut Printer, label: &str, counts: Counts, plan: &Plan<'_>) -> Result<()> {
     let Counts { created, updated, deleted } = counts;
     let leased = plan.leased.len();
     let json = json!({

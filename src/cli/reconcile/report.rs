@@ -4,7 +4,7 @@ use raftkv_client::Entry;
 use serde_json::json;
 
 use super::difference::Difference;
-use crate::cli::error::{CommandError, warn};
+use crate::cli::error::{Result, warn};
 use crate::cli::printer::{Output, Printer, escape_line, set_bytes};
 
 /// The number of keys that a command prints for each reason, unless it is a dry run.
@@ -14,12 +14,7 @@ const SHOWN_MAX: usize = 50;
 const PREVIEW_CHARS_MAX: usize = 60;
 
 /// Prints one line for each difference. `skipped` says why the command does not remove them.
-pub fn print(
-    out: &mut Printer,
-    differences: &[Difference<'_>],
-    skipped: Option<&str>,
-    is_dry_run: bool,
-) -> Result<(), CommandError> {
+pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<&str>, is_dry_run: bool) -> Result<()> {
     // Deletions come first, so that a confirmation never hides them behind other lines.
     let mut sorted = Vec::from_iter(differences);
     sorted.sort_by_key(|difference| !difference.is_deletion());

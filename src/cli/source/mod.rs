@@ -19,7 +19,7 @@ use raftkv_kv::{KeyValue, Moment};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 
 pub use self::etcd::EtcdSource;
-use super::error::{CommandError, warn};
+use super::error::{CommandError, Result, warn};
 
 /// The keys of a source within some ranges.
 #[derive(Debug, Default)]
@@ -67,12 +67,7 @@ pub struct BackupAccess {
 
 impl BackupAccess {
     /// Finds the files for a moment. Downloads and decrypted files go to `directory`.
-    pub async fn fetch(
-        &self,
-        location: &Location,
-        until: Option<&MomentArg>,
-        directory: &Path,
-    ) -> Result<LocalBackup, CommandError> {
+    pub async fn fetch(&self, location: &Location, until: Option<&MomentArg>, directory: &Path) -> Result<LocalBackup> {
         let identities = self.identity.as_deref().map(Identities::read).transpose()?.unwrap_or_default();
         let until = until.map(|until| until.moment);
         Ok(Fetch { until, cluster_id: self.cluster_id, identities, directory, notify: warn }.run(location).await?)
@@ -80,7 +75,7 @@ impl BackupAccess {
 
     /// Reads backups, a data directory, a snapshot of etcd or JSON lines. The URL `-` means JSON
     /// lines on stdin.
-    pub async fn read(&self, url: &OsStr, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, CommandError> {
+    pub async fn read(&self, url: &OsStr, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents> {
         let is_wanted = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
         if url == "-" && at.is_none() {
             let contents = json_lines::read(io::stdin().lock(), is_wanted);
@@ -111,7 +106,7 @@ impl BackupAccess {
 }
 
 /// Returns the state after all entries, committed or not. It ignores marks, and changes no file.
-fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State, CommandError> {
+fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
     let name = path.display();
     if at.is_some() {
         return Err(CommandError::Usage(format!("{name} is a data directory; omit the moment for its last state")));
@@ -142,12 +137,7 @@ pub struct SourceArgs {
 
 impl SourceArgs {
     /// Returns the keys at the moment `at`, or the latest keys if it is `None`.
-    pub async fn read(
-        &self,
-        client: &Client,
-        at: Option<&MomentArg>,
-        ranges: &[Range],
-    ) -> Result<Contents, CommandError> {
+    pub async fn read(&self, client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents> {
         if let Some(url) = &self.from {
             return self.access.read(url, at, ranges).await;
         }
