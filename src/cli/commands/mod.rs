@@ -44,8 +44,31 @@ use super::client::{Remote, Request};
 use super::error::{CommandError, Result};
 use super::printer::{Output, Printer};
 
-#[derive(Debug, Subcommand)]
-pub enum Command {
+/// Defines `Command` from a list of variants whose arguments have a method `run`.
+macro_rules! commands {
+    ($($name:ident($arguments:ty),)*) => {
+        #[derive(Debug, Subcommand)]
+        pub enum Command {
+            $($name($arguments),)*
+            Completions(completions::Completions),
+            Man(man::Man),
+        }
+
+        impl Command {
+            /// Runs the command. `definition` describes the whole command line, for completions and
+            /// man pages.
+            pub fn run(self, definition: fn() -> clap::Command) -> Result<()> {
+                match self {
+                    $(Command::$name(arguments) => arguments.run(),)*
+                    Command::Completions(completions) => completions.run(definition()),
+                    Command::Man(man) => man.run(definition()),
+                }
+            }
+        }
+    };
+}
+
+commands! {
     Serve(Box<serve::Serve>),
     Demo(demo::Demo),
     Config(Box<config::ShowConfig>),
@@ -81,52 +104,4 @@ pub enum Command {
     Recover(recover::Recover),
     Unmark(unmark::Unmark),
     Bench(bench::Bench),
-    Completions(completions::Completions),
-    Man(man::Man),
-}
-
-impl Command {
-    /// Runs the command. `definition` describes the whole command line, for completions and man
-    /// pages.
-    pub fn run(self, definition: fn() -> clap::Command) -> Result<()> {
-        match self {
-            Command::Serve(serve) => serve.run(),
-            Command::Demo(demo) => demo.run(),
-            Command::Config(config) => config.run(),
-            Command::Put(put) => put.run(),
-            Command::Get(get) => get.run(),
-            Command::Del(del) => del.run(),
-            Command::List(list) => list.run(),
-            Command::Watch(watch) => watch.run(),
-            Command::History(history) => history.run(),
-            Command::Revert(revert) => revert.run(),
-            Command::Txn(txn) => txn.run(),
-            Command::Incr(incr) => incr.run(),
-            Command::Ttl(ttl) => ttl.run(),
-            Command::Lease(lease) => lease.run(),
-            Command::Lock(lock) => lock.run(),
-            Command::Compact(compact) => compact.run(),
-            Command::Member(member) => member.run(),
-            Command::Leader(leader) => leader.run(),
-            Command::Status(status) => status.run(),
-            Command::Health(health) => health.run(),
-            Command::Verify(verify) => verify.run(),
-            Command::Secret(secret) => secret.run(),
-            Command::Cert(cert) => cert.run(),
-            Command::User(user) => user.run(),
-            Command::Role(role) => role.run(),
-            Command::Auth(auth) => auth.run(),
-            Command::Backup(backup) => backup.run(),
-            Command::ListBackups(list) => list.run(),
-            Command::Restore(restore) => restore.run(),
-            Command::Export(export) => export.run(),
-            Command::Import(import) => import.run(),
-            Command::Inspect(inspect) => inspect.run(),
-            Command::Recover(recover) => recover.run(),
-            Command::Unmark(unmark) => unmark.run(),
-            Command::Bench(bench) => bench.run(),
-            Command::Completions(completions) => completions.run(definition()),
-            Command::Man(man) => man.run(definition()),
-        }
-    }
 }
