@@ -20,15 +20,12 @@ impl Confirmation {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
-            return Err(CommandError::Usage(format!(
-                "{action} requires confirmation: run it in a terminal, or add --yes"
-            )));
+            let why = format!("{action} requires confirmation: run it in a terminal, or add --yes");
+            return Err(CommandError::Usage(why));
         }
-        match read_answer(action) {
-            Ok(answer) if answer.trim() == "yes" => Ok(()),
-            Ok(_) => Err(CommandError::Declined),
-            Err(error) => Err(CommandError::File(format!("ask for confirmation: {error}"))),
-        }
+        let answer =
+            read_answer(action).map_err(|error| CommandError::File(format!("ask for confirmation: {error}")))?;
+        if answer.trim() == "yes" { Ok(()) } else { Err(CommandError::Declined) }
     }
 }
 

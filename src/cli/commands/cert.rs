@@ -57,16 +57,14 @@ enum Command {
 
 impl Cert {
     pub fn run(self) -> Result<()> {
-        self.local.run(|out| {
-            let missing = || CommandError::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
-            let secrets = read_secrets(self.secret_file.as_deref(), SECRET_VARIABLE)?.ok_or_else(missing)?;
-            match self.command {
-                Command::Ca => {
-                    let pem = secrets.client_ca_pem()?;
-                    out.result(&json!({ "ca": pem, "fingerprints": secrets.fingerprints() }), pem.trim_end())
-                }
-                Command::User { name, dir } => write_user(&secrets, &name, &dir, out),
+        let missing = || CommandError::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
+        let secrets = read_secrets(self.secret_file.as_deref(), SECRET_VARIABLE)?.ok_or_else(missing)?;
+        self.local.run(|out| match self.command {
+            Command::Ca => {
+                let pem = secrets.client_ca_pem()?;
+                out.result(&json!({ "ca": pem, "fingerprints": secrets.fingerprints() }), pem.trim_end())
             }
+            Command::User { name, dir } => write_user(&secrets, &name, &dir, out),
         })
     }
 }

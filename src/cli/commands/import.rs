@@ -69,13 +69,8 @@ impl Request for Import {
             Some(etcd) => etcd.read().await.map_err(CommandError::Source)?,
             None => self.access.read(&self.source, None, &ranges).await?,
         };
-        let reconcile = Reconcile {
-            client,
-            ranges: &ranges,
-            wanted: &source.entries,
-            deletes: self.delete,
-            options: &self.options,
-        };
+        let wanted = &source.entries;
+        let reconcile = Reconcile { client, ranges: &ranges, wanted, deletes: self.delete, options: &self.options };
         let plan = reconcile.plan(out).await?;
         // Otherwise a revision that a client read from the source could match another version of
         // the key.
@@ -105,10 +100,7 @@ impl Request for Import {
 impl Import {
     /// Returns `None` unless the source is a running etcd.
     async fn connect_to_etcd(&self, prefix: &[u8]) -> Result<Option<EtcdSource>> {
-        let endpoints = match self.source.to_str() {
-            Some(source) if is_endpoint(source) => source,
-            _ => return Ok(None),
-        };
+        let Some(endpoints) = self.source.to_str().filter(|source| is_endpoint(source)) else { return Ok(None) };
         let client = self.security.client(endpoints)?;
         let etcd = client.etcd().await.map_err(CommandError::Source)?;
         Ok(Some(EtcdSource::new(etcd, prefix)))

@@ -39,8 +39,6 @@ impl Request for Leader {
 async fn most_current_follower(client: &Client) -> Result<u64, Error> {
     let members = client.members().await?;
     let candidates = members.iter().filter(|member| member.votes && !member.leads && member.up == Some(true));
-    match candidates.min_by_key(|member| member.behind) {
-        Some(member) => Ok(member.id),
-        None => Err(Error::NotApplied("not applied: no other voter is up".to_owned())),
-    }
+    let best = candidates.min_by_key(|member| member.behind).map(|member| member.id);
+    best.ok_or_else(|| Error::NotApplied("not applied: no other voter is up".to_owned()))
 }

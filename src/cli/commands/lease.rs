@@ -80,20 +80,14 @@ impl Request for Lease {
 }
 
 async fn get(client: &Client, id: u64, out: &mut Printer) -> Result<()> {
-    let lease = client.lease(id).await?;
-    let mut plain = format!("{} ms left of {} ms", lease.left_ms, lease.ttl_ms);
-    if let Some(owner) = &lease.owner {
+    let raftkv_client::Lease { lease, left_ms, ttl_ms, owner, keys } = client.lease(id).await?;
+    let mut plain = format!("{left_ms} ms left of {ttl_ms} ms");
+    if let Some(owner) = &owner {
         plain += &format!(", granted by {}", escape_line(owner.as_bytes()));
     }
-    let names = Vec::from_iter(lease.keys.iter().map(|entry| escape_line(&entry.key)));
+    let names = Vec::from_iter(keys.iter().map(|entry| escape_line(&entry.key)));
     plain += &format!("\t{}", names.join("\t"));
-    let keys = Vec::from_iter(lease.keys.iter().map(|entry| describe_name(&entry.key)));
-    let json = json!({
-        "lease": id,
-        "left_ms": lease.left_ms,
-        "ttl_ms": lease.ttl_ms,
-        "owner": lease.owner,
-        "keys": keys,
-    });
+    let keys = Vec::from_iter(keys.iter().map(|entry| describe_name(&entry.key)));
+    let json = json!({ "lease": lease, "left_ms": left_ms, "ttl_ms": ttl_ms, "owner": owner, "keys": keys });
     out.result(&json, &plain)
 }

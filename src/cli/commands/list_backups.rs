@@ -34,10 +34,8 @@ pub struct ListBackups {
 
 impl ListBackups {
     pub fn run(self) -> Result<()> {
-        self.local.run(|out| {
-            let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
-            block_on(list(&location, out))
-        })
+        let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        self.local.run(|out| block_on(list(&location, out)))
     }
 }
 

@@ -176,13 +176,10 @@ impl<'a> Reconcile<'a> {
         report::print(out, &aborted, Some(ABORTED), false)?;
         report::print(out, &rest.extra, Some(NEEDS_DELETE), false)?;
         summarize(out, "", counts, &rest)?;
-        match differing {
-            0 => Ok(()),
-            keys if keys == rest.extra.len() => {
-                Err(CommandError::Differs { keys, advice: "add --delete to delete them" })
-            }
-            keys => Err(CommandError::Differs { keys, advice: "check them, and run the command again" }),
-        }
+        let has_only_extra = differing == rest.extra.len();
+        let advice =
+            if has_only_extra { "add --delete to delete them" } else { "check them, and run the command again" };
+        if differing == 0 { Ok(()) } else { Err(CommandError::Differs { keys: differing, advice }) }
     }
 }
 
@@ -210,12 +207,10 @@ impl Counts {
 
     fn add(&mut self, writes: &[Difference<'_>]) {
         for write in writes {
-            if write.is_deletion() {
-                self.deleted += 1;
-            } else if write.found.is_some() {
-                self.updated += 1;
-            } else {
-                self.created += 1;
+            match (write.wanted, &write.found) {
+                (Some(_), None) => self.created += 1,
+                (Some(_), Some(_)) => self.updated += 1,
+                (None, _) => self.deleted += 1,
             }
         }
     }

@@ -15,7 +15,7 @@ use raftkv_backup::{Identities, LocalBackup, Location, etcd_snapshot};
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
-use raftkv_kv::{KeyValue, Moment};
+use raftkv_kv::{KeyValue, Moment, Revisions};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 
 pub use self::etcd::EtcdSource;
@@ -183,12 +183,6 @@ pub async fn list<E: From<Error>>(
 
 /// Converts a key of a store that was loaded into this process.
 pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> Entry {
-    Entry {
-        key: key.to_vec(),
-        value: value.to_vec(),
-        create_revision: revisions.create,
-        mod_revision: revisions.modify,
-        version: revisions.version,
-        lease: revisions.lease,
-    }
+    let Revisions { create: create_revision, modify: mod_revision, version, lease } = *revisions;
+    Entry { key: key.to_vec(), value: value.to_vec(), create_revision, mod_revision, version, lease }
 }
