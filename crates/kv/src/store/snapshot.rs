@@ -50,10 +50,8 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     let mut out = HashedWriter::new(out);
     out.put(&[FORMAT])?;
     let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
-    let numbers = [applied, revision, compacted, next_compaction, clock_millis, history_bytes_max];
-    for number in numbers.into_iter().chain([state.content_hash, state.log_hash]) {
-        out.number(number)?;
-    }
+    out.numbers([applied, revision, compacted, next_compaction, clock_millis, history_bytes_max])?;
+    out.numbers([state.content_hash, state.log_hash])?;
     // Before the keys, so that no key can be salvaged without the rules that protect it.
     write_auth(&state.auth, &mut out)?;
     out.number(state.keys.len() as u64)?;
@@ -64,24 +62,17 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
         out.len(key)?;
         out.len(value)?;
         let Revisions { create, modify, version, lease } = revisions;
-        for number in [create, modify, version, lease] {
-            out.number(number)?;
-        }
+        out.numbers([create, modify, version, lease])?;
         out.put(key)?;
         out.put(value)?;
     }
     if content_hash != state.content_hash {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the keys and values in memory do not match their hash",
-        ));
+        let why = "the keys and values in memory do not match their hash";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
-    for number in [state.log_time.clock_millis, state.log_time.unix_millis, state.time_term, state.history_start_millis]
-    {
-        out.number(number)?;
-    }
-    out.number(state.alarm.is_some().into())?;
-    out.number(state.alarm.unwrap_or(0))?;
+    out.numbers([state.log_time.clock_millis, state.log_time.unix_millis])?;
+    out.numbers([state.time_term, state.history_start_millis])?;
+    out.numbers([state.alarm.is_some().into(), state.alarm.unwrap_or(0)])?;
     out.bytes(state.backup_record.as_bytes())?;
     write_journal(&state.journal, &mut out)?;
     out.number(state.deletions.len() as u64)?;
@@ -95,8 +86,7 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     out.number(state.stored_results.len() as u64)?;
     for (id, stored) in state.stored_results.iter() {
         out.bytes(id)?;
-        out.number(stored.command)?;
-        out.number(stored.deadline_millis)?;
+        out.numbers([stored.command, stored.deadline_millis])?;
         out.bytes(&stored.result)?;
     }
     out.end()
@@ -110,8 +100,7 @@ fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
     for (hash, token) in auth.tokens.iter() {
         out.put(hash)?;
         out.bytes(token.user.as_bytes())?;
-        out.number(token.auth_version)?;
-        out.number(token.deadline_millis)?;
+        out.numbers([token.auth_version, token.deadline_millis])?;
     }
     Ok(())
 }
@@ -125,9 +114,7 @@ fn write_journal(journal: &Journal, out: &mut HashedWriter<'_>) -> io::Result<()
 fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()> {
     out.number(history.chunk_count() as u64)?;
     for chunk in history.chunks_from(0) {
-        for number in [chunk.first, chunk.starts.len() as u64, chunk.large.len() as u64] {
-            out.number(number)?;
-        }
+        out.numbers([chunk.first, chunk.starts.len() as u64, chunk.large.len() as u64])?;
         for Start { revision, offset, sorted } in &chunk.starts {
             out.put(&revision.to_le_bytes())?;
             out.put(&offset.to_le_bytes())?;
@@ -137,8 +124,7 @@ fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()
         out.bytes(&chunk.bytes)?;
         out.number(chunk.origins.len() as u64)?;
         for Origin { first, unix_millis, author } in &chunk.origins {
-            out.number(*first)?;
-            out.number(*unix_millis)?;
+            out.numbers([*first, *unix_millis])?;
             out.put(&[u8::from(*author == Author::Expiry)])?;
             if let Author::Client(user) = author {
                 out.bytes(user.as_bytes())?;
@@ -157,9 +143,7 @@ fn write_leases(leases: &Leases, out: &mut HashedWriter<'_>) -> io::Result<()> {
     }
     out.number(leases.len() as u64)?;
     for (id, lease) in leases.iter() {
-        for number in [id, lease.ttl_millis, u64::from(lease.is_of_key), lease.term] {
-            out.number(number)?;
-        }
+        out.numbers([id, lease.ttl_millis, u64::from(lease.is_of_key), lease.term])?;
         out.put(&lease.grace_millis.to_le_bytes())?;
         out.number(lease.deadline_millis)?;
         out.bytes(leases.owner(id).unwrap_or_default().as_bytes())?;
@@ -198,24 +182,15 @@ fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), Invalid
 fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> {
     let mut input = HashedReader::new(data);
     (state.applied, state.revision) = read_start(&mut input)?;
-    state.compacted = input.number()?;
-    state.next_compaction = input.number()?;
-    state.clock_millis = input.number()?;
-    state.history_bytes_max = input.number()?;
+    [state.compacted, state.next_compaction, state.clock_millis, state.history_bytes_max] = input.numbers()?;
     let content_hash = input.number()?;
-    let log_hash = input.number()?;
-    state.log_hash = log_hash;
-    if state.compacted > state.revision {
-        return Err(InvalidSnapshot::Corrupt("its revisions are not in order"));
-    }
+    state.log_hash = input.number()?;
+    ensure(state.compacted <= state.revision, "its revisions are not in order")?;
     state.auth = read_auth(&mut input)?;
     read_keys(&mut input, state)?;
     state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
-    state.time_term = input.number()?;
-    state.history_start_millis = input.number()?;
-    if state.clock_millis > state.log_time.clock_millis {
-        return Err(InvalidSnapshot::Corrupt("its clock is ahead of the log"));
-    }
+    [state.time_term, state.history_start_millis] = input.numbers()?;
+    ensure(state.clock_millis <= state.log_time.clock_millis, "its clock is ahead of the log")?;
     state.alarm = (input.number()? != 0).then_some(input.number()?);
     state.backup_record = input.text()?.into();
     state.journal = read_journal(&mut input)?;
@@ -224,17 +199,15 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     read_leases(&mut input, state)?;
     state.stored_results = read_stored_results(&mut input)?;
     let hash = input.digest();
-    if input.number()? != hash {
-        return Err(InvalidSnapshot::Corrupt("its checksum does not match"));
-    }
-    if state.content_hash != content_hash {
-        return Err(InvalidSnapshot::Corrupt("its content hash does not match"));
-    }
+    ensure(input.number()? == hash, "its checksum does not match")?;
+    ensure(state.content_hash == content_hash, "its content hash does not match")?;
     // A file reader detects truncation only at its end.
-    if !input.is_at_end()? {
-        return Err(InvalidSnapshot::Corrupt("bytes follow its end"));
-    }
-    Ok(())
+    ensure(input.is_at_end()?, "bytes follow its end")
+}
+
+/// Reports a corruption unless `is_valid`.
+fn ensure(is_valid: bool, why: &'static str) -> Result<(), InvalidSnapshot> {
+    if is_valid { Ok(()) } else { Err(InvalidSnapshot::Corrupt(why)) }
 }
 
 fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapshot> {
@@ -263,19 +236,15 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
     // Counts may be corrupt, so they are never used to preallocate.
     for _ in 0..input.number()? {
         let [key_len, value_len] = [input.len()?, input.len()?];
-        if key_len.saturating_add(value_len) > PAIR_BYTES_MAX {
-            return Err(InvalidSnapshot::Corrupt("a key and its value are longer than a command can be"));
-        }
-        let [create, modify, version, lease] = [input.number()?, input.number()?, input.number()?, input.number()?];
-        if create > modify || modify > state.revision || version == 0 {
-            return Err(InvalidSnapshot::Corrupt("the revisions of a key are not in order"));
-        }
-        pair.resize(key_len + value_len, 0);
+        let pair_len = key_len.saturating_add(value_len);
+        ensure(pair_len <= PAIR_BYTES_MAX, "a key and its value are longer than a command can be")?;
+        let [create, modify, version, lease] = input.numbers()?;
+        let is_ordered = create <= modify && modify <= state.revision && version > 0;
+        ensure(is_ordered, "the revisions of a key are not in order")?;
+        pair.resize(pair_len, 0);
         input.fill(&mut pair)?;
         let (key, value) = (Key::from(&pair[..key_len]), &pair[key_len..]);
-        if last.as_ref().is_some_and(|last| key <= *last) {
-            return Err(InvalidSnapshot::Corrupt("its keys are not in order"));
-        }
+        ensure(last.as_ref().is_none_or(|last| key > *last), "its keys are not in order")?;
         let revisions = Revisions { create, modify, version, lease };
         state.content_hash = state.content_hash.wrapping_add(hash(&key, value, revisions));
         state.live_bytes += (key.len() + value.len()) as u64;
@@ -300,9 +269,7 @@ fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Res
         let first = input.bytes()?;
         let last = input.bytes()?;
         let revision = input.number()?;
-        if first > last || state.deletions.range(&first).next().is_some() {
-            return Err(InvalidSnapshot::Corrupt("its deletions are not in order"));
-        }
+        ensure(first <= last && state.deletions.range(&first).next().is_none(), "its deletions are not in order")?;
         state.deletions.insert(Span { first: &first, last: &last, revision });
     }
     Ok(())
@@ -315,8 +282,7 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
     for _ in 0..input.number()? {
         let mut chunk = Chunk::default();
         chunk.first = input.number()?;
-        let changes = input.number()?;
-        let large = input.number()?;
+        let [changes, large] = input.numbers()?;
         for _ in 0..changes {
             let revision = u32::from_le_bytes(input.array()?);
             let offset = u32::from_le_bytes(input.array()?);
@@ -329,8 +295,7 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
         }
         chunk.bytes = input.bytes()?.into();
         for _ in 0..input.number()? {
-            let first = input.number()?;
-            let unix_millis = input.number()?;
+            let [first, unix_millis] = input.numbers()?;
             let author = if input.array()? == [0] { Author::Client(input.text()?.into()) } else { Author::Expiry };
             chunk.put_origin(Origin { first, unix_millis, author });
         }
@@ -357,12 +322,9 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
         leases.elections.push((input.number()?, u32::from_le_bytes(input.array()?)));
     }
     for _ in 0..input.number()? {
-        let id = input.number()?;
-        let ttl_millis = input.number()?;
+        let [id, ttl_millis] = input.numbers()?;
         let is_of_key = input.number()? != 0;
-        if id <= last {
-            return Err(InvalidSnapshot::Corrupt("its leases are not in order"));
-        }
+        ensure(id > last, "its leases are not in order")?;
         last = id;
         let term = input.number()?;
         let grace_millis = u32::from_le_bytes(input.array()?);
@@ -370,12 +332,10 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
         leases.set_owner(id, &input.text()?);
     }
     for (key, entry) in state.keys.iter() {
-        match entry.parts().0.lease {
-            0 => {}
-            lease if leases.get(lease).is_none() => {
-                return Err(InvalidSnapshot::Corrupt("the lease of a key is missing"));
-            }
-            lease => leases.attach(lease, key),
+        let lease = entry.parts().0.lease;
+        if lease != 0 {
+            ensure(leases.get(lease).is_some(), "the lease of a key is missing")?;
+            leases.attach(lease, key);
         }
     }
     state.leases = leases;
@@ -387,12 +347,9 @@ fn read_stored_results(input: &mut HashedReader<impl Read>) -> Result<StoredResu
     let mut last: Option<Bytes> = None;
     for _ in 0..input.number()? {
         let id = input.bytes()?;
-        let command = input.number()?;
-        let deadline_millis = input.number()?;
+        let [command, deadline_millis] = input.numbers()?;
         let result = input.bytes()?;
-        if last.as_ref().is_some_and(|last| id <= *last) {
-            return Err(InvalidSnapshot::Corrupt("its stored results are not in order"));
-        }
+        ensure(last.as_ref().is_none_or(|last| id > *last), "its stored results are not in order")?;
         stored_results.add(&id, StoredResult { command, result, deadline_millis });
         last = Some(id);
     }
@@ -426,6 +383,10 @@ impl<'a> HashedWriter<'a> {
 
     fn number(&mut self, number: u64) -> io::Result<()> {
         self.put(&number.to_le_bytes())
+    }
+
+    fn numbers<const N: usize>(&mut self, numbers: [u64; N]) -> io::Result<()> {
+        numbers.into_iter().try_for_each(|number| self.number(number))
     }
 
     fn len(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -518,21 +479,23 @@ impl<R: Read> HashedReader<R> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn len(&mut self) -> Result<usize, InvalidSnapshot> {
-        Ok(u32::from_le_bytes(self.array()?) as usize)
+    fn numbers<const N: usize>(&mut self) -> Result<[u64; N], InvalidSnapshot> {
+        let mut numbers = [[0u8; 8]; N];
+        self.fill(numbers.as_flattened_mut())?;
+        Ok(numbers.map(u64::from_le_bytes))
     }
 
-    fn bytes(&mut self) -> Result<Bytes, InvalidSnapshot> {
-        let len = self.len()?;
-        self.take(len)
+    fn len(&mut self) -> Result<usize, InvalidSnapshot> {
+        Ok(u32::from_le_bytes(self.array()?) as usize)
     }
 
     fn text(&mut self) -> Result<String, InvalidSnapshot> {
         String::from_utf8(self.bytes()?.into()).map_err(|_| InvalidSnapshot::Corrupt("a text is not UTF-8"))
     }
 
-    /// Reads `len` bytes. It allocates as they arrive, and never more than they need.
-    fn take(&mut self, len: usize) -> Result<Bytes, InvalidSnapshot> {
+    /// Reads a length and that many bytes. It allocates as they arrive, and only what they need.
+    fn bytes(&mut self) -> Result<Bytes, InvalidSnapshot> {
+        let len = self.len()?;
         let mut bytes = Vec::new();
         while bytes.len() < len {
             let start = bytes.len();
