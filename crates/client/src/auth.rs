@@ -103,7 +103,8 @@ impl Client {
         self.send(request.without_idempotency_key()).await.map(drop)
     }
 
-    async fn field<T: DeserializeOwned>(&self, request: Request, name: &str) -> Result<T, Error> {
+    /// Sends a request, and returns one field of its JSON response.
+    pub(crate) async fn field<T: DeserializeOwned>(&self, request: Request, name: &str) -> Result<T, Error> {
         let response: Value = self.send(request).await?.json()?;
         T::deserialize(&response[name]).map_err(|error| Error::unexpected(&format!("{name}: {error}")))
     }

@@ -53,17 +53,13 @@ impl Backup {
     /// Returns the next part of the file, or `None` at its end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let broken = |why: String| Error::NotApplied(format!("the backup was interrupted: {why}"));
-        loop {
-            match timeout(IDLE_TIMEOUT, self.body.frame()).await {
-                Ok(None) => return Ok(None),
-                Ok(Some(Ok(frame))) => {
-                    if let Ok(part) = frame.into_data() {
-                        return Ok(Some(part));
-                    }
-                }
-                Ok(Some(Err(error))) => return Err(broken(error.to_string())),
-                Err(_) => return Err(broken(format!("no data for {} s", IDLE_TIMEOUT.as_secs()))),
+        let idle = |_| broken(format!("no data for {} s", IDLE_TIMEOUT.as_secs()));
+        while let Some(frame) = timeout(IDLE_TIMEOUT, self.body.frame()).await.map_err(idle)? {
+            let frame = frame.map_err(|error| broken(error.to_string()))?;
+            if let Ok(part) = frame.into_data() {
+                return Ok(Some(part));
             }
         }
+        Ok(None)
     }
 }

@@ -181,17 +181,12 @@ impl Client {
 
     /// Deletes a range atomically. Returns the number of deleted keys. An empty prefix is rejected.
     pub async fn delete_range(&self, range: &Range) -> Result<u64, Error> {
-        self.delete_keys(Request::new(Method::DELETE, "/v1/kv").range(range)).await
+        self.field(Request::new(Method::DELETE, "/v1/kv").range(range), "deleted").await
     }
 
     /// Deletes every key of the store. Returns their number.
     pub async fn delete_all(&self) -> Result<u64, Error> {
-        self.delete_keys(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true")).await
-    }
-
-    async fn delete_keys(&self, request: Request) -> Result<u64, Error> {
-        let response = self.send(request).await?;
-        response.json::<Value>()?["deleted"].as_u64().ok_or_else(|| Error::unexpected("no number of deleted keys"))
+        self.field(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true"), "deleted").await
     }
 
     /// Adds to a number, and returns the new one. A missing key counts as 0.
@@ -231,8 +226,7 @@ impl Client {
     /// Returns the number of keys in a range.
     pub async fn count(&self, range: &Range) -> Result<u64, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("count_only", "true");
-        let response: Value = self.send(request).await?.json()?;
-        response["count"].as_u64().ok_or_else(|| Error::unexpected("no count"))
+        self.field(request, "count").await
     }
 
     /// Runs a transaction, in the JSON format of `POST /v1/txn`.
@@ -267,14 +261,13 @@ impl Client {
 
     /// Grants a lease that expires `ttl` after its last renewal. Returns the lease ID.
     pub async fn grant(&self, ttl: Duration) -> Result<u64, Error> {
-        let response: Value = self.send(Request::new(Method::POST, "/v1/leases").ttl(ttl)).await?.json()?;
-        response["lease"].as_u64().ok_or_else(|| Error::unexpected("no lease"))
+        self.field(Request::new(Method::POST, "/v1/leases").ttl(ttl), "lease").await
     }
 
     /// Renews a lease for its full TTL, and returns that.
     pub async fn renew(&self, lease: u64) -> Result<Duration, Error> {
-        let response: Value = self.send(Request::new(Method::POST, &format!("/v1/leases/{lease}"))).await?.json()?;
-        response["ttl_ms"].as_u64().map(Duration::from_millis).ok_or_else(|| Error::unexpected("no TTL"))
+        let request = Request::new(Method::POST, &format!("/v1/leases/{lease}"));
+        self.field(request, "ttl_ms").await.map(Duration::from_millis)
     }
 
     /// Revokes a lease and deletes its keys.
@@ -284,8 +277,7 @@ impl Client {
 
     /// Returns the IDs of all leases.
     pub async fn leases(&self) -> Result<Vec<u64>, Error> {
-        let response: Value = self.send(Request::new(Method::GET, "/v1/leases")).await?.json()?;
-        serde_json::from_value(response["leases"].clone()).map_err(|_| Error::unexpected("no list of leases"))
+        self.field(Request::new(Method::GET, "/v1/leases"), "leases").await
     }
 
     /// Returns a lease with its remaining TTL and its keys.
@@ -305,8 +297,7 @@ impl Client {
 
     async fn read_members(&self, consistency: &str) -> Result<Vec<Member>, Error> {
         let request = Request::new(Method::GET, "/v1/members").parameter("consistency", consistency);
-        let response: Value = self.send(request).await?.json()?;
-        serde_json::from_value(response["members"].clone()).map_err(|_| Error::unexpected("no list of members"))
+        self.field(request, "members").await
     }
 
     /// Adds a member with these `+`-separated peer URLs. Returns the ID that the cluster assigns.
@@ -314,8 +305,7 @@ impl Client {
     /// The member becomes a voter when it has caught up, unless it `stays_learner`.
     pub async fn add_member(&self, urls: &str, stays_learner: bool) -> Result<u64, Error> {
         let request = Request::new(Method::POST, "/v1/members").parameter("learner", &stays_learner.to_string());
-        let response: Value = self.send(request.body(urls.to_owned().into())).await?.json()?;
-        response["id"].as_u64().ok_or_else(|| Error::unexpected("no ID"))
+        self.field(request.body(urls.to_owned().into()), "id").await
     }
 
     /// Changes a member's peer URLs. Fails with [`Error::NotFound`] if there is no such member.

@@ -114,13 +114,9 @@ impl Watch {
             self.stream = Some(body);
         }
         let stream = self.stream.as_mut().expect("it was just opened");
-        match timeout(IDLE_TIMEOUT, stream.frame()).await {
-            Ok(Some(Ok(frame))) => {
-                self.received.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
-                Ok(true)
-            }
-            Ok(Some(Err(_)) | None) | Err(_) => Ok(false),
-        }
+        let Ok(Some(Ok(frame))) = timeout(IDLE_TIMEOUT, stream.frame()).await else { return Ok(false) };
+        self.received.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
+        Ok(true)
     }
 
     /// Takes a message, which ends with an empty line.
