@@ -11,64 +11,52 @@ use std::time::{Duration, Instant};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
+use strum::{IntoStaticStr, VariantArray};
 
-/// Defines an enum, and `ALL` with its variants and their label values in order.
-macro_rules! label {
-    ($(#[$doc:meta])* $name:ident { $($(#[$variant_doc:meta])* $variant:ident = $value:literal,)* }) => {
-        $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum $name { $($(#[$variant_doc])* $variant),* }
-
-        impl $name {
-            const ALL: &[($name, &str)] = &[$(($name::$variant, $value)),*];
-        }
-    };
+/// The front end that serves a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Protocol {
+    Http,
+    /// gRPC and the JSON gateway.
+    Etcd,
+    Redis,
 }
 
-label! {
-    /// The front end that serves a request.
-    Protocol {
-        Http = "http",
-        /// gRPC and the JSON gateway.
-        Etcd = "etcd",
-        Redis = "redis",
-    }
+/// What a request does, in the same terms for all protocols.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Operation {
+    Get,
+    List,
+    Put,
+    Delete,
+    Txn,
+    Lease,
+    Watch,
+    Lock,
+    Compact,
+    Backup,
+    Members,
+    Auth,
+    Status,
+    Other,
 }
 
-label! {
-    /// What a request does, in the same terms for all protocols.
-    Operation {
-        Get = "get",
-        List = "list",
-        Put = "put",
-        Delete = "delete",
-        Txn = "txn",
-        Lease = "lease",
-        Watch = "watch",
-        Lock = "lock",
-        Compact = "compact",
-        Backup = "backup",
-        Members = "members",
-        Auth = "auth",
-        Status = "status",
-        Other = "other",
-    }
-}
-
-label! {
-    /// How a request has ended.
-    Outcome {
-        /// Includes a missing key and a condition that does not hold.
-        Ok = "ok",
-        /// Rejected because it is invalid or not permitted.
-        ClientError = "client_error",
-        /// Rejected because the member or the cluster cannot serve it now.
-        ServerError = "server_error",
-        /// The write may still be applied.
-        Unknown = "unknown",
-        /// The call or its connection was aborted before the response.
-        Canceled = "canceled",
-    }
+/// How a request has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Outcome {
+    /// Includes a missing key and a condition that does not hold.
+    Ok,
+    /// Rejected because it is invalid or not permitted.
+    ClientError,
+    /// Rejected because the member or the cluster cannot serve it now.
+    ServerError,
+    /// The write may still be applied.
+    Unknown,
+    /// The call or its connection was aborted before the response.
+    Canceled,
 }
 
 impl From<raftkv_kv::Outcome> for Outcome {
@@ -96,12 +84,12 @@ const BOUNDS_MICROS: [u64; 16] = [
 
 /// The metrics of all requests. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Requests(Arc<[[Row; Operation::ALL.len()]; Protocol::ALL.len()]>);
+pub struct Requests(Arc<[[Row; Operation::VARIANTS.len()]; Protocol::VARIANTS.len()]>);
 
 /// The requests of one protocol and operation.
 #[derive(Debug, Default)]
 struct Row {
-    outcomes: [AtomicU64; Outcome::ALL.len()],
+    outcomes: [AtomicU64; Outcome::VARIANTS.len()],
     buckets: [AtomicU64; BOUNDS_MICROS.len() + 1],
     sum_nanos: AtomicU64,
 }
@@ -119,9 +107,10 @@ impl Requests {
 
     /// Returns the rows that have counted a request, with their labels.
     fn used_rows(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], Operation, &Row)> {
-        let rows = Protocol::ALL.iter().zip(&*self.0).flat_map(|(&(_, protocol), rows)| {
-            let labels = move |operation| [("protocol", protocol), ("operation", operation)];
-            Operation::ALL.iter().zip(rows).map(move |(&(operation, name), row)| (labels(name), operation, row))
+        let rows = Protocol::VARIANTS.iter().zip(&*self.0).flat_map(|(&protocol, rows)| {
+            let labels =
+                move |operation: Operation| [("protocol", <&str>::from(protocol)), ("operation", operation.into())];
+            Operation::VARIANTS.iter().zip(rows).map(move |(&operation, row)| (labels(operation), operation, row))
         });
         rows.filter(|(.., row)| row.outcomes.iter().any(|count| count.load(Relaxed) > 0))
     }
@@ -184,8 +173,8 @@ impl Collector for Requests {
         let mut family = encoder.encode_descriptor("requests", "Client requests.", None, MetricType::Counter)?;
         for ([protocol, operation], _, row) in self.used_rows() {
             // Zeros too, because `rate` misses the first increase of a new series.
-            for (&(_, outcome), count) in Outcome::ALL.iter().zip(&row.outcomes) {
-                let labels = [protocol, operation, ("outcome", outcome)];
+            for (&outcome, count) in Outcome::VARIANTS.iter().zip(&row.outcomes) {
+                let labels = [protocol, operation, ("outcome", outcome.into())];
                 family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count.load(Relaxed), None)?;
             }
         }

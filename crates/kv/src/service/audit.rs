@@ -31,7 +31,8 @@ const DELETIONS_MIN: usize = 100;
 const SHOWN_KEY_BYTES_MAX: usize = 200;
 
 /// What an audit event is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum AuditEvent {
     /// A change of users or roles.
     Auth,
@@ -52,15 +53,7 @@ pub enum AuditEvent {
 impl AuditEvent {
     /// Returns the name in log lines and metrics.
     pub fn name(self) -> &'static str {
-        match self {
-            AuditEvent::Auth => "auth",
-            AuditEvent::Member => "member",
-            AuditEvent::Maintenance => "maintenance",
-            AuditEvent::Backup => "backup",
-            AuditEvent::Login => "login",
-            AuditEvent::Access => "access",
-            AuditEvent::Delete => "delete",
-        }
+        self.into()
     }
 
     /// Returns whether a client without the role `root` can cause the event.
@@ -70,7 +63,8 @@ impl AuditEvent {
 }
 
 /// How an audited request has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum AuditOutcome {
     /// It has taken effect.
     Ok,
@@ -85,12 +79,7 @@ pub enum AuditOutcome {
 impl AuditOutcome {
     /// Returns the name in log lines and metrics.
     pub fn name(self) -> &'static str {
-        match self {
-            AuditOutcome::Ok => "ok",
-            AuditOutcome::Denied => "denied",
-            AuditOutcome::Failed => "failed",
-            AuditOutcome::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 
