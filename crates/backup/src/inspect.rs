@@ -9,7 +9,7 @@ use raftkv_log::offline::{self, Contents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
 
 use super::error::of_cluster;
-use super::restore::{Error, Summary};
+use super::restore::{Error, summarize};
 
 /// The result of an inspection.
 pub struct Findings {
@@ -124,5 +124,5 @@ fn file(path: &Path) -> Result<Findings, Error> {
 }
 
 fn describe(position: LogPosition, state: &State) -> String {
-    format!("{}, up to entry {}, term {}", Summary::of(state), position.index, position.term)
+    format!("{}, up to entry {}, term {}", summarize(state), position.index, position.term)
 }

@@ -2,7 +2,6 @@
 //! recovery). No running member may use the files.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
@@ -79,26 +78,9 @@ impl Error {
     }
 }
 
-/// What a new cluster starts with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Summary {
-    pub keys: usize,
-    pub leases: usize,
-    /// The first revision of the new cluster.
-    pub revision: u64,
-}
-
-impl fmt::Display for Summary {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Summary { keys, leases, revision } = self;
-        write!(f, "{keys} keys and {leases} leases at revision {revision}")
-    }
-}
-
-impl Summary {
-    pub fn of(state: &State) -> Self {
-        Summary { keys: state.len(), leases: state.leases().len(), revision: state.revision() }
-    }
+/// Describes the content of a store for the operator.
+pub fn summarize(state: &State) -> String {
+    format!("{} keys and {} leases at revision {}", state.len(), state.leases().len(), state.revision())
 }
 
 /// Where and when a backup was taken.
@@ -113,11 +95,8 @@ impl BackupHeader {
     /// Reads the start of a backup.
     pub fn read(backup: &Path) -> Result<Self, Error> {
         let file = offline::open_snapshot(backup).map_err(Error::in_backup)?;
-        Ok(BackupHeader {
-            cluster_id: file.cluster_id,
-            index: file.position.index,
-            revision: read_revision(file.data)?,
-        })
+        let revision = read_revision(file.data)?;
+        Ok(BackupHeader { cluster_id: file.cluster_id, index: file.position.index, revision })
     }
 }
 
@@ -128,20 +107,20 @@ pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
 }
 
 /// Creates the data directory of a new cluster from a backup. `own` becomes the only member.
-/// `replay` applies the archived changes, and `bump` is `--bump-revision`.
+/// `replay` applies the archived changes, and `bump` is `--bump-revision`. Returns a summary.
 pub fn restore(
     backup: &Path,
     replay: impl FnOnce(&mut State) -> Result<(), super::Error>,
     data_dir: &Path,
     own: Member,
     bump: Option<u64>,
-) -> Result<Summary, Error> {
+) -> Result<String, Error> {
     let prepare = |store: &mut Store| {
         replay(&mut store.state)?;
         begin_new_cluster(store, bump)
     };
     match offline::restore(backup, data_dir, own, prepare) {
-        Ok(state) => Ok(Summary::of(&state)),
+        Ok(state) => Ok(summarize(&state)),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
         // If the backup is at fault, report that without advice about data directories.
         Err(error) => {
@@ -271,11 +250,11 @@ impl Survivor {
         Ok(urls)
     }
 
-    /// Bootstraps a new cluster in the directory. Also returns where the old files were moved.
-    pub fn recover(mut self, bump: Option<u64>) -> Result<(Summary, PathBuf), Error> {
+    /// Bootstraps a new cluster in the directory. Returns a summary and the path of the old files.
+    pub fn recover(mut self, bump: Option<u64>) -> Result<(String, PathBuf), Error> {
         begin_new_cluster(&mut self.salvaged.state, bump)?;
         let old = self.directory.recover(&self.salvaged)?;
-        Ok((Summary::of(&self.salvaged.state), old))
+        Ok((summarize(&self.salvaged.state), old))
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use clap::Args;
 use raftkv_backup::inspect::{Findings, inspect};
-use raftkv_backup::restore::Summary;
+use raftkv_backup::restore::summarize;
 use raftkv_backup::{Location, Name};
 
 use crate::cli::client::block_on;
@@ -65,7 +65,7 @@ impl Inspect {
                 findings.lines.push(error.to_string());
                 findings.is_corrupt = true;
             } else if files > 0 {
-                findings.lines.push(format!("intact after {files} archive files: {}", Summary::of(state)));
+                findings.lines.push(format!("intact after {files} archive files: {}", summarize(state)));
             }
         }
         Ok(findings)
