@@ -31,14 +31,8 @@ pub struct Header {
 /// Returns the name of the file that has the journal between two positions, if it is not encrypted.
 pub fn name(cluster_id: ClusterId, start: JournalPosition, end: JournalPosition) -> Name {
     let kind = Kind::Archive { previous: Hash::of(start), hash: Hash::of(end) };
-    Name {
-        cluster_id,
-        time: Time(end.unix_millis),
-        index: end.index,
-        revision: end.revision,
-        kind,
-        is_encrypted: false,
-    }
+    let time = Time(end.unix_millis);
+    Name { cluster_id, time, index: end.index, revision: end.revision, kind, is_encrypted: false }
 }
 
 /// Returns the file for a journal, in parts that share the journal's memory.

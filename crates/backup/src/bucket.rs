@@ -33,10 +33,8 @@ impl Bucket {
     pub(super) async fn open(prefix: &S3Url) -> Result<Self, Error> {
         let bucket = prefix.bucket.clone();
         let client = blocking::run(move || connect::client(&bucket)).await;
-        Ok(Bucket {
-            client: client.map_err(|source| Error::S3 { operation: "use", url: prefix.to_string(), source })?,
-            prefix: prefix.clone(),
-        })
+        let client = client.map_err(|source| Error::S3 { operation: "use", url: prefix.to_string(), source })?;
+        Ok(Bucket { client, prefix: prefix.clone() })
     }
 
     /// Opens a URL from the command line. If it names an object, also returns the object's name.

@@ -88,8 +88,5 @@ impl Error {
 
 /// Returns " of cluster ID" for a message, or nothing without an ID.
 pub(super) fn of_cluster(cluster_id: Option<ClusterId>) -> String {
-    match cluster_id {
-        Some(id) => format!(" of cluster {id}"),
-        None => String::new(),
-    }
+    cluster_id.map(|id| format!(" of cluster {id}")).unwrap_or_default()
 }

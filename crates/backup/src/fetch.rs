@@ -41,10 +41,7 @@ impl Fetch<'_> {
     /// restore the moment.
     pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
         match location {
-            Location::Path(path) if path.is_dir() => {
-                let target = Target::open(location).await?;
-                self.listed_files(location, &target).await
-            }
+            Location::Path(path) if path.is_dir() => self.listed_files(location, &Target::open(location).await?).await,
             Location::Path(path) => self.single_file(LocalFile { url: path.clone(), copy: None }),
             Location::S3(url) => {
                 let (bucket, key) = Bucket::resolve(url).await?;
@@ -75,14 +72,9 @@ impl Fetch<'_> {
         let archives = downloads.buffered(DOWNLOADS_MAX).try_collect().await?;
 
         let previous = listing.backups_of(base.cluster_id).take_while(|name| *name != base).last();
-        Ok(LocalBackup {
-            file,
-            name: Some(base),
-            previous: previous.map(|name| target.url_of(name)),
-            archives,
-            until: self.until,
-            identities: self.identities,
-        })
+        let previous = previous.map(|name| target.url_of(name));
+        let Fetch { until, identities, .. } = self;
+        Ok(LocalBackup { file, name: Some(base), previous, archives, until, identities })
     }
 
     /// Returns the archive files that lead from a backup to the moment.
@@ -111,14 +103,8 @@ impl Fetch<'_> {
         }
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
-        Ok(LocalBackup {
-            file,
-            name: None,
-            previous: None,
-            archives: Vec::new(),
-            until: None,
-            identities: self.identities,
-        })
+        let Fetch { until, identities, .. } = self;
+        Ok(LocalBackup { file, name: None, previous: None, archives: Vec::new(), until, identities })
     }
 
     /// Returns the backup to start from. Fails if the moment is not covered.
@@ -209,15 +195,13 @@ impl Fetch<'_> {
         let mut covering = clusters.clone();
         covering.retain(|id| listing.base(*id, self.until).is_some());
 
-        if clusters.is_empty() {
-            Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id })
-        } else if let [only] = clusters[..] {
-            Ok(only)
-        } else if let [only] = covering[..] {
-            Ok(only)
-        } else {
-            let flags = cluster_flags(listing, &clusters);
-            Err(Error::SeveralClusters { location: location.clone(), clusters: clusters.len(), flags })
+        match (&clusters[..], &covering[..]) {
+            ([], _) => Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id }),
+            ([only], _) | (_, [only]) => Ok(*only),
+            _ => {
+                let flags = cluster_flags(listing, &clusters);
+                Err(Error::SeveralClusters { location: location.clone(), clusters: clusters.len(), flags })
+            }
         }
     }
 
@@ -271,10 +255,7 @@ fn next_orphan(listing: &Listing, cluster_id: ClusterId, end: End) -> Option<Nam
     let is_later = |name: &Name| name.cluster_id == cluster_id && name.time >= end.time && name.index > end.index;
     let orphan = listing.orphans().find(is_later)?;
     let next_backup = listing.backups_of(cluster_id).find(|name| is_later(name) && name.kind != Kind::Manual);
-    match next_backup {
-        Some(backup) if backup.index < orphan.index => None,
-        _ => Some(orphan),
-    }
+    next_backup.is_none_or(|backup| backup.index >= orphan.index).then_some(orphan)
 }
 
 /// Returns a progress bar that shows on a terminal until it is dropped.

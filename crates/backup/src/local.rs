@@ -58,14 +58,12 @@ impl LocalBackup {
 
     fn try_load(&self) -> Result<State, restore::Error> {
         let backup = offline::open_snapshot(self.path()).map_err(restore::Error::in_backup)?;
-        let mut state = match read_snapshot(backup.data) {
-            Ok(state) => state,
-            Err(error) => {
-                // If the file is corrupt, this error says where.
-                restore::verify_backup(self.path())?;
-                return Err(error.into());
-            }
-        };
+        let read = read_snapshot(backup.data);
+        if read.is_err() {
+            // If the file is corrupt, this error says where.
+            restore::verify_backup(self.path())?;
+        }
+        let mut state = read?;
         self.replay(&mut state)?;
         Ok(state)
     }

@@ -63,10 +63,7 @@ impl S3Url {
             );
         }
         let is_prefix = key.is_empty() || key.ends_with('/');
-        let key = match Key::parse(key) {
-            Ok(parsed) if key.len() <= 1024 => parsed,
-            _ => return Err(INVALID_KEY.to_owned()),
-        };
+        let key = Key::parse(key).ok().filter(|_| key.len() <= 1024).ok_or(INVALID_KEY)?;
         Ok(S3Url { bucket: bucket.to_owned(), key, is_prefix })
     }
 }

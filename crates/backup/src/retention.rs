@@ -112,10 +112,8 @@ impl<'a> Retention<'a> {
             let missing_bytes = bytes.cast_signed().abs_diff(room);
             let deletable_bytes = self.deletable_bytes();
             if deletable_bytes < missing_bytes {
-                return Err(Error::NoRoom {
-                    url: self.target.url(""),
-                    missing: ByteSize(missing_bytes - deletable_bytes),
-                });
+                let missing = ByteSize(missing_bytes - deletable_bytes);
+                return Err(Error::NoRoom { url: self.target.url(""), missing });
             }
             self.delete_oldest().await?;
         }

@@ -80,10 +80,7 @@ fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
 }
 
 fn prefix(host: &Option<String>) -> String {
-    match host {
-        Some(host) => format!("{host}: "),
-        None => String::new(),
-    }
+    host.as_ref().map(|host| format!("{host}: ")).unwrap_or_default()
 }
 
 fn advice(code: &str) -> &'static str {

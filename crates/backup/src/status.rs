@@ -74,11 +74,7 @@ impl Record {
 
     /// Forgets the gap if it has ended before `oldest`.
     pub(super) fn forget_gap_before(&mut self, oldest: Time) {
-        if let Some(Gap { until: Some(until), .. }) = self.gap
-            && until < oldest
-        {
-            self.gap = None;
-        }
+        self.gap.take_if(|gap| gap.until.is_some_and(|until| until < oldest));
     }
 
     /// Returns the names of the last backup and of the newest archive file.

@@ -240,12 +240,8 @@ impl FullBackups<'_> {
             leader.record.borrow_mut().close_gap(time);
         }
         let success = leader.success(target, name, checksum);
-        info!(
-            url = success.url,
-            size_bytes = success.size_bytes,
-            revision = name.revision,
-            "scheduled backup is complete"
-        );
+        let Success { url, size_bytes, revision, .. } = &success;
+        info!(url, size_bytes, revision, "scheduled backup is complete");
         Ok(success)
     }
 

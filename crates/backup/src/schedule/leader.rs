@@ -40,13 +40,8 @@ impl<'a> Leader<'a> {
                 break cluster_id;
             }
         };
-        Leader {
-            scheduler,
-            cluster_id,
-            term,
-            record: scheduler.read_record().into(),
-            archive_error: RefCell::default(),
-        }
+        let record = RefCell::new(scheduler.read_record());
+        Leader { scheduler, cluster_id, term, record, archive_error: RefCell::default() }
     }
 
     /// Returns the cluster's time, which the changes in the archive have, too.
