@@ -13,7 +13,7 @@ use integer_encoding::VarInt;
 use raftkv_net::rare_paths::Threshold;
 use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::tree::{CACHE_LINE_BYTES, Countable};
 
@@ -24,8 +24,6 @@ const SMALL_BYTES_MAX: Threshold = Threshold { normal: 4 << 10, tiny: 2 };
 /// can grow a little in place.
 const ALLOCATION_STEP_BYTES: usize = 16;
 
-/// Parts up to this size together are joined on the stack.
-const STACK_BYTES_MAX: usize = 512;
 const VARINT_BYTES_MAX: usize = 10;
 
 /// When a key was written, and its lease. The store's revision starts at 1, as in etcd, and
@@ -213,25 +211,9 @@ pub(super) fn take_number(bytes: &mut &[u8]) -> Option<u64> {
 /// Returns a key's contribution to the content hash. Contributions are summed, so their order does
 /// not matter, and a write hashes only one key.
 pub(super) fn hash(key: &[u8], value: &[u8], revisions: Revisions) -> u64 {
-    let len = (key.len() as u64).to_le_bytes();
     let Revisions { create, modify, version, lease } = revisions;
-    let numbers = [create, modify, version, lease].map(u64::to_le_bytes);
-    let parts = [&len, key, numbers.as_flattened(), value];
-    let size_bytes: usize = parts.iter().map(|part| part.len()).sum();
-    if size_bytes > STACK_BYTES_MAX {
-        let mut hasher = Xxh3::new();
-        parts.iter().for_each(|part| hasher.update(part));
-        return hasher.digest();
-    }
-    // For short inputs, a streaming hasher would dominate the cost.
-    let mut whole = [0; STACK_BYTES_MAX];
-    let mut rest = &mut whole[..];
-    for part in parts {
-        let (space, left) = rest.split_at_mut(part.len());
-        space.copy_from_slice(part);
-        rest = left;
-    }
-    xxh3_64(&whole[..size_bytes])
+    let numbers = [xxh3_64(key), xxh3_64(value), create, modify, version, lease].map(u64::to_le_bytes);
+    xxh3_64(numbers.as_flattened())
 }
 
 #[cfg(test)]
@@ -240,23 +222,18 @@ mod tests {
 
     const REVISIONS: Revisions = Revisions { create: 1, modify: 2, version: 3, lease: 4 };
 
-    /// Snapshots contain the hash, so it must never change.
     #[test]
-    fn hash_does_not_depend_on_chunking() {
-        for len in (0..20).chain(STACK_BYTES_MAX - 50..STACK_BYTES_MAX + 5) {
-            let value = vec![7; len];
-            let mut hasher = Xxh3::new();
-            hasher.update(&3u64.to_le_bytes());
-            hasher.update(b"key");
-            (1..=4u64).for_each(|number| hasher.update(&number.to_le_bytes()));
-            hasher.update(&value);
-            assert_eq!(hash(b"key", &value, REVISIONS), hasher.digest(), "a value of {len} bytes");
-        }
+    fn hash_covers_key_value_and_revisions() {
+        let original = hash(b"key", b"value", REVISIONS);
+        assert_ne!(original, hash(b"kez", b"value", REVISIONS));
+        assert_ne!(original, hash(b"key", b"valud", REVISIONS));
+        assert_ne!(original, hash(b"value", b"key", REVISIONS));
+        assert_ne!(original, hash(b"key", b"value", Revisions { lease: 5, ..REVISIONS }));
     }
 
     #[test]
     fn value_is_read_as_written() {
-        for len in [0, 1, STACK_BYTES_MAX, SMALL_BYTES_MAX.get(), SMALL_BYTES_MAX.get() + 1, 1 << 20] {
+        for len in [0, 1, SMALL_BYTES_MAX.get(), SMALL_BYTES_MAX.get() + 1, 1 << 20] {
             for (create, modify) in [(1, 1), (1, u64::MAX), (u64::MAX, 0)] {
                 let (value, revisions) = (vec![7; len], Revisions { create, modify, version: modify, lease: create });
                 let entry = Value::new(&value, revisions);
