@@ -2,7 +2,8 @@
 
 use std::cell::Cell;
 use std::future::pending;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, block_in_place, spawn_blocking, yield_now};
@@ -45,6 +46,40 @@ pub fn offload<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     let has_other_threads =
         || Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
     if is_long && has_other_threads() { block_in_place(work) } else { work() }
+}
+
+/// Slows background work down to a tenth of its speed, so that requests rarely wait for the CPU or
+/// the disk. As a writer, it discards its input.
+#[derive(Debug, Default)]
+pub struct Throttle {
+    resumed_at: Option<Instant>,
+}
+
+impl Throttle {
+    /// Work runs for at least this long between two pauses.
+    const SLICE: Duration = Duration::from_micros(200);
+    /// A slice may have been long because the thread did not run.
+    const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+    /// Blocks for nine times as long as the caller has worked since the last pause.
+    pub fn pause(&mut self) {
+        let worked = self.resumed_at.get_or_insert_with(Instant::now).elapsed();
+        if worked >= Self::SLICE && IN_PLACE.get().is_none() {
+            thread::sleep((9 * worked).min(Self::PAUSE_MAX));
+            self.resumed_at = Some(Instant::now());
+        }
+    }
+}
+
+impl io::Write for Throttle {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.pause();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Drops a value on a thread that may block, because freeing it takes long.

@@ -15,6 +15,8 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
+use raftkv_net::blocking::Throttle;
+
 use super::disk::{Disk, DiskError, DiskFile};
 use super::error::Error;
 use super::frame_reader::{FrameReader, READ_BYTES};
@@ -100,7 +102,9 @@ pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> Replay
 pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result<u64, Error> {
     let OpenedSegment { header, header_block, mut frames } = open_segment(disk, path, id)?;
     header.is_full(&header_block).map_err(|_| corrupt(path, 0, "the end marker in the segment header is invalid"))?;
+    let mut throttle = Throttle::default();
     for sequence in header.first_sequence..end {
+        throttle.pause();
         if frames.next()?.is_none_or(|frame| frame.sequence != sequence) {
             return Err(corrupt(path, frames.tail(), format!("frame {sequence} is invalid")));
         }

@@ -3,8 +3,11 @@
 //! The log keeps changing meanwhile. The scrubber reads only frames that were durable when it began,
 //! and ignores a file that the member has released since.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use raftkv_net::blocking::Throttle;
 
 use super::disk::Disk;
 use super::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
@@ -13,6 +16,9 @@ use super::mark::clear_reloaded;
 use super::snapshot::Snapshots;
 use super::{Error, Wal, recovery, segment};
 use crate::cluster::{BOOTSTRAP, LogPosition};
+
+/// Evicting a whole file at once would occupy a CPU for many milliseconds.
+const EVICTED_STEP_BYTES: u64 = 2 << 20;
 
 /// Reads the files of a data directory. All methods block on the disk.
 #[derive(Clone)]
@@ -68,7 +74,11 @@ impl Scrubber {
         match self.evict(&snapshots.path(index, term)).and_then(|()| snapshots.read(index, term)) {
             // Purging removes the oldest snapshots first.
             Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
-            opened => opened?.1.verify(),
+            opened => {
+                let (_, mut data) = opened?;
+                // After a failure, `verify` reads the same block again, and returns the full error.
+                io::copy(&mut data, &mut Throttle::default()).map(drop).or_else(|_| data.verify())
+            }
         }
     }
 
@@ -91,7 +101,11 @@ impl Scrubber {
     /// Drops a file from the page cache, which would hide what is on the disk.
     fn evict(&self, path: &Path) -> Result<(), Error> {
         let mut file = self.disk.open(path)?;
-        file.evict(file.size()?);
+        let mut throttle = Throttle::default();
+        for steps in 1..=file.size()?.div_ceil(EVICTED_STEP_BYTES) {
+            file.evict(steps * EVICTED_STEP_BYTES);
+            throttle.pause();
+        }
         Ok(())
     }
 }

@@ -4,7 +4,6 @@
 //! writing a snapshot that goes nowhere.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use raftkv_net::blocking;
 use tokio::sync::oneshot;
@@ -90,7 +89,7 @@ impl Verifier {
             let Ok(write_state) = copy.await else { return std::future::pending().await };
             let verify = move || {
                 let mut faults = Faults::new();
-                if let Err(error) = write_state(&mut io::sink()) {
+                if let Err(error) = write_state(&mut blocking::Throttle::default()) {
                     faults.insert(FindingKind::Memory, error.to_string());
                 }
                 let cleared = if has_run_long && faults.is_empty() { scrubber.clear_reloaded() } else { Ok(()) };
