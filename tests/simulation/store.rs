@@ -345,6 +345,11 @@ fn check_replay(backup: &State, state: &State, model: &Model, times: &BTreeMap<u
         let restored = restore(Some(Moment::Revision(*revision)));
         assert_eq!(Vec::from_iter(restored.iter().map(|(key, found)| (key.to_vec(), found))), model.all_at(*revision));
     }
+    // A time means the same as in the history, even if Unix time has stepped back.
+    for (_, time) in times.range(backup.revision() + 1..) {
+        let expected = times.iter().rfind(|(_, other)| *other <= time).map(|(revision, _)| *revision);
+        assert_eq!(Some(restore(Some(Moment::UnixMillis(*time))).revision()), expected, "at {time} ms");
+    }
     // Only the TTLs of keys keep their deadlines.
     let leases = |state: &State| {
         let leases = state.leases().iter();

@@ -10,4 +10,4 @@ pub use crate::command::{BUMPED_REVISION_MAX, JournalChange, JournalPosition};
 pub use crate::service::Error as ServiceError;
 pub use crate::service::backup_source::BackupSource;
 pub use crate::state_machine::Store;
-pub use crate::store::{InvalidSnapshot, Journal, State, read_corrupt, read_revision, read_snapshot};
+pub use crate::store::{InvalidSnapshot, Journal, PastChange, State, read_corrupt, read_revision, read_snapshot};

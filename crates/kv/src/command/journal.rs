@@ -25,6 +25,10 @@ pub struct JournalPosition {
     pub revision: u64,
     /// The time of the log entry.
     pub unix_millis: u64,
+    /// The time at which the revision was written.
+    pub revision_millis: u64,
+    /// The index and the time of the last entry at which Unix time stepped back, or zeros.
+    pub step_back: (u64, u64),
     /// The hash of the log through the entry. It differs between any two histories.
     pub log_hash: u64,
     /// The hash of all keys.

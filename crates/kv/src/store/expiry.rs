@@ -102,7 +102,11 @@ impl State {
         if (self.revision, self.time_term) == (1, 0) {
             self.history_start_millis = log_time.unix_millis;
         }
-        (self.clock_millis, self.log_time, self.time_term) = (now, self.log_time.advance_to(log_time), entry.term);
+        let log_time = self.log_time.advance_to(log_time);
+        if log_time.unix_millis < self.log_time.unix_millis {
+            self.journal.step_back = (entry.index, log_time.unix_millis);
+        }
+        (self.clock_millis, self.log_time, self.time_term) = (now, log_time, entry.term);
         self.stored_results.expire(now, EXPIRED_MAX.get());
         self.auth.tokens.expire(now, EXPIRED_MAX.get());
         self.expire_leases(EXPIRED_MAX.get());
@@ -154,7 +158,7 @@ impl State {
         if keys > 0 {
             self.history.attribute(self.revision, self.log_time.unix_millis, Author::Expiry);
         }
-        self.journal_changes(vec![Record::LeaseEnd(lease)]);
+        self.journal_changes(None, vec![Record::LeaseEnd(lease)]);
         keys
     }
 }

@@ -31,8 +31,8 @@ pub(super) enum Record<'a> {
         clock_millis: u64,
         log_time: Timestamp,
     },
-    /// The following changes of keys have this revision.
-    Revision(u64),
+    /// The following changes of keys have this revision, and this user. An expiry has no user.
+    Revision(u64, #[serde(borrow)] Option<&'a str>),
     /// A key has this packed value now, or was deleted.
     Key {
         #[serde(with = "serde_bytes")]
@@ -56,6 +56,8 @@ pub struct Journal {
     bytes_max: u64,
     start: JournalPosition,
     end: JournalPosition,
+    /// The next position's [`JournalPosition::step_back`]. A stopped journal tracks it, too.
+    pub(super) step_back: (u64, u64),
     #[serde(skip)]
     pub(super) sealed: Arc<VecDeque<Bytes>>,
     #[serde(skip)]
@@ -90,9 +92,23 @@ impl Journal {
         VecDeque::clone(&self.sealed).into_iter().chain([Bytes::copy_from_slice(&self.open)])
     }
 
+    /// Returns the last revision in `records` that was written at or before a time. The search ends
+    /// at an invalid record, which a replay reports.
+    pub fn revision_at(mut records: &[u8], unix_millis: u64) -> Option<u64> {
+        let (mut found, mut is_later) = (None, true);
+        while let Some(record) = command::take_compact(&mut records) {
+            match record {
+                Record::Time { log_time, .. } => is_later = log_time.unix_millis > unix_millis,
+                Record::Revision(revision, _) if !is_later => found = Some(revision),
+                _ => {}
+            }
+        }
+        found
+    }
+
     /// Returns an empty journal that is stopped at `position`.
     pub(super) fn at(position: JournalPosition) -> Self {
-        Journal { start: position, end: position, ..Journal::default() }
+        Journal { start: position, end: position, step_back: position.step_back, ..Journal::default() }
     }
 
     /// Discards all records, and continues from the state at `position` with a new limit.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raftkv_net::rare_paths::Threshold;
 
 use super::cost::WorkLimit;
-use super::history::Origin;
+use super::history::{Author, Origin};
 use super::result::ApplyError;
 use super::state::State;
 use super::value::KeyValue;
@@ -77,13 +77,35 @@ pub struct PastChange {
     pub after: Option<KeyValue>,
 }
 
+impl PastChange {
+    /// Returns `put`, `delete` or `expire`.
+    pub fn kind(&self) -> &'static str {
+        match self.origin.author {
+            Author::Expiry => "expire",
+            Author::Client(_) if self.after.is_some() => "put",
+            Author::Client(_) => "delete",
+        }
+    }
+
+    /// Returns the user, or `None` for an expiry and while authentication is off.
+    pub fn user(&self) -> Option<&str> {
+        match &self.origin.author {
+            Author::Client(user) if !user.is_empty() => Some(&**user),
+            _ => None,
+        }
+    }
+}
+
 impl State {
     /// Returns the oldest readable revision with its time.
     pub fn oldest_moment(&self) -> OldestMoment {
-        let revision = self.compacted;
-        let oldest = self.history.chunks_from(revision).next().filter(|chunk| chunk.first <= revision);
-        let unix_millis = oldest.map_or(self.history_start_millis, |chunk| chunk.origin(revision).unix_millis);
-        OldestMoment { revision, unix_millis }
+        OldestMoment { revision: self.compacted, unix_millis: self.unix_millis_of(self.compacted) }
+    }
+
+    /// Returns the time of a readable revision.
+    pub fn unix_millis_of(&self, revision: u64) -> u64 {
+        let chunk = self.history.chunks_from(revision).next().filter(|chunk| chunk.first <= revision);
+        chunk.map_or(self.history_start_millis, |chunk| chunk.origin(revision).unix_millis)
     }
 
     /// Returns the revision that the store had at a time, or `None` if the history begins later.

@@ -2,9 +2,9 @@
 
 use std::iter;
 
-use super::history::History;
+use super::history::{Author, History, Origin};
 use super::journal::{Journal, Record};
-use super::past::Moment;
+use super::past::{Moment, PastChange};
 use super::result::Output;
 use super::state::State;
 use super::value::{Value, try_unpack};
@@ -31,15 +31,18 @@ impl State {
     pub(super) fn change_journal(&mut self, change: JournalChange) {
         match change {
             JournalChange::None => {}
-            JournalChange::Reset { bytes_max } => self.journal.reset(self.journal_position(), bytes_max),
+            JournalChange::Reset { bytes_max } => {
+                self.journal.reset(self.journal_position(self.unix_millis_of(self.revision)), bytes_max);
+            }
             JournalChange::Release(position) => self.journal.release(position),
         }
     }
 
     /// Returns the position of the current state, except for its offset.
-    fn journal_position(&self) -> JournalPosition {
+    fn journal_position(&self, revision_millis: u64) -> JournalPosition {
         let State { applied: index, revision, log_hash, content_hash, .. } = *self;
-        JournalPosition { offset: 0, index, revision, unix_millis: self.log_time.unix_millis, log_hash, content_hash }
+        let (unix_millis, step_back) = (self.log_time.unix_millis, self.journal.step_back);
+        JournalPosition { offset: 0, index, revision, unix_millis, revision_millis, step_back, log_hash, content_hash }
     }
 
     /// Appends the effects of a successful command.
@@ -58,16 +61,19 @@ impl State {
             (Command::Auth(change), _) => vec![Record::Auth(change.clone())],
             _ => Vec::new(),
         };
-        self.journal_changes(records);
+        self.journal_changes(Some(user), records);
     }
 
     /// Appends the newest revision if the journal lacks it, and then the `other` records.
-    pub(super) fn journal_changes(&mut self, other: Vec<Record<'_>>) {
-        let (end, position) = (self.journal.end(), self.journal_position());
+    /// An expiry has no `user`.
+    pub(super) fn journal_changes(&mut self, user: Option<&str>, other: Vec<Record<'_>>) {
+        let end = self.journal.end();
         let has_revision = self.revision > end.revision;
         if !self.journal.is_recording() || !has_revision && other.is_empty() {
             return;
         }
+        let position =
+            self.journal_position(if has_revision { self.log_time.unix_millis } else { end.revision_millis });
         let is_first = end.index != self.applied || self.journal.size_bytes() == 0;
         let time = is_first.then_some(Record::Time { clock_millis: self.clock_millis, log_time: self.log_time });
         let changes = self.history.of_newest(end.revision + 1).flat_map(|change| {
@@ -76,7 +82,7 @@ impl State {
             let ttl = ttl.map(|(id, lease)| Record::Lease { id, lease, owner: "" });
             ttl.into_iter().chain(iter::once(Record::Key { key: change.key, packed: change.after.packed() }))
         });
-        let revision = has_revision.then_some(Record::Revision(self.revision));
+        let revision = has_revision.then_some(Record::Revision(self.revision, user));
         self.journal.append(time.into_iter().chain(revision).chain(changes).chain(other), position);
     }
 
@@ -86,19 +92,49 @@ impl State {
     /// The result has no history, and lacks the renewals of leases.
     pub fn replay(
         &mut self,
+        span: [JournalPosition; 2],
+        records: &[u8],
+        until: Option<Moment>,
+    ) -> Result<bool, ReplayError> {
+        self.replay_with_changes(span, records, until, &|_| false, &mut Vec::new())
+    }
+
+    /// Like [`State::replay`], and appends the changes of the wanted keys to `changes`.
+    pub fn replay_with_changes(
+        &mut self,
         [start, end]: [JournalPosition; 2],
         mut records: &[u8],
         until: Option<Moment>,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        changes: &mut Vec<PastChange>,
     ) -> Result<bool, ReplayError> {
         if self.journal.end() != start {
             return Err(ReplayError::Discontinuity);
         }
+        // If Unix time has stepped back, later times precede the revision that a time means.
+        let revision_min = match until {
+            Some(Moment::UnixMillis(millis)) => Journal::revision_at(records, millis).unwrap_or(0),
+            _ => 0,
+        };
         let mut is_complete = true;
-        while is_complete && !records.is_empty() {
-            let record = command::take_compact(&mut records).ok_or(ReplayError::InvalidRecord)?;
-            is_complete = !until.is_some_and(|until| self.is_after(&record, until));
-            if is_complete {
-                self.replay_record(record).ok_or(ReplayError::InvalidRecord)?;
+        let mut author = Author::Expiry;
+        while !records.is_empty() {
+            let record: Record<'_> = command::take_compact(&mut records).ok_or(ReplayError::InvalidRecord)?;
+            if self.revision >= revision_min && until.is_some_and(|until| self.is_after(&record, until)) {
+                is_complete = false;
+                break;
+            }
+            let mut wanted = None;
+            match record {
+                Record::Revision(_, user) => author = user.map_or(Author::Expiry, |user| Author::Client(user.into())),
+                Record::Key { key, .. } if is_wanted(key) => wanted = Some((key, self.get(key))),
+                _ => {}
+            }
+            self.replay_record(record).ok_or(ReplayError::InvalidRecord)?;
+            if let Some((key, before)) = wanted {
+                let revision = self.revision;
+                let origin = Origin { first: revision, unix_millis: self.log_time.unix_millis, author: author.clone() };
+                changes.push(PastChange { revision, origin, key: key.to_vec().into(), before, after: self.get(key) });
             }
         }
         if is_complete && (self.revision, self.content_hash) != (end.revision, end.content_hash) {
@@ -121,7 +157,7 @@ impl State {
     fn is_after(&self, record: &Record<'_>, moment: Moment) -> bool {
         match (moment, record) {
             (Moment::UnixMillis(until), Record::Time { log_time, .. }) => log_time.unix_millis > until,
-            (Moment::Revision(until), Record::Revision(next)) => *next > until,
+            (Moment::Revision(until), Record::Revision(next, _)) => *next > until,
             (Moment::Revision(until), Record::Time { .. } | Record::Auth(_)) => self.revision >= until,
             _ => false,
         }
@@ -135,7 +171,7 @@ impl State {
                 self.clock_millis = clock_millis;
                 self.log_time = log_time;
             }
-            Record::Revision(revision) => {
+            Record::Revision(revision, _) => {
                 self.revision = (revision > self.revision).then_some(revision)?;
                 // Each change of a key enters the history, which no restore uses.
                 self.history = History::default();

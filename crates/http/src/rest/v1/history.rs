@@ -2,7 +2,7 @@
 //! oldest. Also resolves the moments that other reads accept.
 
 use raftkv_kv::moment::{self, Time};
-use raftkv_kv::{Author, HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
+use raftkv_kv::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
 use serde::Serialize;
 
 use super::fields::{self, Field};
@@ -99,25 +99,25 @@ fn decode(cursor: &[u8]) -> Result<(u64, HistoryCursor), ApiError> {
 }
 
 impl<'a> Change<'a> {
-    fn new(PastChange { revision, origin, key, before, after }: &'a PastChange) -> Self {
+    fn new(change: &'a PastChange) -> Self {
+        let PastChange { revision, origin, key, before, after } = change;
         let version = |KeyValue { value, revisions }: &'a KeyValue| Version {
             value: fields::value(value),
             mod_revision: revisions.modify,
             version: revisions.version,
             lease: revisions.lease,
         };
-        let r#type = match &origin.author {
-            Author::Expiry => "expire",
-            Author::Client(_) if after.is_some() => "put",
-            Author::Client(_) => "delete",
-        };
-        let user = match &origin.author {
-            Author::Client(user) if !user.is_empty() => Some(&**user),
-            _ => None,
-        };
         let time = Time(origin.unix_millis);
         let [after, prev] = [after, before].map(|found| found.as_ref().map(version));
-        Change { revision: *revision, time, user, r#type, key: fields::key(key), after, prev }
+        Change {
+            revision: *revision,
+            time,
+            user: change.user(),
+            r#type: change.kind(),
+            key: fields::key(key),
+            after,
+            prev,
+        }
     }
 }
 
