@@ -102,30 +102,38 @@ impl Write for Buffer {
 }
 
 /// The private keys to decrypt with.
-#[derive(Default)]
-pub struct Identities(Vec<Box<dyn age::Identity + Send + Sync>>);
+#[derive(Clone, Default)]
+pub struct Identities {
+    keys: Arc<Vec<Box<dyn age::Identity + Send + Sync>>>,
+    rejects_plaintext: bool,
+}
 
 impl Identities {
     /// Reads a file as `age-keygen` writes it. It may have several keys.
-    pub fn read(path: &Path) -> Result<Self, Error> {
+    pub fn read(path: &Path, allows_plaintext: bool) -> Result<Self, Error> {
         let read = || {
             let file = IdentityFile::from_buffer(BufReader::new(File::open(path)?))?;
-            file.into_identities().map(Identities).map_err(io::Error::other)
+            file.into_identities().map_err(io::Error::other)
         };
-        read().map_err(|error| Error::file("read the private key in", path, error))
+        let keys = read().map_err(|error| Error::file("read the private key in", path, error))?;
+        Ok(Identities { keys: Arc::new(keys), rejects_plaintext: !allows_plaintext })
+    }
+
+    /// Fails if the operator expects encrypted files. Forging a plaintext file takes no key.
+    pub fn accept_plaintext(&self, url: &Path) -> Result<(), Error> {
+        if self.rejects_plaintext { Err(Error::Plaintext(url.to_owned())) } else { Ok(()) }
     }
 
     /// Returns the plaintext of a file, or `None` if the file is not encrypted. Reading the
     /// plaintext fails where the file was altered or truncated.
-    pub(super) fn decrypt(&self, path: &Path) -> io::Result<Option<impl Read + use<>>> {
-        let mut file = BufReader::new(File::open(path)?);
+    pub(super) fn decrypt<R: BufRead>(&self, mut file: R) -> io::Result<Option<impl Read + use<R>>> {
         if !file.fill_buf()?.starts_with(MAGIC) {
             return Ok(None);
         }
-        let keys = self.0.iter().map(|key| key.as_ref() as &dyn age::Identity);
+        let keys = self.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);
         match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
             Ok(plaintext) => Ok(Some(plaintext)),
-            Err(DecryptError::NoMatchingKeys) if self.0.is_empty() => {
+            Err(DecryptError::NoMatchingKeys) if self.keys.is_empty() => {
                 Err(io::Error::other("it is encrypted; add --identity with the file of the private key"))
             }
             Err(DecryptError::NoMatchingKeys) => {

@@ -45,7 +45,11 @@ pub enum Error {
     Unusable { url: PathBuf, why: String },
     #[error("{} has only one moment; to choose another, give the directory or the prefix of --backup-to", .0.display())]
     OneMoment(PathBuf),
-    #[error("{location} has no backups{}; check the URL, or give that of one backup", of_cluster(*cluster_id))]
+    #[error("{} is not encrypted, but --identity is set; if you trust it, add --allow-plaintext", .0.display())]
+    Plaintext(PathBuf),
+    #[error("the time is ambiguous: the clock stepped back in or before {0}, which is missing; give a revision")]
+    AmbiguousTime(String),
+    #[error("{location} has no backups{}; check the URL and --cluster-id, or name one backup", of_cluster(*cluster_id))]
     NoBackups { location: Location, cluster_id: Option<ClusterId> },
     #[error(
         "{location} has backups of {clusters} clusters, and the latest cluster may lack your data. This is the last \

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -60,7 +60,9 @@ fn revision_of(bytes: &[u8]) -> io::Result<u64> {
 }
 
 /// Checks the SHA-256, if the size of the file shows that it has one.
-fn verify(file: File) -> io::Result<()> {
+fn verify(mut file: File) -> io::Result<()> {
+    // On macOS, the readers of a download share its offset.
+    file.rewind()?;
     let size = file.metadata()?.len();
     // The size of the database is a multiple of 512 bytes.
     match size % 512 {

@@ -1,8 +1,12 @@
 //! Selects, downloads and decrypts the files that restore a given time or revision.
 
+mod history;
+
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, BufReader, Seek};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytesize::ByteSize;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -17,6 +21,7 @@ use super::listing::{End, ListedFile, Listing, compare};
 use super::local::{LocalBackup, LocalFile};
 use super::location::Location;
 use super::name::{Kind, Name};
+use super::partial_file::unnamed_file;
 use super::target::Target;
 use super::{Error, archive};
 
@@ -30,7 +35,7 @@ pub struct Fetch<'a> {
     /// Chooses among the backups of several clusters.
     pub cluster_id: Option<ClusterId>,
     pub identities: Identities,
-    /// Where downloads and the plaintext of an encrypted backup go.
+    /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
     pub directory: &'a Path,
     /// Shows the operator which files were chosen.
     pub notify: fn(String),
@@ -47,8 +52,7 @@ impl Fetch<'_> {
                 let (bucket, key) = Bucket::resolve(url).await?;
                 let target = Target::Bucket(bucket);
                 let Some(key) = key else { return self.listed_files(location, &target).await };
-                let file = self.download(&target, &key, &progress("downloading", 0)).await?;
-                self.single_file(file)
+                self.single_file(self.download(&target, &[key]).await?.remove(0))
             }
         }
     }
@@ -59,38 +63,34 @@ impl Fetch<'_> {
         for &name in &listing.unfinished {
             (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url_of(name)));
         }
-        let base = self.choose(location, target, &listing).await?;
-
-        let progress = progress("downloading", 0);
-        let file = self.download(target, &base.to_string(), &progress).await?;
-        let file = self.decrypt(file)?;
-        let download = async |name: Name| -> Result<_, Error> {
-            let file = self.download(target, &name.to_string(), &progress).await?;
-            Ok((name, file))
-        };
-        let downloads = stream::iter(self.needed_archives(&listing, base)).map(download);
-        let archives = downloads.buffered(DOWNLOADS_MAX).try_collect().await?;
-
-        let previous = listing.backups_of(base.cluster_id).take_while(|name| *name != base).last();
-        let previous = previous.map(|name| target.url_of(name));
-        let Fetch { until, identities, .. } = self;
-        Ok(LocalBackup { file, name: Some(base), previous, archives, until, identities })
+        let (base, archives) = self.choose(location, target, &listing).await?;
+        self.download_chain(target, &listing, base, archives).await
     }
 
-    /// Returns the archive files that lead from a backup to the moment.
+    async fn download_chain(
+        &self,
+        target: &Target,
+        listing: &Listing,
+        base: Name,
+        archives: Vec<Name>,
+    ) -> Result<LocalBackup, Error> {
+        let file = self.decrypt(self.download(target, &[base]).await?.remove(0))?;
+        let files = self.download(target, &archives).await?;
+        let archives = archives.into_iter().zip(files).collect();
+        let previous = listing.backups_of(base.cluster_id).take_while(|name| *name != base).last();
+        let previous = previous.map(|name| target.url_of(name));
+        let identities = self.identities.clone();
+        Ok(LocalBackup { file, name: Some(base), previous, archives, until: self.until, identities })
+    }
+
+    /// Returns the archive files that lead from a backup to the revision, or to the newest state.
     fn needed_archives(&self, listing: &Listing, base: Name) -> Vec<Name> {
         let mut needed = Vec::new();
-        for file in listing.chain(&base, self.until) {
+        for file in listing.chain(&base, None) {
             // A file is named after its last change, so the one that passes the moment is
             // needed, too.
             needed.push(file);
-            let is_last = match self.until {
-                Some(Moment::Revision(revision)) => file.revision >= revision,
-                // The next file may have more changes from the same millisecond.
-                Some(Moment::UnixMillis(millis)) => file.time.0 > millis,
-                None => false,
-            };
-            if is_last {
+            if matches!(self.until, Some(Moment::Revision(revision)) if file.revision >= revision) {
                 break;
             }
         }
@@ -101,16 +101,28 @@ impl Fetch<'_> {
         if self.until.is_some() {
             return Err(if file.path().exists() { Error::OneMoment(file.url) } else { Error::Missing(file.url) });
         }
+        if file.path().exists() && !file.path().is_file() {
+            self.identities.accept_plaintext(&file.url)?;
+        }
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
         let Fetch { until, identities, .. } = self;
         Ok(LocalBackup { file, name: None, previous: None, archives: Vec::new(), until, identities })
     }
 
-    /// Returns the backup to start from. Fails if the moment is not covered.
-    async fn choose(&self, location: &Location, target: &Target, listing: &Listing) -> Result<Name, Error> {
+    /// Returns the backup to start from, and the archive files. Fails if the moment is not covered.
+    async fn choose(
+        &self,
+        location: &Location,
+        target: &Target,
+        listing: &Listing,
+    ) -> Result<(Name, Vec<Name>), Error> {
         let cluster_id = self.choose_cluster(location, listing)?;
-        let Some(base) = listing.base(cluster_id, self.until) else {
+        let chain = match self.until {
+            Some(Moment::UnixMillis(millis)) => self.chain_to_time(target, listing, cluster_id, millis).await?,
+            _ => listing.base(cluster_id, self.until).map(|base| (base, self.needed_archives(listing, base))),
+        };
+        let Some((base, archives)) = chain else {
             let why = self.explain_not_covered(target, listing, cluster_id).await?;
             let moment = self.until.map(moment::describe).unwrap_or_default();
             return Err(Error::NotCovered { location: location.clone(), moment, why });
@@ -118,7 +130,7 @@ impl Fetch<'_> {
         let end = listing.end(&base);
         // A file that is missing after the moment does no harm.
         if self.until.is_none() {
-            self.check_nothing_missing(target, listing, cluster_id, end).await?;
+            self.check_nothing_missing(target, listing, base).await?;
         }
 
         (self.notify)(format!("starting from {}; the last covered moment is {end}", target.url_of(base)));
@@ -127,21 +139,15 @@ impl Fetch<'_> {
             let url = target.url_of(abandoned);
             (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this backup lacks"));
         }
-        Ok(base)
+        Ok((base, archives))
     }
 
-    /// Fails if an archive file after `end` lacks its predecessor.
-    async fn check_nothing_missing(
-        &self,
-        target: &Target,
-        listing: &Listing,
-        cluster_id: ClusterId,
-        end: End,
-    ) -> Result<(), Error> {
-        let Some(orphan) = next_orphan(listing, cluster_id, end) else { return Ok(()) };
+    /// Fails if an archive file after the chain of `base` lacks its predecessor.
+    async fn check_nothing_missing(&self, target: &Target, listing: &Listing, base: Name) -> Result<(), Error> {
+        let Some(orphan) = next_orphan(listing, base) else { return Ok(()) };
         let missing = self.find_predecessor(target, orphan).await?;
         let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
-        Err(Error::BrokenChain { missing, next: target.url_of(orphan), covered: end.to_string() })
+        Err(Error::BrokenChain { missing, next: target.url_of(orphan), covered: listing.end(&base).to_string() })
     }
 
     /// Explains why no backup leads to the moment. Fails instead if the reason is a missing file.
@@ -154,16 +160,16 @@ impl Fetch<'_> {
         let starts_before =
             |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
         let (earlier, later): (Vec<_>, Vec<_>) = listing.backups_of(cluster_id).partition(starts_before);
-        let Some(end) = earlier.iter().map(|name| listing.end(name)).max() else {
+        let Some(base) = earlier.into_iter().max_by_key(|name| listing.end(name).index.max(name.index)) else {
             let oldest = later.first().expect("the cluster has a backup");
             return Ok(format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision));
         };
-        self.check_nothing_missing(target, listing, cluster_id, end).await?;
+        self.check_nothing_missing(target, listing, base).await?;
         let why = match later.iter().find(|name| name.kind != Kind::Manual) {
             Some(&next) => self.explain_gap(target, listing, next).await?,
             None => "no later change is archived, so omit the moment for the newest state".to_owned(),
         };
-        Ok(format!("{why}. The last covered moment before it is {end}"))
+        Ok(format!("{why}. The last covered moment before it is {}", listing.end(&base)))
     }
 
     /// Explains why no archive file leads to a backup.
@@ -178,26 +184,23 @@ impl Fetch<'_> {
 
     /// Returns the URL of the archive file before another, or `None` if that one began its chain.
     async fn find_predecessor(&self, target: &Target, name: Name) -> Result<Option<String>, Error> {
-        let file = self.download(target, &name.to_string(), &ProgressBar::hidden()).await?;
+        let file = self.download(target, &[name]).await?.remove(0);
         let content = file.read(&self.identities)?;
         let (header, _) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
         Ok(header.previous.map(|previous| target.url(&previous)))
     }
 
-    /// Fails if there are backups of several clusters, unless only one covers the moment. The
-    /// latest cluster may be an empty one that bootstrapped after all disks were lost.
+    /// Fails if there are backups of several clusters, whatever the moment. The latest cluster may
+    /// be a rehearsal, or an empty one that bootstrapped after all disks were lost.
     fn choose_cluster(&self, location: &Location, listing: &Listing) -> Result<ClusterId, Error> {
         let mut clusters = Vec::from_iter(listing.backups.iter().map(|backup| backup.name.cluster_id));
         clusters.dedup();
         if let Some(wanted) = self.cluster_id {
             clusters.retain(|id| *id == wanted);
         }
-        let mut covering = clusters.clone();
-        covering.retain(|id| listing.base(*id, self.until).is_some());
-
-        match (&clusters[..], &covering[..]) {
-            ([], _) => Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id }),
-            ([only], _) | (_, [only]) => Ok(*only),
+        match &clusters[..] {
+            [] => Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id }),
+            [only] => Ok(*only),
             _ => {
                 let flags = cluster_flags(listing, &clusters);
                 Err(Error::SeveralClusters { location: location.clone(), clusters: clusters.len(), flags })
@@ -205,33 +208,48 @@ impl Fetch<'_> {
         }
     }
 
-    /// Downloads an S3 object to a temporary file. A file in a directory is used in place.
-    async fn download(&self, target: &Target, name: &str, progress: &ProgressBar) -> Result<LocalFile, Error> {
-        let url = target.url(name).into();
-        let Target::Bucket(bucket) = target else { return Ok(LocalFile { url, copy: None }) };
-        let (bytes, mut parts) = bucket.get(name).await?;
-        progress.inc_length(bytes);
-        let file = self.temporary_file()?;
-        let mut out = progress.wrap_write::<&File>(file.as_file());
-        while let Some(part) = parts.try_next().await? {
-            out.write_all(&part).map_err(|error| Error::file("download to", self.directory, error))?;
-        }
-        Ok(LocalFile { url, copy: Some(file.into_temp_path()) })
+    /// Downloads S3 objects into one temporary file, because a file for each could exceed the
+    /// descriptor limit. Files in a directory are used in place.
+    async fn download(&self, target: &Target, names: &[impl ToString]) -> Result<Vec<LocalFile>, Error> {
+        let names = Vec::from_iter(names.iter().map(ToString::to_string));
+        let Target::Bucket(bucket) = target else {
+            return Ok(names.iter().map(|name| LocalFile { url: target.url(name).into(), copy: None }).collect());
+        };
+        let (copy, progress) = (&self.temporary_file()?, &progress("downloading", 0));
+        let failed = |error: io::Error| Error::file("download to", self.directory, error);
+        let download = |name: String| async move {
+            let (bytes, mut parts) = bucket.get(&name).await?;
+            progress.inc_length(bytes);
+            let start = copy.as_file().metadata().map_err(failed)?.len();
+            copy.as_file().set_len(start + bytes).map_err(failed)?;
+            let mut end = start;
+            while let Some(part) = parts.try_next().await? {
+                copy.as_file().write_all_at(&part, end).map_err(failed)?;
+                end += part.len() as u64;
+                progress.inc(part.len() as u64);
+            }
+            Ok::<_, Error>(LocalFile { url: target.url(&name).into(), copy: Some((Arc::clone(copy), start..end)) })
+        };
+        stream::iter(names).map(download).buffered(DOWNLOADS_MAX).try_collect().await
     }
 
     /// Replaces an encrypted file with its plaintext.
     fn decrypt(&self, file: LocalFile) -> Result<LocalFile, Error> {
-        let Some(mut plaintext) = self.identities.decrypt(file.path()).map_err(|why| file.unusable(why))? else {
+        let stored = File::open(file.path()).map_err(|why| file.unusable(why))?;
+        let failed = |why: io::Error| Error::file("decrypt", &file.url, why);
+        // Both cases rewind, because the readers of an unnamed file share its offset on macOS.
+        let Some(mut plaintext) = file.decrypt(BufReader::new(&stored), &self.identities)? else {
+            (&stored).rewind().map_err(failed)?;
             return Ok(file);
         };
-        let mut copy = self.temporary_file()?;
-        io::copy(&mut plaintext, &mut copy).map_err(|why| Error::file("decrypt", &file.url, why))?;
-        Ok(LocalFile { copy: Some(copy.into_temp_path()), ..file })
+        let copy = self.temporary_file()?;
+        let bytes = io::copy(&mut plaintext, &mut copy.as_file()).map_err(failed)?;
+        copy.as_file().rewind().map_err(failed)?;
+        Ok(LocalFile { copy: Some((copy, 0..bytes)), ..file })
     }
 
-    fn temporary_file(&self) -> Result<NamedTempFile, Error> {
-        NamedTempFile::with_prefix_in("raftkv-download-", self.directory)
-            .map_err(|error| Error::file("write to", self.directory, error))
+    fn temporary_file(&self) -> Result<Arc<NamedTempFile>, Error> {
+        unnamed_file(self.directory).map(Arc::new).map_err(|error| Error::file("write to", self.directory, error))
     }
 }
 
@@ -249,10 +267,13 @@ fn cluster_flags(listing: &Listing, clusters: &[ClusterId]) -> String {
     lines
 }
 
-/// Returns the first archive file after `end` whose predecessor is missing, unless a scheduled
-/// backup lies between them.
-fn next_orphan(listing: &Listing, cluster_id: ClusterId, end: End) -> Option<Name> {
-    let is_later = |name: &Name| name.cluster_id == cluster_id && name.time >= end.time && name.index > end.index;
+/// Returns the first archive file after the chain of `base` whose predecessor is missing, unless a
+/// scheduled backup lies between them.
+fn next_orphan(listing: &Listing, base: Name) -> Option<Name> {
+    let (cluster_id, end) = (base.cluster_id, listing.end(&base));
+    // A rollback leaves files with high indexes, but none above that of the next backup.
+    let is_abandoned = |name: &Name| name.index <= base.index && name.time < end.time;
+    let is_later = |name: &Name| name.cluster_id == cluster_id && name.index > end.index && !is_abandoned(name);
     let orphan = listing.orphans().find(is_later)?;
     let next_backup = listing.backups_of(cluster_id).find(|name| is_later(name) && name.kind != Kind::Manual);
     next_backup.is_none_or(|backup| backup.index >= orphan.index).then_some(orphan)

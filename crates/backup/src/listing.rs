@@ -8,9 +8,8 @@
 //!                                            backup c, 15:00    ◀──┘
 //! ```
 //!
-//! Two files have the same predecessor if a leader has failed right after an upload, or if the
-//! cluster was rolled back. A restore follows the branch that ends later, unless it
-//! asks for a time that the other one covers.
+//! Two files have the same predecessor if two members have uploaded the same changes, or if the
+//! cluster was rolled back. The log index orders such branches, because Unix time may step back.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,11 +43,11 @@ pub struct ListedFile {
     pub size_bytes: u64,
 }
 
-/// The last moment that a backup covers.
+/// The last moment that a backup covers. Ends are ordered by their log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct End {
-    pub time: Time,
     pub index: u64,
+    pub time: Time,
     pub revision: u64,
 }
 
@@ -126,9 +125,47 @@ impl Listing {
         branches.values().next_back().copied()
     }
 
-    /// Whether a backup or one of its successors ends at `hash`.
+    /// Whether a backup or one of its successors, on any branch, ends at `hash`.
     pub(super) fn leads_to(&self, backup: &Name, hash: Hash) -> bool {
-        backup.hash() == Some(hash) || self.chain(backup, None).any(|file| file.hash() == Some(hash))
+        self.reachable(iter::once(*backup)).contains_key(&hash)
+    }
+
+    /// Returns these backups and all archive files that they lead to, by hash.
+    fn reachable(&self, backups: impl Iterator<Item = Name>) -> BTreeMap<Hash, Name> {
+        let mut files = BTreeMap::from_iter(backups.filter_map(|name| Some((name.hash()?, name))));
+        for ListedFile { name, .. } in &self.archives {
+            if let Kind::Archive { previous, hash } = name.kind
+                && files.contains_key(&previous)
+            {
+                files.entry(hash).or_insert(*name);
+            }
+        }
+        files
+    }
+
+    /// Returns the nearest backup before an archive file, and the files from there through `last`.
+    pub(super) fn chain_to(&self, last: Name) -> Option<(Name, Vec<Name>)> {
+        let reachable = self.reachable(self.backups_of(last.cluster_id));
+        let mut files = Vec::from_iter(iter::successors(Some(last), |file| reachable.get(&file.previous()?).copied()));
+        let base = files.pop().filter(|first| !first.is_archive())?;
+        files.reverse();
+        Some((base, files))
+    }
+
+    /// Returns the archive files of a cluster, from old to new. A rollback repeats log indexes, so
+    /// each file also ranks above its predecessor, and thus above the backup that starts its chain.
+    pub(super) fn archives_in_order(&self, cluster_id: ClusterId) -> Vec<Name> {
+        let mut files =
+            Vec::from_iter(self.names().filter(|name| name.cluster_id == cluster_id && name.hash().is_some()));
+        let mut ranks = BTreeMap::<Option<Hash>, u64>::new();
+        for file in &files {
+            let rank_min = ranks.get(&file.previous()).map_or(0, |rank| rank.saturating_add(1));
+            let rank = ranks.entry(file.hash()).or_insert(file.index);
+            *rank = rank_min.max(*rank);
+        }
+        files.retain(Name::is_archive);
+        files.sort_by_key(|file| ranks[&file.hash()]);
+        files
     }
 
     /// Returns the highest revision in a backup and in the later archive files, on any branch.
@@ -149,7 +186,7 @@ impl Listing {
         if let Some(branches) = self.successors.get(&hash)
             && let Some((last, _)) = branches.last_key_value()
         {
-            end = End { time: end.time.max(last.time), ..*last };
+            end = *last;
         }
         end
     }
@@ -177,7 +214,7 @@ impl Listing {
         // ends later.
         if let Some(scheduled) = self.backups_of(cluster_id).rfind(|name| name.kind != Kind::Manual) {
             let end = self.end(&scheduled);
-            let ends_later = (end.revision, end.time) > (newest.revision, newest.time);
+            let ends_later = (end.revision, end.index) > (newest.revision, newest.index);
             let was_rolled_back = scheduled.revision > newest.revision;
             if ends_later && !was_rolled_back {
                 return Some(scheduled);
@@ -236,5 +273,24 @@ mod tests {
         let chain = |moment| Vec::from_iter(listing.chain(&listing.backups[0].name, moment).map(|name| name.index));
         assert_eq!((chain(None), chain(Some(Moment::UnixMillis(11 * 60_000)))), (vec![12, 13], vec![11]));
         assert!(listing.orphans().map(|name| name.index).eq([15]));
+    }
+
+    /// Two members have uploaded overlapping files while they stopped.
+    #[test]
+    fn backup_leads_to_the_end_of_each_branch() {
+        let listing = listing(&[(10, "a"), (11, "ab"), (12, "ac"), (15, "ef")]);
+        let backup = listing.backups[0].name;
+        for ListedFile { name, .. } in &listing.archives {
+            let is_linked = name.index < 15;
+            assert_eq!(listing.leads_to(&backup, name.hash().unwrap()), is_linked);
+            assert_eq!(listing.chain_to(*name), is_linked.then(|| (backup, vec![*name])));
+        }
+    }
+
+    #[test]
+    fn files_after_a_rollback_sort_last() {
+        let listing = listing(&[(10, "a"), (30, "ab"), (30, "c"), (12, "cd"), (13, "de")]);
+        let files = listing.archives_in_order(ClusterId::new(0xaa).unwrap());
+        assert!(files.iter().map(|name| name.index).eq([30, 12, 13]));
     }
 }

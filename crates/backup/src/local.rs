@@ -2,13 +2,16 @@
 
 use std::fmt::Display;
 use std::fs;
-use std::io::Read;
+use std::io::{BufRead, Read};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use raftkv_kv::backup::{State, read_snapshot};
+use raftkv_kv::backup::{PastChange, State, read_snapshot};
 use raftkv_kv::moment::Moment;
 use raftkv_log::offline;
-use tempfile::TempPath;
+use tempfile::NamedTempFile;
 
 use super::encryption::Identities;
 use super::name::{Hash, Name};
@@ -28,8 +31,8 @@ pub struct LocalBackup {
 
 pub(super) struct LocalFile {
     pub(super) url: PathBuf,
-    /// A download or a plaintext, which is deleted when this is dropped.
-    pub(super) copy: Option<TempPath>,
+    /// A download or a plaintext, as a range of an unnamed file. Only archive files share one.
+    pub(super) copy: Option<(Arc<NamedTempFile>, Range<u64>)>,
 }
 
 impl LocalBackup {
@@ -53,43 +56,70 @@ impl LocalBackup {
 
     /// Returns the state at the moment. The error is a complete message.
     pub fn load(&self) -> Result<State, String> {
-        self.try_load().map_err(|error| self.explain(&error))
+        let mut state = self.read_backup().map_err(|error| self.explain(&error))?;
+        self.replay(&mut state).map_err(|error| error.to_string())?;
+        Ok(state)
     }
 
-    fn try_load(&self) -> Result<State, restore::Error> {
+    /// Returns the archived changes of the wanted keys, from old to new.
+    pub(super) fn changes(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Vec<PastChange>, Error> {
+        let mut state = self.read_backup().map_err(|error| self.file.unusable(self.explain(&error)))?;
+        self.replay_with_changes(&mut state, is_wanted)
+    }
+
+    fn read_backup(&self) -> Result<State, restore::Error> {
         let backup = offline::open_snapshot(self.path()).map_err(restore::Error::in_backup)?;
         let read = read_snapshot(backup.data);
         if read.is_err() {
             // If the file is corrupt, this error says where.
             restore::verify_backup(self.path())?;
         }
-        let mut state = read?;
-        self.replay(&mut state)?;
-        Ok(state)
+        Ok(read?)
     }
 
     /// Applies the archive files to the state of the backup, up to the moment.
     pub fn replay(&self, state: &mut State) -> Result<(), Error> {
-        let named_hash = self.name.and_then(|name| name.hash());
-        if named_hash.is_some_and(|hash| hash != Hash::of(state.journal().end())) {
+        self.replay_with_changes(state, &|_| false).map(drop)
+    }
+
+    /// Checks that the backup, which has this state, is what its name says.
+    fn check_name(&self, state: &State) -> Result<(), Error> {
+        let Some(name) = self.file.name() else { return Ok(()) };
+        let cluster_id = offline::open_snapshot(self.path()).map_err(|why| self.file.unusable(why))?.cluster_id;
+        let end = state.journal().end();
+        let has_hash = name.hash().is_none_or(|hash| hash == Hash::of(end));
+        if !has_hash || cluster_id != Some(name.cluster_id) || state.revision() != name.revision {
             return Err(self.file.unusable("it was renamed or replaced, and has the content of another backup"));
         }
-        for (name, file) in &self.archives {
+        if self.archives.is_empty() && matches!(self.until, Some(Moment::UnixMillis(at)) if at < end.revision_millis) {
+            return Err(self.file.unusable("a wrong clock has named it, and it has later changes; give a revision"));
+        }
+        Ok(())
+    }
+
+    fn replay_with_changes(
+        &self,
+        state: &mut State,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Vec<PastChange>, Error> {
+        self.check_name(state)?;
+        let mut changes = Vec::new();
+        for (nth, (name, file)) in self.archives.iter().enumerate() {
             let unusable = |why: String| {
                 file.unusable(format_args!("{why}. The moments up to revision {} do not need it", state.revision()))
             };
             let content = file.read(&self.identities)?;
             let (header, records) = archive::decode(name, &content).map_err(unusable)?;
-            let replayed = state.replay([header.start, header.end], records, self.until);
-            let is_complete = replayed.map_err(|why| file.unusable(why))?;
-            if !is_complete {
-                break;
-            }
+            // The moment is in the last file. Earlier ones may have later times, from a wrong clock.
+            let until = self.until.filter(|_| nth + 1 == self.archives.len());
+            let replayed =
+                state.replay_with_changes([header.start, header.end], records, until, is_wanted, &mut changes);
+            replayed.map_err(|why| file.unusable(why))?;
         }
         if !self.archives.is_empty() {
             state.renew_granted_leases();
         }
-        Ok(())
+        Ok(changes)
     }
 
     /// Returns the message for an error about this backup, with its URL and an alternative.
@@ -110,14 +140,39 @@ impl LocalBackup {
 
 impl LocalFile {
     pub fn path(&self) -> &Path {
-        self.copy.as_deref().unwrap_or(&self.url)
+        self.copy.as_ref().map_or(self.url.as_path(), |(file, _)| file.path())
+    }
+
+    fn name(&self) -> Option<Name> {
+        Name::parse(self.url.file_name()?.to_str()?)
+    }
+
+    /// Returns the plaintext of this file's `content`, or `None` if that is acceptable as it is.
+    pub fn decrypt<R: BufRead>(
+        &self,
+        content: R,
+        identities: &Identities,
+    ) -> Result<Option<impl Read + use<R>>, Error> {
+        match identities.decrypt(content).map_err(|why| self.unusable(why))? {
+            Some(plaintext) => Ok(Some(plaintext)),
+            None if self.name().is_some_and(|name| name.is_encrypted) => {
+                Err(self.unusable("it was renamed or replaced: its name ends with .age, but it is not encrypted"))
+            }
+            None => identities.accept_plaintext(&self.url).map(|()| None),
+        }
     }
 
     /// Returns the plaintext.
     pub fn read(&self, identities: &Identities) -> Result<Vec<u8>, Error> {
-        let Some(mut plaintext) = identities.decrypt(self.path()).map_err(|why| self.unusable(why))? else {
-            return fs::read(self.path()).map_err(|why| self.unusable(why));
+        let stored = match &self.copy {
+            Some((file, range)) => {
+                let mut stored = vec![0; (range.end - range.start) as usize];
+                file.as_file().read_exact_at(&mut stored, range.start).map(|()| stored)
+            }
+            None => fs::read(&self.url),
         };
+        let stored = stored.map_err(|why| self.unusable(why))?;
+        let Some(mut plaintext) = self.decrypt(&stored[..], identities)? else { return Ok(stored.clone()) };
         let mut content = Vec::new();
         plaintext.read_to_end(&mut content).map_err(|why| Error::file("decrypt", &self.url, why))?;
         Ok(content)

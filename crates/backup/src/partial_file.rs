@@ -1,10 +1,11 @@
 //! Writes a backup to a local file, which gets its name only once it is complete and durable.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
+use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 
 use super::PARTIAL;
 
@@ -23,8 +24,13 @@ impl PartialFile {
     }
 
     /// Creates a file with a random name, for a backup whose name depends on its content.
-    pub fn create_random(directory: &Path) -> io::Result<Self> {
-        let file = NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory)?;
+    ///
+    /// Without a directory, the file is in `TMPDIR`, has no name, and cannot be published.
+    pub fn create_random(directory: Option<&Path>) -> io::Result<Self> {
+        let file = match directory {
+            Some(directory) => NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory)?,
+            None => unnamed_file(&std::env::temp_dir())?,
+        };
         Ok(PartialFile { file, size_bytes: 0, unsynced_bytes: 0 })
     }
 
@@ -42,6 +48,7 @@ impl PartialFile {
 
     /// Opens the file for reading from its start.
     pub fn reopen(&self) -> io::Result<File> {
+        self.file.as_file().rewind()?;
         self.file.reopen()
     }
 
@@ -77,5 +84,30 @@ impl Write for PartialFile {
 
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
+    }
+}
+
+/// Creates a file without a directory entry, so that not even `kill -9` leaves it behind.
+///
+/// Its path is that of its descriptor. On macOS, all files opened from there share one offset.
+pub(super) fn unnamed_file(directory: &Path) -> io::Result<NamedTempFile> {
+    let file = tempfile::tempfile_in(directory)?;
+    let mut path = TempPath::try_from_path(format!("/dev/fd/{}", file.as_raw_fd()))?;
+    path.disable_cleanup(true);
+    Ok(NamedTempFile::from_parts(file, path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unnamed_file_is_readable_but_not_listed() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = unnamed_file(directory.path()).unwrap();
+        file.write_all(b"secret").unwrap();
+        file.rewind().unwrap();
+        assert_eq!(std::fs::read(file.path()).unwrap(), b"secret");
+        assert_eq!(directory.path().read_dir().unwrap().count(), 0);
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use raftkv_kv::backup::{BUMPED_REVISION_MAX, InvalidSnapshot, State, Store, read_revision};
+use raftkv_kv::moment::Time;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
 use raftkv_log::{ClusterId, ListenError, Member, PeerUrl, StartError, Tls, WalError};
@@ -81,6 +82,11 @@ impl Error {
 /// Describes the content of a store for the operator.
 pub fn summarize(state: &State) -> String {
     format!("{} keys and {} leases at revision {}", state.len(), state.leases().len(), state.revision())
+}
+
+/// Describes the moment that a replay has reached.
+pub fn describe_reached(state: &State) -> String {
+    format!("reached revision {}, as of {}", state.revision(), Time(state.unix_millis_of(state.revision())))
 }
 
 /// Where and when a backup was taken.

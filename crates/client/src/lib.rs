@@ -71,7 +71,7 @@ pub use self::permission::{Access, Permission, Role, User};
 pub use self::pool::is_loopback;
 pub use self::range::Range;
 use self::request::Request;
-pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, Page};
+pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, OldestMoment, Page};
 pub use self::watch::{Event, Watch};
 
 /// A condition on the key that a write changes.
@@ -344,6 +344,11 @@ impl Client {
     /// Returns the status of one member, as `GET /status` does.
     pub async fn status(&self, endpoint: usize) -> Result<Value, Error> {
         self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()
+    }
+
+    /// Returns the cluster ID, as 16 hexadecimal digits.
+    pub async fn cluster_id(&self) -> Result<String, Error> {
+        self.field(Request::new(Method::GET, "/status"), "cluster_id").await
     }
 
     /// Checks that one member is ready to serve requests, as `GET /readyz` does.

@@ -15,7 +15,7 @@ pub struct Found {
 }
 
 /// A key in a list.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "EntryFields")]
 pub struct Entry {
     /// 1 to 4096 arbitrary bytes.
@@ -85,10 +85,21 @@ pub struct Level {
 /// A part of the history, from the newest change to the oldest.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct HistoryPage {
+    /// Where the history begins.
+    pub oldest: OldestMoment,
     /// The changes of this page.
     pub changes: Vec<Change>,
     /// Where the next page starts, or `None` if this is the last one.
     pub cursor: Option<String>,
+}
+
+/// The oldest moment that the history has.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct OldestMoment {
+    /// The oldest readable revision.
+    pub revision: u64,
+    /// Its time, in RFC 3339.
+    pub time: String,
 }
 
 /// A change of one key.

@@ -62,7 +62,7 @@ impl Request for Backup {
             if recipients.is_empty() {
                 receive(client, out.raw(), "stdout").await?;
             } else {
-                let (file, _) = download(client, &env::temp_dir(), &recipients).await?;
+                let (file, _) = download(client, None, &recipients).await?;
                 io::copy(&mut file.reopen()?, out.raw())?;
             }
             return out.flush();
@@ -88,7 +88,7 @@ impl Backup {
         let (mut file, header) = if is_directory {
             fs::create_dir_all(&resolved).map_err(failed)?;
             let target = Target::open(&Location::Path(resolved.clone())).await?;
-            let (file, header, name) = download_named(client, &target, &resolved, recipients).await?;
+            let (file, header, name) = download_named(client, &target, Some(&resolved), recipients).await?;
             resolved.push(&name);
             shown.push(&name);
             (file, header)
@@ -96,7 +96,7 @@ impl Backup {
             return Err(CommandError::File(format!("{} is not a file; use - for stdout", typed.display())));
         } else {
             let directory = resolved.parent().expect("a file is in a directory");
-            download(client, directory, recipients).await?
+            download(client, Some(directory), recipients).await?
         };
 
         // The fsync may take seconds, so it must not come between the check and the rename.
@@ -120,7 +120,7 @@ impl Backup {
         let (bucket, key) = Bucket::resolve(url).await?;
         let Some(key) = key else {
             let target = Target::Bucket(bucket.clone());
-            let (file, header, name) = download_named(client, &target, &env::temp_dir(), recipients).await?;
+            let (file, header, name) = download_named(client, &target, None, recipients).await?;
             put(&bucket, &name, &file).await?;
             return Ok(Saved { url: bucket.url(&name), bytes: file.size_bytes(), revision: header.revision });
         };
@@ -129,7 +129,7 @@ impl Backup {
         if exists && !self.force {
             return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
         }
-        let (file, header) = download(client, &env::temp_dir(), recipients).await?;
+        let (file, header) = download(client, None, recipients).await?;
         if exists {
             // An existing object stays until its replacement is verified.
             let replacement = format!("{key}.{}.new", Time::now().0);
@@ -158,12 +158,19 @@ async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
 }
 
 /// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
-async fn download(client: &Client, directory: &Path, recipients: &Recipients) -> Result<(PartialFile, BackupHeader)> {
-    let failed = |directory: &Path, error| CommandError::File(format!("write to {}: {error}", directory.display()));
+/// Only a file in a `directory` can be published.
+async fn download(
+    client: &Client,
+    directory: Option<&Path>,
+    recipients: &Recipients,
+) -> Result<(PartialFile, BackupHeader)> {
+    let shown = |directory: Option<&Path>| directory.map_or_else(env::temp_dir, Path::to_owned).display().to_string();
+    let failed =
+        |directory: Option<&Path>, error| CommandError::File(format!("write to {}: {error}", shown(directory)));
     // The plaintext must not reach the target of an encrypted backup.
-    let plain_directory = if recipients.is_empty() { directory.to_owned() } else { env::temp_dir() };
-    let mut plain = PartialFile::create_random(&plain_directory).map_err(|error| failed(&plain_directory, error))?;
-    receive(client, &mut plain, plain_directory.display()).await?;
+    let plain_directory = directory.filter(|_| recipients.is_empty());
+    let mut plain = PartialFile::create_random(plain_directory).map_err(|error| failed(plain_directory, error))?;
+    receive(client, &mut plain, shown(plain_directory)).await?;
     let header = verify_backup(plain.path()).map_err(|error| CommandError::File(error.to_string()))?;
     if recipients.is_empty() {
         return Ok((plain, header));
@@ -176,7 +183,7 @@ async fn download(client: &Client, directory: &Path, recipients: &Recipients) ->
 async fn download_named(
     client: &Client,
     target: &Target,
-    directory: &Path,
+    directory: Option<&Path>,
     recipients: &Recipients,
 ) -> Result<(PartialFile, BackupHeader, String)> {
     let earlier = target.list().await?;
@@ -193,7 +200,7 @@ async fn download_named(
     Ok((file, header, name.to_string()))
 }
 
-async fn encrypt(plain: &PartialFile, directory: &Path, recipients: &Recipients) -> io::Result<PartialFile> {
+async fn encrypt(plain: &PartialFile, directory: Option<&Path>, recipients: &Recipients) -> io::Result<PartialFile> {
     let mut encrypted = PartialFile::create_random(directory)?;
     let mut parts = recipients.encrypt(read_parts(plain.reopen()?));
     while let Some(part) = parts.next().await {

@@ -1,26 +1,38 @@
 //! `raftkv history`.
 
+use std::ffi::OsString;
+use std::pin::pin;
+
 use clap::Args;
-use raftkv_client::{Change, Client, Error};
+use futures_util::{StreamExt, TryStreamExt};
+use raftkv_backup::Location;
+use raftkv_client::{Change, Client, Entry, Error, OldestMoment, Range};
+use raftkv_kv::PastChange;
+use raftkv_kv::moment::Time;
 use serde_json::json;
 
-use super::{Printer, Request, Result};
+use super::{CommandError, Printer, Request, Result};
+use crate::cli::error::warn;
 use crate::cli::keys::OneKey;
 use crate::cli::printer::{escape_line, set_bytes};
-use crate::cli::source::MomentArg;
+use crate::cli::source::{self, BackupAccess, MomentArg};
 
 const EXAMPLES: &str = "\
 Each line has the revision, the time, the user, the change (put, delete or expire), the key and the new value. The user
 is - for an expiry, and while authentication is off. JSON output also has the previous value.
 
-The history reaches back to the last compaction, and is limited by --history-bytes.
+The history reaches back to the last compaction, and is limited by --history-bytes. With --from, it reaches as far as
+the backups, and needs no running cluster.
 
 Examples:
   raftkv history config/db
   raftkv history config/ --prefix --since 2m
+  raftkv history config/ --prefix --from s3://backups/prod
   raftkv history --limit 20";
 
 const PAGE_CHANGES: usize = 1000;
+
+const EARLIER_CHANGES: &str = "for earlier changes, add --from with the URL of the backups";
 
 /// Show who changed a key and when, the newest change first
 #[derive(Debug, Args)]
@@ -36,32 +48,73 @@ pub struct History {
     /// Show at most this many changes
     #[arg(long, value_name = "N")]
     limit: Option<usize>,
+
+    /// Read the changes from the directory or the s3://BUCKET/PREFIX of --backup-to
+    #[arg(long, value_name = "URL", help_heading = "Backups")]
+    from: Option<OsString>,
+
+    #[command(flatten, next_help_heading = "Backups")]
+    access: BackupAccess,
 }
 
 impl Request for History {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let range = self.key.range();
-        let since = self.since.map(|since| since.text);
-        let mut left = self.limit.unwrap_or(usize::MAX);
-        let mut cursor = None;
-        while left > 0 {
-            let page = client.history(&range, since.as_deref(), left.min(PAGE_CHANGES), cursor.as_deref()).await;
-            let page = page.map_err(suggest_alternatives)?;
-            page.changes.iter().try_for_each(|change| print(out, change))?;
-            out.flush()?;
-            if page.cursor.is_none() {
-                break;
-            }
-            left -= page.changes.len();
-            cursor = page.cursor;
+        let limit = self.limit.unwrap_or(usize::MAX);
+        let Some(url) = self.from else {
+            return print_history(client, out, &range, self.since.map(|since| since.text), limit).await;
+        };
+        let location = Location::parse(&url).map_err(CommandError::Usage)?;
+        let directory = std::env::temp_dir();
+        let fetch = self.access.prepare(None, &directory)?;
+        let is_wanted = |key: &[u8]| range.contains(key);
+        let mut changes = pin!(fetch.changes(&location, self.since.map(|since| since.moment), &is_wanted).take(limit));
+        while let Some(change) = changes.try_next().await? {
+            print(out, &convert(&change))?;
         }
         Ok(())
     }
 }
 
-fn suggest_alternatives(error: Error) -> Error {
-    let Error::Compacted(why) = error else { return error };
-    Error::Compacted(format!("{why}. Omit --since, or read earlier values from backups with `raftkv export --from`"))
+/// Prints up to `left` changes from the cluster, and warns if earlier ones are compacted.
+async fn print_history(
+    client: &Client,
+    out: &mut Printer,
+    range: &Range,
+    mut since: Option<String>,
+    mut left: usize,
+) -> Result<()> {
+    let mut cursor: Option<String> = None;
+    while left > 0 {
+        let page = client.history(range, since.as_deref(), left.min(PAGE_CHANGES), cursor.as_deref()).await;
+        if matches!(page, Err(Error::Compacted(_))) && cursor.is_none() && since.is_some() {
+            // The whole history is after that moment.
+            since = None;
+            continue;
+        }
+        let page = page.map_err(CommandError::suggest_backups)?;
+        page.changes.iter().try_for_each(|change| print(out, change))?;
+        out.flush()?;
+        if page.cursor.is_none() {
+            let OldestMoment { revision, time } = page.oldest;
+            if since.is_none() && revision > 1 {
+                warn(format_args!("the history begins at revision {revision}, at {time}; {EARLIER_CHANGES}"));
+            }
+            break;
+        }
+        left -= page.changes.len();
+        cursor = page.cursor;
+    }
+    Ok(())
+}
+
+/// Returns an archived change as a cluster would report it.
+fn convert(change: &PastChange) -> Change {
+    let PastChange { revision, origin, key, before, after } = change;
+    let [entry, prev] = [after, before].map(|found| found.as_ref().map(|found| source::entry(key, found)));
+    let entry = entry.unwrap_or_else(|| Entry { key: key.to_vec(), ..Entry::default() });
+    let (time, user) = (Time(origin.unix_millis).to_string(), change.user().map(str::to_owned));
+    Change { revision: *revision, time, user, kind: change.kind().to_owned(), entry, prev }
 }
 
 fn print(out: &mut Printer, change: &Change) -> Result<()> {

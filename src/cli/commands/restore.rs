@@ -5,10 +5,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raftkv_backup::{Location, restore};
+use raftkv_kv::backup::State;
 use raftkv_log::{Member, PeerUrl};
 
 use crate::cli::client::block_on;
-use crate::cli::error::{CommandError, Result, succeed};
+use crate::cli::error::{CommandError, Result, succeed, warn};
 use crate::cli::source::{BackupAccess, MomentArg};
 use crate::config::CLUSTER_DEFAULT;
 
@@ -75,7 +76,8 @@ impl Restore {
         let source = source.map_err(CommandError::failed)?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
         let bump = self.new_cluster.bump_revision;
-        let restored = restore::restore(source.path(), |state| source.replay(state), &self.data_dir, own, bump);
+        let replay = |state: &mut State| source.replay(state).map(|()| warn(restore::describe_reached(state)));
+        let restored = restore::restore(source.path(), replay, &self.data_dir, own, bump);
         let summary = restored.map_err(|error| CommandError::Failed(source.explain(&error)))?;
         succeed(format_args!("{summary} restored; {NEXT_STEPS}"))
     }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_backup::fetch::Fetch;
-use raftkv_backup::{Identities, LocalBackup, Location, etcd_snapshot};
+use raftkv_backup::{Identities, LocalBackup, Location, etcd_snapshot, restore};
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
@@ -59,7 +59,13 @@ pub struct BackupAccess {
     #[arg(long, value_name = "FILE", env = "RAFTKV_IDENTITY")]
     identity: Option<PathBuf>,
 
+    /// Accept files that are not encrypted, although --identity is set
+    #[arg(long)]
+    allow_plaintext: bool,
+
     /// Use the backups of this cluster, if there are several
+    ///
+    /// For `revert` and `undo`, the default is the running cluster.
     #[arg(long, value_name = "ID")]
     #[arg(value_parser = |text: &str| ClusterId::parse(text).ok_or("use the 16 digits that `raftkv list-backups` shows"))]
     cluster_id: Option<ClusterId>,
@@ -68,9 +74,18 @@ pub struct BackupAccess {
 impl BackupAccess {
     /// Finds the files for a moment. Downloads and decrypted files go to `directory`.
     pub async fn fetch(&self, location: &Location, until: Option<&MomentArg>, directory: &Path) -> Result<LocalBackup> {
-        let identities = self.identity.as_deref().map(Identities::read).transpose()?.unwrap_or_default();
+        Ok(self.prepare(until, directory)?.run(location).await?)
+    }
+
+    /// Returns a fetch with these flags.
+    pub fn prepare<'a>(&self, until: Option<&MomentArg>, directory: &'a Path) -> Result<Fetch<'a>> {
         let until = until.map(|until| until.moment);
-        Ok(Fetch { until, cluster_id: self.cluster_id, identities, directory, notify: warn }.run(location).await?)
+        Ok(Fetch { until, cluster_id: self.cluster_id, identities: self.identities()?, directory, notify: warn })
+    }
+
+    fn identities(&self) -> Result<Identities> {
+        let identities = self.identity.as_deref().map(|path| Identities::read(path, self.allow_plaintext));
+        Ok(identities.transpose()?.unwrap_or_default())
     }
 
     /// Reads backups, a data directory, a snapshot of etcd or JSON lines. The URL `-` means JSON
@@ -85,6 +100,7 @@ impl BackupAccess {
         if let Location::Path(path) = &location
             && path.join(offline::IDENTITY).exists()
         {
+            self.identities()?.accept_plaintext(path)?;
             return Ok(Contents::of(&read_data_directory(path, at)?, is_wanted));
         }
         let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
@@ -95,6 +111,7 @@ impl BackupAccess {
         file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
         if start == SNAPSHOT_MAGIC || local.is_listed() {
             let state = local.load().map_err(CommandError::File)?;
+            warn(restore::describe_reached(&state));
             Ok(Contents::of(&state, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
             let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
@@ -136,6 +153,14 @@ pub struct SourceArgs {
 }
 
 impl SourceArgs {
+    /// Selects the running cluster's own backups, unless `--cluster-id` names others.
+    pub async fn select_own_backups(&mut self, client: &Client) -> Result<()> {
+        if self.from.is_some() && self.access.cluster_id.is_none() {
+            self.access.cluster_id = ClusterId::parse(&client.cluster_id().await?);
+        }
+        Ok(())
+    }
+
     /// Returns the keys at the moment `at`, or the latest keys if it is `None`.
     pub async fn read(&self, client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents> {
         if let Some(url) = &self.from {

@@ -41,7 +41,10 @@ fn restore_to_a_time_has_its_users_and_roles() {
     let (last, listed) = (last["time"].as_str().unwrap(), root.must_run("list-backups backups"));
     assert!(listed.contains(&format!(" to {last}\trevision 1 to 3\t")), "{listed}");
 
+    let history = root.must_run("history --since 1h -o json");
+    assert_eq!(history.lines().count(), 2);
     cluster.nodes[0].wipe();
+    assert_eq!(root.must_run("history --from backups -o json"), history);
     let restore = format!("restore {} --data-dir {} --to", text(&target), text(&cluster.nodes[0].dir));
     root.must_fail(&format!("{restore} 0s"), 1, &["does not cover", last]);
     root.must_fail(&format!("{restore} 1h"), 1, &["its oldest moment is"]);
@@ -103,6 +106,8 @@ fn gap_shows_in_status_and_a_full_backup_follows() {
     assert_eq!(shell.must_run("get k --from backups --at 2"), "before the gap");
     assert_eq!(shell.must_run("get k --from backups"), "in the gap");
     shell.must_fail("get k --from backups --at 36", 3, &["does not cover revision 36"]);
+    let (_, changes, warnings) = shell.run("history k --from backups");
+    assert!(changes.contains("before the gap") && warnings.contains("lacks revisions"), "{changes}{warnings}");
 }
 
 #[test]
@@ -186,6 +191,14 @@ fn encrypted_backups_need_the_private_key() {
     assert!(shell.must_run("restore backups --data-dir new --identity key").starts_with("2 keys"));
     shell.must_run(&format!("backup manual --recipients {public}"));
     assert_eq!(shell.must_run("get second --from manual --identity key"), "plaintext");
+    shell.must_run("backup plain");
+    shell.must_fail("get second --from plain --identity key", 3, &["--allow-plaintext"]);
+    shell.must_run("get second --from plain --identity key --allow-plaintext");
+    for (extension, why) in [("backup.age", "not encrypted"), ("backup", "another backup")] {
+        let forged = format!("raftkv-00000000000000aa-20260301T140000.250Z-i9-r3.manual.{extension}");
+        fs::copy(cluster.root.path().join("plain"), cluster.root.path().join(&forged)).unwrap();
+        shell.must_fail(&format!("get second --from {forged}"), 3, &[why]);
+    }
     let whole = fs::read(&archived).unwrap();
     fs::write(&archived, &whole[..whole.len() - 1]).unwrap();
     shell.must_fail("revert --all --from backups --identity key", 3, &["cannot decrypt", ".archive.age"]);
