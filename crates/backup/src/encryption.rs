@@ -3,17 +3,16 @@
 //! Members have only the public keys, which age calls recipients. The commands that read backups
 //! get a file with the private keys, which age calls identities.
 
-use std::cell::RefCell;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use age::{DecryptError, Decryptor, Encryptor, IdentityFile};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Error, Parts};
@@ -67,10 +66,10 @@ impl Recipients {
             let mut writer = self.encryptor()?.wrap_output(ciphertext.clone())?;
             while let Some(part) = parts.next().await {
                 writer.write_all(&part?)?;
-                yield Bytes::from(ciphertext.0.take());
+                yield ciphertext.drain();
             }
             writer.finish()?;
-            yield Bytes::from(ciphertext.0.take());
+            yield ciphertext.drain();
         };
         Box::pin(encrypted).right_stream()
     }
@@ -89,11 +88,17 @@ impl fmt::Debug for Recipients {
 
 /// Lets the stream take the output of a writer that age owns.
 #[derive(Clone, Default)]
-struct Buffer(Rc<RefCell<Vec<u8>>>);
+struct Buffer(Arc<Mutex<Vec<u8>>>);
+
+impl Buffer {
+    fn drain(&self) -> Bytes {
+        std::mem::take(&mut *self.0.lock()).into()
+    }
+}
 
 impl Write for Buffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0.borrow_mut().write(bytes)
+        self.0.lock().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
