@@ -47,8 +47,9 @@ pub struct Revert {
 }
 
 impl Request for Revert {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+    async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
+        self.source.select_own_backups(client).await?;
         let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
         if self.to.is_some() {
             // A duration means another moment each time.
