@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use raftkv_client::Client;
 
-use super::error::{CLIENT_EXIT_CODES, CommandError, Result, warn};
+use super::error::{CLIENT_EXIT_CODES, CommandError, Result, ignore_closed_pipe, warn};
 use super::printer::{Output, Printer};
 use super::security::Security;
 use crate::config::values::duration;
@@ -25,6 +25,10 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// A command that sends requests to a cluster.
 pub trait Request: Args {
+    /// Whether the command succeeds if its reader stops early, as in `raftkv list | head`. A
+    /// truncated export or backup is a failure.
+    const ALLOWS_TRUNCATION: bool = false;
+
     /// Returns the format to use without `--output`.
     fn default_output(&self) -> Output {
         Output::Plain
@@ -90,7 +94,10 @@ impl<R: Request> Remote<R> {
         let client = security.client(&endpoints)?;
         let client = client.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
-        let sent = self.request.send(&client, &mut out).await;
+        let sent = match self.request.send(&client, &mut out).await {
+            Err(CommandError::Output(error)) if R::ALLOWS_TRUNCATION => ignore_closed_pipe(Err(error)),
+            sent => sent,
+        };
         // A failed command may have table rows to print, too.
         sent.and(out.flush())
     }

@@ -128,10 +128,15 @@ fn hint(error: &Error) -> &'static str {
 
 /// Flushes stdout after a write. This is for commands without the exit codes of the clients.
 pub fn printed(written: io::Result<()>) -> Result<()> {
-    match written.and_then(|()| io::stdout().flush()) {
-        // The reader closed the pipe, as in `raftkv --help | head -1`.
+    let flushed = written.and_then(|()| io::stdout().flush());
+    ignore_closed_pipe(flushed).map_err(CommandError::failed)
+}
+
+/// Treats a write as done if the reader has closed the pipe, as in `raftkv --help | head -1`.
+pub fn ignore_closed_pipe(written: io::Result<()>) -> Result<()> {
+    match written {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        flushed => flushed.map_err(|error| CommandError::failed(CommandError::Output(error))),
+        written => Ok(written?),
     }
 }
 

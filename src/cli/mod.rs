@@ -15,7 +15,6 @@ mod security;
 mod source;
 
 use std::ffi::OsString;
-use std::io;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser};
@@ -62,8 +61,6 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        // The reader closed the pipe, as in `raftkv list | head`.
-        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(CommandError::Reported(code)) => ExitCode::from(code),
         Err(failure) => {
             error::warn(&failure);

@@ -1,4 +1,7 @@
 //! Prints the results of the client commands to stdout.
+//!
+//! A closed pipe does not fail a result or a row, so the command finishes its work and exits with
+//! its own code. It does fail a stream of keys, events or bytes.
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
@@ -8,7 +11,7 @@ use comfy_table::presets::ASCII_FULL_CONDENSED;
 use raftkv_client::{Entry, Event, Field, Found};
 use serde_json::{Value, json};
 
-use super::error::Result;
+use super::error::{Result, ignore_closed_pipe};
 
 /// Longer table cells are truncated, because every row is padded to the widest one.
 const CELL_CHARS_MAX: usize = 200;
@@ -90,12 +93,12 @@ impl Printer {
     /// Like [`Printer::result`], but a table shows only `columns`: field paths such as `status/id`.
     pub fn row(&mut self, json: &Value, columns: &[&str], plain: &str) -> Result<()> {
         match self.output {
-            Output::Json => self.json(json)?,
+            Output::Json => ignore_closed_pipe(self.json(json))?,
             Output::Table => {
                 self.table.get_or_insert_with(|| table(columns)).add_row(cells(json, columns));
             }
             Output::Plain if plain.is_empty() => {}
-            Output::Plain => writeln!(self.out, "{plain}")?,
+            Output::Plain => ignore_closed_pipe(writeln!(self.out, "{plain}"))?,
         }
         Ok(())
     }
@@ -157,9 +160,9 @@ impl Printer {
     /// Prints the pending table, if any, and flushes stdout.
     pub fn flush(&mut self) -> Result<()> {
         if let Some(table) = self.table.take() {
-            writeln!(self.out, "{table}")?;
+            ignore_closed_pipe(writeln!(self.out, "{table}"))?;
         }
-        Ok(self.out.flush()?)
+        ignore_closed_pipe(self.out.flush())
     }
 }
 

@@ -65,7 +65,7 @@ impl Request for Backup {
                 let (file, _) = download(client, None, &recipients).await?;
                 io::copy(&mut file.reopen()?, out.raw())?;
             }
-            return out.flush();
+            return Ok(out.raw().flush()?);
         }
         let Saved { url, bytes, revision } = match Location::parse(&self.url).map_err(CommandError::Usage)? {
             Location::Path(path) => self.save(client, path, &recipients).await?,

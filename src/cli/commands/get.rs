@@ -29,6 +29,8 @@ pub struct Get {
 }
 
 impl Request for Get {
+    const ALLOWS_TRUNCATION: bool = true;
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.prefix {
             let contents = self.source.read(client, self.at.as_ref(), &[Range::Prefix(self.key.into())]).await?;

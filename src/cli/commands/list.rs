@@ -48,6 +48,8 @@ pub struct List {
 }
 
 impl Request for List {
+    const ALLOWS_TRUNCATION: bool = true;
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.shallow {
             return list_level(client, self.prefix.as_bytes(), out).await;

@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::cli::client::content;
+use crate::cli::error::ignore_closed_pipe;
 
 const EXAMPLES: &str = r#"The exit code is 1 if a condition has failed, and the operations in "else" have run instead.
 
@@ -28,7 +29,7 @@ impl Request for Txn {
         let txn: Value = serde_json::from_slice(&content(self.txn.as_ref())?)
             .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;
         let response = client.txn(&txn).await?;
-        out.json(&response)?;
+        ignore_closed_pipe(out.json(&response))?;
         match response["succeeded"].as_bool() {
             Some(true) => Ok(()),
             _ => Err(Error::Condition("a comparison failed; the \"else\" operations ran".to_owned()).into()),

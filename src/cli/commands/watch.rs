@@ -43,6 +43,8 @@ pub struct Watch {
 }
 
 impl Request for Watch {
+    const ALLOWS_TRUNCATION: bool = true;
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let range = self.key.range();
         let mut revision = self.revision;
