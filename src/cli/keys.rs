@@ -1,9 +1,12 @@
 //! The arguments that select keys.
 
 use clap::Args;
-use raftkv_client::Range;
+use raftkv_client::{Client, Error, Range};
 
-use super::error::{CommandError, Result};
+use super::error::{CommandError, Result, warn};
+use super::printer::escape_line;
+
+const PREFIX_HINT: &str = "; to select the keys that start with it, add --prefix";
 
 #[derive(Debug, Args)]
 pub struct KeySelection {
@@ -52,4 +55,21 @@ impl KeySelection {
         }
         Ok(names.into_iter().map(if self.prefix { Range::Prefix } else { Range::Key }).collect())
     }
+}
+
+/// Says that a selection is empty. `is_prefix` means that it would match with `--prefix`.
+pub fn warn_no_match(name: &[u8], is_prefix: bool) {
+    let hint = if is_prefix { PREFIX_HINT } else { "" };
+    warn(format_args!("no key matches \"{}\"{hint}", escape_line(name)));
+}
+
+/// Returns the error for a key that the cluster lacks.
+pub async fn missing(client: &Client, key: &str) -> CommandError {
+    let hint = if is_prefix(client, key.as_bytes()).await { PREFIX_HINT } else { "" };
+    Error::NotFound(format!("{}{hint}", CommandError::no_key(key))).into()
+}
+
+/// Whether keys of the cluster start with `name`. This only selects a hint, so a failure means no.
+pub async fn is_prefix(client: &Client, name: &[u8]) -> bool {
+    client.count(&Range::Prefix(name.to_vec())).await.is_ok_and(|count| count > 0)
 }

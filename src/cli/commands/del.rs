@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::put::When;
 use super::{CommandError, Printer, Request, Result};
+use crate::cli::keys;
 
 /// Delete a key, or all keys with a prefix
 #[derive(Debug, Args)]
@@ -29,7 +30,7 @@ pub struct Del {
 
 impl Request for Del {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let deleted = match self.key {
+        let deleted = match self.key.clone() {
             None => client.delete_all().await?,
             Some(key) if key.is_empty() => {
                 return Err(CommandError::usage("KEY is empty; to delete every key, use --all"));
@@ -38,8 +39,11 @@ impl Request for Del {
             Some(key) if client.delete(&key, self.when.condition()).await? => {
                 return out.result(&json!({ "deleted": 1 }), "");
             }
-            Some(key) => return Err(CommandError::no_key(&key)),
+            Some(key) => return Err(keys::missing(client, &key).await),
         };
+        if deleted == 0 {
+            keys::warn_no_match(self.key.unwrap_or_default().as_bytes(), false);
+        }
         out.result(&json!({ "deleted": deleted }), &deleted.to_string())
     }
 }

@@ -39,11 +39,16 @@ impl Request for Export {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         let at = self.at.as_ref();
-        let mut print = |page: Vec<Entry>| page.iter().try_for_each(|entry| out.entry(entry, false));
+        let mut empty = ranges.clone();
+        let mut print = |page: Vec<Entry>| {
+            empty.retain(|range| !page.iter().any(|entry| range.contains(&entry.key)));
+            page.iter().try_for_each(|entry| out.entry(entry, false))
+        };
         if self.source.from.is_some() {
-            let contents = self.source.read(client, at, &ranges).await?;
-            return print(contents.entries);
+            print(self.source.read(client, at, &ranges).await?.entries)?;
+        } else {
+            source::list(client, at, &ranges, print).await.map_err(CommandError::suggest_backups)?;
         }
-        source::list(client, at, &ranges, print).await.map(drop).map_err(CommandError::suggest_backups)
+        self.source.report_empty(client, at, &ranges, &empty).await
     }
 }

@@ -4,6 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Found, Range};
 
 use super::{CommandError, Printer, Request, Result};
+use crate::cli::keys;
 use crate::cli::source::{MomentArg, SourceArgs};
 
 /// Print the value of a key
@@ -33,7 +34,11 @@ impl Request for Get {
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.prefix {
-            let contents = self.source.read(client, self.at.as_ref(), &[Range::Prefix(self.key.into())]).await?;
+            let range = Range::Prefix(self.key.clone().into());
+            let contents = self.source.read(client, self.at.as_ref(), &[range]).await?;
+            if contents.entries.is_empty() {
+                keys::warn_no_match(self.key.as_bytes(), false);
+            }
             return contents.entries.iter().try_for_each(|entry| out.entry(entry, false));
         }
         let found = if self.source.from.is_some() {
@@ -45,7 +50,8 @@ impl Request for Get {
         } else if self.stale {
             client.get_stale(&self.key).await?
         } else {
-            client.get(&self.key).await?
+            let Some(found) = client.get(&self.key).await? else { return Err(keys::missing(client, &self.key).await) };
+            Some(found)
         };
         let found = found.ok_or_else(|| CommandError::no_key(&self.key))?;
         out.value(&self.key, &found)

@@ -69,6 +69,9 @@ impl Request for Import {
             Some(etcd) => etcd.read().await.map_err(CommandError::Source)?,
             None => self.access.read(&self.source, None, &ranges).await?,
         };
+        if source.entries.is_empty() && !self.delete {
+            return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
+        }
         let wanted = &source.entries;
         let reconcile = Reconcile { client, ranges: &ranges, wanted, deletes: self.delete, options: &self.options };
         let plan = reconcile.plan(out).await?;

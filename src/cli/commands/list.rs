@@ -6,6 +6,7 @@ use raftkv_client::{Client, Range};
 use serde_json::json;
 
 use super::{Printer, Request, Result};
+use crate::cli::keys;
 use crate::cli::printer::{describe_name, escape_line};
 use crate::cli::source::MomentArg;
 
@@ -54,13 +55,16 @@ impl Request for List {
         if self.shallow {
             return list_level(client, self.prefix.as_bytes(), out).await;
         }
-        let range = Range::Prefix(self.prefix.into_bytes());
+        let range = Range::Prefix(self.prefix.clone().into_bytes());
         if self.count {
             let count = client.count(&range).await?;
             return out.result(&json!({ "count": count }), &count.to_string());
         }
         let at = self.at.as_ref().map(|at| at.text.as_str());
         let mut page = client.list(&range, self.keys_only, at, None).await?;
+        if page.count == 0 && !self.prefix.is_empty() {
+            keys::warn_no_match(self.prefix.as_bytes(), false);
+        }
         if self.print_revision {
             out.result(&json!({ "revision": page.revision }), &format!("revision {}", page.revision))?;
             out.flush()?;

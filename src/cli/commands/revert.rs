@@ -51,6 +51,14 @@ impl Request for Revert {
         let ranges = self.keys.ranges()?;
         self.source.select_own_backups(client).await?;
         let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
+        let mut empty = Vec::new();
+        for range in &ranges {
+            let is_in_source = source.entries.iter().any(|entry| range.contains(&entry.key));
+            if !is_in_source && client.count(range).await? == 0 {
+                empty.push(range.clone());
+            }
+        }
+        self.source.report_empty(client, self.to.as_ref(), &ranges, &empty).await?;
         if self.to.is_some() {
             // A duration means another moment each time.
             warn(format_args!("reverting to revision {}", source.revision));

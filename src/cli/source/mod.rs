@@ -20,6 +20,7 @@ use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 
 pub use self::etcd::EtcdSource;
 use super::error::{CommandError, Result, warn};
+use super::keys;
 
 /// The keys of a source within some ranges.
 #[derive(Debug, Default)]
@@ -167,6 +168,30 @@ impl SourceArgs {
             return self.access.read(url, at, ranges).await;
         }
         collect(client, at, ranges).await.map_err(CommandError::suggest_backups)
+    }
+
+    /// Names the `empty` ones among the selected `ranges`, and fails if all are empty.
+    pub async fn report_empty(
+        &self,
+        client: &Client,
+        at: Option<&MomentArg>,
+        ranges: &[Range],
+        empty: &[Range],
+    ) -> Result<()> {
+        for range in empty {
+            match range {
+                Range::Key(key) => {
+                    let longer = self.read(client, at, &[Range::Prefix(key.clone())]).await;
+                    let was_prefix = longer.is_ok_and(|longer| !longer.entries.is_empty());
+                    let is_prefix = self.from.is_none() && keys::is_prefix(client, key).await;
+                    keys::warn_no_match(key, was_prefix || is_prefix);
+                }
+                Range::Prefix(prefix) if !prefix.is_empty() => keys::warn_no_match(prefix, false),
+                // An empty store is not a mistake in the selection.
+                _ => return Ok(()),
+            }
+        }
+        if empty == ranges { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
     }
 }
 
