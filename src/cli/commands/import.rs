@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use clap::Args;
-use raftkv_client::{Client, Range};
+use raftkv_client::{Client, Error, Range};
+use raftkv_kv::moment::Time;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
@@ -19,8 +20,8 @@ they are listed, and the exit code is 1.
 
 Stop all writes to the source first, because later ones are not copied. Users and roles are not copied.
 
-The cluster's revision jumps above that of the source, so that watchers list the keys again. That discards the history,
-and requires the role root. `raftkv revert --from FILE` writes the keys of a file without the jump.
+With etcd or its snapshot as the source, the cluster's revision jumps above that of the source, so that watchers list
+the keys again. That requires the role root, and a confirmation if it discards any history.
 
 Examples:
   raftkv import http://10.0.0.7:2379
@@ -50,6 +51,10 @@ pub struct Import {
     #[arg(long)]
     delete: bool,
 
+    /// Raise the revision above the source's even if that is not etcd. This discards the history
+    #[arg(long)]
+    raise_revision: bool,
+
     #[command(flatten)]
     options: Options,
 
@@ -77,7 +82,8 @@ impl Request for Import {
         let plan = reconcile.plan(out).await?;
         // Otherwise a revision that a client read from the source could match another version of
         // the key.
-        let raised = (source.revision > 0).then(|| source.revision.saturating_add(REVISION_GAP));
+        let raises = source.is_etcd || self.raise_revision;
+        let raised = raises.then(|| revision_above(source.revision)).transpose()?;
         if let Some(revision) = raised {
             warn(format_args!(
                 "the import raises the revision to at least {revision}, and discards the history before that"
@@ -88,13 +94,16 @@ impl Request for Import {
             reconcile.confirm(&plan)?;
         }
         if let Some(revision) = raised {
+            if has_history_before(client, &ranges[0], revision.min(plan.revision)).await? {
+                self.options.confirmation.ask("discarding the history of all keys")?;
+            }
             client.bump_revision(revision).await?;
         }
         let counts = reconcile.write(&plan).await?;
         if let Some(etcd) = etcd {
             let interrupted = |error| counts.interrupted(error);
             let revision = etcd.revision().await.map_err(interrupted)?;
-            client.bump_revision(revision + REVISION_GAP).await.map_err(interrupted)?;
+            client.bump_revision(revision_above(revision).map_err(interrupted)?).await.map_err(interrupted)?;
         }
         reconcile.verify(out, &plan, counts).await
     }
@@ -107,6 +116,26 @@ impl Import {
         let client = self.security.client(endpoints)?;
         let etcd = client.etcd().await.map_err(CommandError::Source)?;
         Ok(Some(EtcdSource::new(etcd, prefix)))
+    }
+}
+
+/// Returns the revision to jump to. A restore continues at the Unix time in microseconds, so the
+/// source must not be ahead of that.
+fn revision_above(source: u64) -> Result<u64, Error> {
+    if source / 1000 > Time::now().0 {
+        let advice = "copy the keys with `raftkv revert --from`, which keeps the revision";
+        return Err(Error::Rejected(format!("the source's revision {source} leaves no room for a restore; {advice}")));
+    }
+    Ok(source + REVISION_GAP)
+}
+
+async fn has_history_before(client: &Client, range: &Range, revision: u64) -> Result<bool, Error> {
+    if revision == 1 {
+        return Ok(false);
+    }
+    match client.list(range, true, Some(&(revision - 1).to_string()), None).await {
+        Err(Error::Compacted(_)) => Ok(false),
+        page => page.map(|_| true),
     }
 }
 

@@ -43,7 +43,7 @@ pub struct Options {
     include_leased: bool,
 
     #[command(flatten)]
-    confirmation: Confirmation,
+    pub confirmation: Confirmation,
 }
 
 /// What a command wants the cluster to contain.

@@ -58,7 +58,7 @@ impl EtcdSource {
             match entries.last() {
                 // This is the first possible key after the last one.
                 Some(last) if page.more => start = [&last.key[..], &[0]].concat().into(),
-                _ => return Ok(Contents { entries, revision }),
+                _ => return Ok(Contents { entries, revision, is_etcd: true }),
             }
         }
     }

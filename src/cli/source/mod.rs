@@ -29,12 +29,14 @@ pub struct Contents {
     pub entries: Vec<Entry>,
     /// The source's revision, or 0 if it has none.
     pub revision: u64,
+    /// Whether the source is a running etcd or its snapshot.
+    pub is_etcd: bool,
 }
 
 impl Contents {
     fn of(state: &State, is_wanted: impl Fn(&[u8]) -> bool) -> Self {
         let entries = state.iter().filter(|(key, _)| is_wanted(key)).map(|(key, found)| entry(key, &found));
-        Contents { entries: entries.collect(), revision: state.revision() }
+        Contents { entries: entries.collect(), revision: state.revision(), is_etcd: false }
     }
 }
 
@@ -116,7 +118,7 @@ impl BackupAccess {
             Ok(Contents::of(&state, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
             let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
-            Ok(Contents { entries: keys.into_iter().map(etcd::entry).collect(), revision })
+            Ok(Contents { entries: keys.into_iter().map(etcd::entry).collect(), revision, is_etcd: true })
         } else {
             json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
         }
@@ -203,7 +205,7 @@ pub async fn collect(client: &Client, at: Option<&MomentArg>, ranges: &[Range]) 
         Ok::<_, Error>(())
     };
     let revision = list(client, at, ranges, add).await?;
-    Ok(Contents { entries, revision })
+    Ok(Contents { entries, revision, is_etcd: false })
 }
 
 /// Lists the keys of the cluster page by page, all at one revision, which it returns.

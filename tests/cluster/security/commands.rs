@@ -165,6 +165,6 @@ fn import_has_credentials_for_source_and_target() {
         ("create\tapp/color\n1 created, 0 updated, 0 deleted\n", "blue")
     );
     source.must_run("put app/color red");
-    by_password.with("RAFTKV_FROM_PASSWORD", PASSWORD).must_run(&format!("{import} --from-user ann"));
+    by_password.with("RAFTKV_FROM_PASSWORD", PASSWORD).must_run(&format!("{import} --from-user ann --yes"));
     assert_eq!(target.must_run("get app/color"), "red");
 }

@@ -157,3 +157,19 @@ fn import_deletes_only_when_asked() {
     );
     target.must_fail("import missing.jsonl", 3, &["missing.jsonl", "No such file"]);
 }
+
+#[test]
+fn import_keeps_the_history_unless_confirmed() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.must_run("put k old");
+    shell.write("all.jsonl", &shell.must_run("export"));
+    shell.must_run("put k new");
+    shell.must_run("import all.jsonl");
+    shell.must_fail("import all.jsonl --raise-revision", 2, &["discarding the history"]);
+    shell.write("high.jsonl", &json!({ "key": "k", "value": "", "mod_revision": u64::MAX }).to_string());
+    shell.must_fail("import high.jsonl --raise-revision --yes", 3, &["leaves no room"]);
+    assert_eq!(shell.must_run("get k --at 3"), "new");
+    shell.must_run("import all.jsonl --raise-revision --yes");
+    assert_eq!(revision(&cluster.nodes[0]), 1_000_000_002);
+}
