@@ -121,6 +121,15 @@ pub struct Change {
     pub prev: Option<Entry>,
 }
 
+/// What limits the writes that put earlier values back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub struct Limits {
+    /// How much the history can grow before it drops the requested revision.
+    pub room_bytes: u64,
+    /// The size of the largest value that the member accepts.
+    pub value_bytes_max: usize,
+}
+
 /// A time to live that several keys can share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease<K = Entry> {

@@ -33,6 +33,7 @@ mod serve;
 mod status;
 mod ttl;
 mod txn;
+mod undo;
 mod unmark;
 mod user;
 mod verify;
@@ -78,6 +79,7 @@ commands! {
     List(Remote<list::List>),
     Watch(Remote<watch::Watch>),
     History(Remote<history::History>),
+    Undo(Remote<undo::Undo>),
     Revert(Remote<revert::Revert>),
     Txn(Remote<txn::Txn>),
     Incr(Remote<incr::Incr>),

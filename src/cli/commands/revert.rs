@@ -63,14 +63,10 @@ impl Request for Revert {
             // A duration means another moment each time.
             warn(format_args!("reverting to revision {}", source.revision));
         }
+        let history_revision = self.source.from.is_none().then_some(source.revision);
+        let (wanted, options) = (&source.entries, &self.options);
         let reconcile =
-            Reconcile { client, ranges: &ranges, wanted: &source.entries, deletes: true, options: &self.options };
-        let Some(plan) = reconcile.plan(out).await? else { return Ok(()) };
-        if plan.has_writes() {
-            reconcile.confirm(&plan)?;
-            warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision));
-        }
-        let counts = reconcile.write(&plan).await?;
-        reconcile.verify(out, &plan, counts).await
+            Reconcile { client, ranges: &ranges, wanted, deletes: true, history_revision, only: None, options };
+        reconcile.run(out).await
     }
 }

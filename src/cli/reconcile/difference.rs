@@ -2,9 +2,13 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_kv::KEY_BYTES_MAX;
 use serde_json::{Value, json};
 
 use crate::cli::source;
+
+/// An estimate of what the history stores for a change, besides its key and its values.
+const CHANGE_BYTES: usize = 128;
 
 /// A key that differs between the source and the cluster. At least one of them has it.
 #[derive(Debug)]
@@ -77,6 +81,17 @@ impl Difference<'_> {
     /// Returns how much the condition and the operation add to a transaction.
     pub fn size_bytes(&self) -> usize {
         2 * self.key().len() + self.wanted.map_or(0, |wanted| wanted.value.len())
+    }
+
+    /// Returns about how much the write adds to the history, which keeps both values.
+    pub fn history_bytes(&self) -> u64 {
+        (CHANGE_BYTES + self.size_bytes() + self.found.as_ref().map_or(0, |found| found.value.len())) as u64
+    }
+
+    /// Whether the cluster accepts the sizes of the key and the value.
+    pub fn fits(&self, value_bytes_max: usize) -> bool {
+        let value_fits = self.wanted.is_none_or(|wanted| wanted.value.len() <= value_bytes_max);
+        value_fits && (1..=KEY_BYTES_MAX).contains(&self.key().len())
     }
 
     /// Returns the condition that the key is still as it was found, for `/v1/txn`.

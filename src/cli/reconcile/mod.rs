@@ -1,4 +1,4 @@
-//! Makes key ranges of the cluster equal to a source. `revert` and `import` both use this.
+//! Makes key ranges of the cluster equal to a source. `revert`, `undo` and `import` use this.
 //!
 //! It compares both sides, writes only the differences, and then compares again. Each write has the
 //! condition that its key is unchanged since the comparison, so it never overwrites a value that
@@ -7,12 +7,11 @@
 mod difference;
 mod report;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_client::{Client, Entry, Error, Range};
-use raftkv_kv::KEY_BYTES_MAX;
 use serde_json::{Value, json};
 
 use self::difference::{Difference, compare};
@@ -27,6 +26,8 @@ const TXN_BYTES_MAX: usize = 4_000_000;
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
 const NEEDS_DELETE: &str = "the source lacks it; add --delete";
 const CHANGED: &str = "another client has changed it meanwhile";
+const CHANGED_AGAIN: &str = "it has changed again since that revision";
+const TOO_LARGE: &str = "the cluster rejects the size of the key or the value; see --max-value-bytes";
 const ABORTED: &str = "another key of the same transaction has changed";
 
 #[derive(Debug, Args)]
@@ -42,9 +43,17 @@ pub struct Options {
     #[arg(long)]
     include_leased: bool,
 
+    /// Leave out this key, written as the preview shows it. Can be repeated
+    #[arg(long, value_name = "KEY")]
+    exclude: Vec<String>,
+
     #[command(flatten)]
     pub confirmation: Confirmation,
 }
+
+/// The keys that one revision has changed, each with the `mod_revision` that it left: 0 after a
+/// delete, or `None` if a later change is known.
+pub type ChangedKeys = BTreeMap<Vec<u8>, Option<u64>>;
 
 /// What a command wants the cluster to contain.
 pub struct Reconcile<'a> {
@@ -55,15 +64,22 @@ pub struct Reconcile<'a> {
     pub wanted: &'a [Entry],
     /// Whether keys that the source lacks are deleted.
     pub deletes: bool,
+    /// The revision of the source, if that is the cluster's own history.
+    pub history_revision: Option<u64>,
+    /// Restricts an undo to these keys.
+    pub only: Option<&'a ChangedKeys>,
     pub options: &'a Options,
 }
 
 /// The differences at one revision, by what happens to them.
+#[derive(Default)]
 pub struct Plan<'a> {
     writes: Vec<Difference<'a>>,
     leased: Vec<Difference<'a>>,
     /// Keys that only the cluster has, if they are not deleted.
     extra: Vec<Difference<'a>>,
+    /// Keys that the cluster would reject, in key order.
+    oversized: Vec<Difference<'a>>,
     pub revision: u64,
 }
 
@@ -76,16 +92,43 @@ pub struct Counts {
 }
 
 impl<'a> Reconcile<'a> {
+    /// Shows the differences, asks, writes them, and checks the result.
+    pub async fn run(&self, out: &mut Printer) -> Result<()> {
+        let Some(plan) = self.plan(out).await? else { return Ok(()) };
+        if !plan.writes.is_empty() {
+            self.confirm(&plan)?;
+            warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision));
+        }
+        let counts = self.write(&plan).await?;
+        self.verify(out, &plan, counts).await
+    }
+
     /// Compares the cluster with the source, and shows the differences. Returns `None` after a dry
     /// run.
     pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>> {
-        let plan = self.compare().await?;
-        for write in &plan.writes {
-            check_key(write.key())?;
-        }
+        let mut plan = self.compare().await?;
+        let limits = self.client.limits(&self.ranges[0], self.history_revision.unwrap_or(plan.revision)).await?;
+        let has_changed = |difference: &mut Difference<'_>| self.has_changed_again(difference);
+        let mut changed = Vec::from_iter(plan.writes.extract_if(.., has_changed));
+        changed.extend(plan.leased.extract_if(.., has_changed));
+        plan.oversized = plan.writes.extract_if(.., |write| !write.fits(limits.value_bytes_max)).collect();
         let is_dry_run = self.options.dry_run;
         report::print(out, &plan.writes, None, is_dry_run)?;
         report::print(out, &plan.leased, Some(HAS_LEASE), is_dry_run)?;
+        report::print(out, &plan.oversized, Some(TOO_LARGE), is_dry_run)?;
+        report::print(out, &changed, Some(CHANGED_AGAIN), is_dry_run)?;
+        if !changed.is_empty() {
+            return Err(CommandError::failed(
+                "keys have changed again, so nothing was written; leave them out with --exclude",
+            ));
+        }
+        let added_bytes: u64 = plan.writes.iter().map(Difference::history_bytes).sum();
+        if let Some(revision) = self.history_revision.filter(|_| added_bytes > limits.room_bytes) {
+            warn(format_args!(
+                "warning: these writes may push revision {revision} out of the history, so an interrupted run could \
+                 not continue. First save it with `raftkv export --at {revision} > FILE`, for `revert --from FILE`"
+            ));
+        }
         let leased = plan.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
             warn(format_args!(
@@ -96,15 +139,23 @@ impl<'a> Reconcile<'a> {
         if is_dry_run {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
             summarize(out, "dry run: ", Counts::of(&plan.writes), &plan)?;
-            return Ok(None);
+            return check_equal(plan.oversized.len(), "they cannot be written").map(|()| None);
         }
         Ok(Some(plan))
     }
 
+    fn has_changed_again(&self, difference: &Difference<'_>) -> bool {
+        self.only.is_some_and(|only| only[difference.key()] != Some(difference.found_revision()))
+    }
+
+    fn is_selected(&self, key: &[u8]) -> bool {
+        self.only.is_none_or(|only| only.contains_key(key)) && !self.options.exclude.contains(&escape_line(key))
+    }
+
     async fn compare(&self) -> Result<Plan<'a>, Error> {
         let (differences, revision) = compare(self.client, self.ranges, self.wanted).await?;
-        let mut plan = Plan { writes: Vec::new(), leased: Vec::new(), extra: Vec::new(), revision };
-        for difference in differences {
+        let mut plan = Plan { revision, ..Plan::default() };
+        for difference in differences.into_iter().filter(|difference| self.is_selected(difference.key())) {
             if difference.has_lease() && !self.options.include_leased {
                 plan.leased.push(difference);
             } else if difference.is_deletion() && !self.deletes {
@@ -153,7 +204,7 @@ impl<'a> Reconcile<'a> {
         let conditions = Value::from_iter(batch.iter().map(Difference::condition));
         let operations = Value::from_iter(batch.iter().map(Difference::operation));
         let txn = json!({ "if": conditions, "then": operations });
-        let response = self.client.txn(&txn).await.map_err(|error| name_largest(error, batch))?;
+        let response = self.client.txn(&txn).await?;
         Ok(response["succeeded"] == true)
     }
 
@@ -162,12 +213,14 @@ impl<'a> Reconcile<'a> {
     pub async fn verify(&self, out: &mut Printer, plan: &Plan<'_>, counts: Counts) -> Result<()> {
         let mut rest = self.compare().await.map_err(|error| counts.interrupted(error))?;
         // Another client may have given a lease to a key that was to be written.
-        let newly_leased = rest.leased.extract_if(.., |left| plan.find_write(left.key()).is_some());
+        let newly_leased = rest.leased.extract_if(.., |left| find(&plan.writes, left.key()).is_some());
         rest.writes.extend(newly_leased);
         let differing = rest.writes.len() + rest.extra.len();
+        // The preview has already listed these.
+        rest.writes.retain(|left| find(&plan.oversized, left.key()).is_none());
         // If nothing was written and a key is unchanged, another key has failed the transaction.
         let was_aborted = |left: &Difference<'_>| {
-            let planned = plan.find_write(left.key());
+            let planned = find(&plan.writes, left.key());
             let is_unchanged = planned.is_some_and(|write| write.found_revision() == left.found_revision());
             counts.total() == 0 && is_unchanged
         };
@@ -178,23 +231,14 @@ impl<'a> Reconcile<'a> {
         summarize(out, "", counts, &rest)?;
         let has_only_extra = differing == rest.extra.len();
         let advice =
-            if has_only_extra { "add --delete to delete them" } else { "check them, and run the command again" };
-        if differing == 0 { Ok(()) } else { Err(CommandError::Differs { keys: differing, advice }) }
+            if has_only_extra { "add --delete to delete them" } else { "try again, or leave keys out with --exclude" };
+        check_equal(differing, advice)
     }
 }
 
 impl Plan<'_> {
-    pub fn has_writes(&self) -> bool {
-        !self.writes.is_empty()
-    }
-
     pub fn has_deletions(&self) -> bool {
         self.writes.iter().any(Difference::is_deletion)
-    }
-
-    fn find_write(&self, key: &[u8]) -> Option<&Difference<'_>> {
-        let position = self.writes.binary_search_by(|write| write.key().cmp(key)).ok()?;
-        Some(&self.writes[position])
     }
 }
 
@@ -228,13 +272,13 @@ impl Counts {
     }
 }
 
-fn check_key(key: &[u8]) -> Result<(), Error> {
-    let len = key.len();
-    if (1..=KEY_BYTES_MAX).contains(&len) {
-        return Ok(());
-    }
-    let start = escape_line(&key[..len.min(64)]);
-    Err(Error::Rejected(format!("the key \"{start}\" has {len} bytes; keys have 1 to {KEY_BYTES_MAX}")))
+fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Difference<'s>> {
+    let position = sorted.binary_search_by(|difference| difference.key().cmp(key)).ok()?;
+    Some(&sorted[position])
+}
+
+fn check_equal(differing: usize, advice: &'static str) -> Result<()> {
+    if differing == 0 { Ok(()) } else { Err(CommandError::Differs { keys: differing, advice }) }
 }
 
 fn summarize(out: &mut Printer, label: &str, counts: Counts, plan: &Plan<'_>) -> Result<()> {
@@ -272,12 +316,4 @@ fn batch_len(writes: &[Difference<'_>]) -> usize {
         }
     }
     writes.len()
-}
-
-/// The server does not say which value exceeds its limit.
-fn name_largest(error: Error, batch: &[Difference<'_>]) -> Error {
-    let Error::Rejected(why) = error else { return error };
-    let value_bytes = |write: &&Difference<'_>| write.wanted.map(|wanted| wanted.value.len());
-    let largest = batch.iter().max_by_key(value_bytes).expect("a batch is not empty");
-    Error::Rejected(format!("{why} (the largest value is that of \"{}\")", escape_line(largest.key())))
 }

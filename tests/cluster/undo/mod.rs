@@ -173,3 +173,75 @@ fn import_keeps_the_history_unless_confirmed() {
     shell.must_run("import all.jsonl --raise-revision --yes");
     assert_eq!(revision(&cluster.nodes[0]), 1_000_000_002);
 }
+
+#[test]
+fn undo_reverts_only_the_keys_of_its_revision() {
+    let backups = tempfile::TempDir::new().unwrap();
+    let backups = backups.path().to_str().unwrap();
+    let mut cluster = Cluster::with_flags(1, &["--backup-to", backups]);
+    cluster.start_all();
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    let wait_archived = |revision: u64| {
+        let export = format!("export --at {revision} --from {backups}");
+        wait_for("the archive", || (shell.run(&export).0 == Some(0)).then_some(()));
+    };
+    fill(node, "k/", 4);
+    wait_archived(2);
+    let put = |key: &str| json!({ "put": { "key": key, "value": "wrong" } });
+    let mistake = json!({ "then": [put("k/0000"), put("k/0001"), put("new"), { "delete": { "key": "k/0003" } }] });
+    block_on(node.client().txn(&mistake)).unwrap();
+    node.must_put("k/0001", "later");
+    node.must_put("k/0002", "later");
+    shell.must_fail("undo 3 --yes", 1, &["changed again", "--exclude"]);
+    let preview = shell.must_run("undo 3 --exclude k/0001 --dry-run");
+
+    wait_archived(3);
+    shell.must_run("compact 5");
+    shell.must_fail("undo 3 --yes", 3, &["--from"]);
+    let undo = format!("undo 3 --yes --from {backups}");
+    shell.must_fail(&undo, 1, &["changed again"]);
+    assert_eq!(shell.must_run(&format!("{undo} --exclude k/0001 --dry-run")), preview);
+    shell.must_run(&format!("{undo} --exclude k/0001"));
+    assert_eq!(shell.must_run("list"), "k/0000\told\nk/0001\tlater\nk/0002\tlater\nk/0003\told\n");
+    assert_eq!(revision(node), 6);
+}
+
+#[test]
+fn large_undo_notices_a_key_that_came_and_went() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    fill(&cluster.nodes[0], "k/", 200);
+    for line in ["del k/ --prefix", "put k/0007 again", "del k/0007", "put k/0100-between 1"] {
+        shell.must_run(line);
+    }
+    shell.must_fail("undo 4 --yes", 1, &["changed again"]);
+    let undo = "undo 4 --yes --exclude k/0007";
+    assert!(shell.must_run(undo).ends_with("199 created, 0 updated, 0 deleted\n"));
+    assert_eq!(shell.must_run(undo), "0 created, 0 updated, 0 deleted\n");
+}
+
+#[test]
+fn revert_skips_oversized_keys_and_exits_1() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let line = |key: &str, bytes: usize| json!({ "key": key, "value": "v".repeat(bytes) }).to_string();
+    shell.write("file", &[line("small", 1), line("large", 2 << 20), line(&"k".repeat(5000), 1)].join("\n"));
+    for flag in ["--dry-run", "--yes"] {
+        let (code, printed, _) = shell.run(&format!("revert --all --from file {flag}"));
+        assert_eq!((code, printed.matches("skip\t").count()), (Some(1), 2), "{printed}");
+    }
+    assert_eq!(shell.must_run("list"), "small\tv\n");
+}
+
+#[test]
+fn revert_warns_before_it_displaces_its_source() {
+    let mut cluster = Cluster::with_flags(1, &["--history-bytes", "32MiB"]);
+    cluster.start_all();
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    (0..29).for_each(|n| node.must_put(&format!("k/{n:02}"), vec![b'v'; 1 << 20]));
+    shell.must_run("del k/ --prefix");
+    for (selection, warns) in [("k/00", false), ("k/00 k/01 k/02 k/03", true)] {
+        let error = shell.must_fail(&format!("revert {selection} --to 30"), 2, &["requires confirmation"]);
+        assert_eq!(error.contains("export --at 30"), warns, "{error}");
+    }
+}

@@ -251,6 +251,11 @@ impl Service {
         self.quota.bytes_max
     }
 
+    /// Returns how much the history can grow before it drops a change after `revision`.
+    pub fn history_room_bytes(&self, revision: u64) -> u64 {
+        self.log.read_stale(|store| store.history_room_bytes(revision))
+    }
+
     /// Returns the size of the largest accepted value, in bytes.
     pub fn value_bytes_max(&self) -> usize {
         self.value_bytes_max

@@ -207,6 +207,11 @@ impl State {
         self.history.bytes() > self.history_bytes_max.max(self.history_bytes_min()) && self.history.chunk_count() > 1
     }
 
+    /// Returns how much the history can grow before it drops a change after `revision`.
+    pub fn history_room_bytes(&self, revision: u64) -> u64 {
+        self.history_bytes_max.max(self.history_bytes_min()).saturating_sub(self.history.bytes_after(revision))
+    }
+
     /// Drops old chunks. Stops at a chunk with more than `changes_max` changes.
     pub(crate) fn shorten_history(&mut self, changes_max: usize, observer: &dyn Observer) {
         let mut dropped = Vec::new();

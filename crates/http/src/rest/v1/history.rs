@@ -16,6 +16,8 @@ const LIMIT_MAX: u64 = 10_000;
 struct Page<'a> {
     revision: u64,
     oldest: Oldest,
+    room_bytes: u64,
+    value_bytes_max: usize,
     changes: Vec<Change<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor: Option<String>,
@@ -83,6 +85,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let response = Page {
         revision: header.revision,
         oldest: Oldest { revision: oldest.revision, time: Time(oldest.unix_millis) },
+        room_bytes: request.api.service.history_room_bytes(after),
+        value_bytes_max: request.api.service.value_bytes_max(),
         changes: page.changes.iter().map(Change::new).collect(),
         cursor: page.next.map(|HistoryCursor { revision, skip }| cursor::encode([after, revision, skip as u64], &[])),
     };

@@ -119,6 +119,11 @@ impl History {
         self.bytes
     }
 
+    /// Returns the size of the chunks that a read at `revision` needs.
+    pub fn bytes_after(&self, revision: u64) -> u64 {
+        self.chunks_from(revision + 1).map(Chunk::size_bytes).sum()
+    }
+
     /// Starts a chunk. A change at `revision` must follow.
     pub fn start_chunk(&mut self, revision: u64) {
         // The chunk will probably get as many small changes as the previous one.
