@@ -117,4 +117,13 @@ story(async ({ page, see, click, check }) => {
   await see('122 new changes');
   await see('app/user/1119');
   assert.equal(await page.locator('tbody tr').count(), 100);
+
+  // An undo covers the whole revision, except for a key that has changed again.
+  await request('PUT', '/v1/kv/app/user/1119', 'rewritten');
+  await see('rewritten');
+  await click('Undo');
+  await see('skip app/user/1119: it has changed again since');
+  await click('Undo 119 keys, exclude 1');
+  await see('Reverted 119 keys.');
+  assert.equal(await get('app/user/1119'), 'rewritten');
 });

@@ -5,11 +5,12 @@
 
 import * as api from './api.js';
 import { fromField, toLabel } from './bytes.js';
-import { button, fill, h, notice, patch, table } from './dom.js';
+import { button, fill, h, notice, patch, showOutcome, table } from './dom.js';
 import { clock, count, integer } from './format.js';
 import { monitor, read } from './monitor.js';
 import { link, prefixForm, readableKeys, staleNotice } from './paths.js';
-import { may, prefixRange } from './session.js';
+import { keyRange, may, prefixRange } from './session.js';
+import { undoRevision } from './undo.js';
 
 const ROWS_MAX = 100;
 const RENDER_MS = 400;
@@ -66,21 +67,23 @@ class Feed {
   }
 }
 
-function row(change) {
+/** Only the first row of a revision shows what its changes share. */
+function row(change, isFirst, undo) {
   // Cut before decoding: a value can have megabytes. Base64 needs a multiple of four characters.
   for (const name of ['value', 'value_base64'].filter((name) => name in change)) {
     change[name] = change[name].slice(0, 2 * PREVIEW_BYTES);
   }
   const [key, value] = [fromField(change, 'key'), fromField(change, 'value')];
   return h(
-    'tr',
+    isFirst ? 'tr' : 'tr.continued',
     {},
-    h('td.muted', { title: change.time }, clock(change.time)),
-    h('td', {}, integer(change.revision)),
-    h('td', {}, change.user),
+    h('td.muted', { title: change.time }, isFirst && clock(change.time)),
+    h('td', {}, isFirst && integer(change.revision)),
+    h('td', {}, isFirst && change.user),
     h('td', {}, h(`span.badge.${change.type}`, {}, change.type)),
     h('td.mono', {}, h('a', { href: link('key', { key }) }, toLabel(key))),
     h('td.mono.muted', {}, toLabel(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : '')),
+    h('td', {}, isFirst && may('write', keyRange(key)) && button('Undo', () => undo(change.revision), 'small')),
   );
 }
 
@@ -91,6 +94,7 @@ export function changesView({ prefix = '' }, signal) {
   const feed = new Feed(prefix);
   const [state, problem, list] = [h('span.row'), h('div', { role: 'status' }), h('section.card.list')];
   const toggle = button('Pause', () => (connection.signal.aborted ? resume() : pause()));
+  const outcome = h('div', { role: 'status' });
   let connection;
   let shownVersion;
   let isLoading = false;
@@ -108,6 +112,15 @@ export function changesView({ prefix = '' }, signal) {
     feed.state = 'paused';
     fill(toggle, 'Resume');
     render();
+  }
+
+  async function undo(revision) {
+    // The revision may also have changed keys that the feed does not show.
+    const scope = may('read', prefixRange('')) ? '' : prefix;
+    const message = await undoRevision(revision, scope).catch((error) => notice('error', error.message));
+    showOutcome(outcome, `Revision ${revision}`, message);
+    // The list stands still while its button has the focus.
+    if (message && list.contains(document.activeElement)) document.activeElement.blur();
   }
 
   function render() {
@@ -128,10 +141,11 @@ export function changesView({ prefix = '' }, signal) {
     isLoading = false;
     if (!page) return;
     shownVersion = version;
+    const rows = page.changes.map((change, index, all) => row(change, change.revision !== all[index - 1]?.revision, undo));
     patch(
       list,
       page.changes.length > 0
-        ? table('table.changes', ['Time', 'Revision', 'User', 'Type', 'Key', 'Value'], page.changes.map(row))
+        ? table('table.changes', ['Time', 'Revision', 'User', 'Type', 'Key', 'Value', 'Action'], rows)
         : h('p.empty', {}, 'Changes appear here as clients write.'),
     );
   }
@@ -143,5 +157,5 @@ export function changesView({ prefix = '' }, signal) {
   });
   resume();
   render();
-  return h('div.stack', {}, h('div.row', {}, heading, state, toggle), h('div.row', {}, filter), problem, list);
+  return h('div.stack', {}, h('div.row', {}, heading, state, toggle), h('div.row', {}, filter), problem, outcome, list);
 }
