@@ -1,6 +1,7 @@
 //! Tests `history`, `revert`, `export` and `import` as a user runs them.
 
 mod migration;
+mod model;
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -27,6 +28,24 @@ fn fill(node: &Node, prefix: &str, count: usize) {
     let puts =
         Vec::from_iter((0..count).map(|n| json!({ "put": { "key": format!("{prefix}{n:04}"), "value": "old" } })));
     puts.chunks(128).for_each(|puts| drop(block_on(node.client().txn(&json!({ "then": puts }))).unwrap()));
+}
+
+/// Runs a command on a terminal, and calls `meanwhile` before it confirms. Returns the exit code,
+/// and the output after the question.
+fn confirm_after(node: &Node, line: &str, meanwhile: impl FnOnce()) -> (Option<i32>, String) {
+    let mut terminal = command("script");
+    terminal.args(["-qec", &format!("'{}' {line}", env!("CARGO_BIN_EXE_raftkv")), "/dev/null"]);
+    terminal.env("RAFTKV_ENDPOINTS", node.endpoint()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut terminal = KillOnDrop(terminal.spawn().unwrap());
+    let (mut screen, mut printed) = (BufReader::new(terminal.0.stdout.take().unwrap()), Vec::new());
+    while !String::from_utf8_lossy(&printed).contains("Type yes") {
+        assert!(screen.read_until(b':', &mut printed).unwrap() > 0, "{}", printed.escape_ascii());
+    }
+    meanwhile();
+    writeln!(terminal.0.stdin.as_mut().unwrap(), "yes").unwrap();
+    let mut printed = String::new();
+    screen.read_to_string(&mut printed).unwrap();
+    (terminal.0.wait().unwrap().code(), printed)
 }
 
 #[test]
@@ -119,19 +138,8 @@ fn revert_never_overwrites_an_unseen_change() {
         fill(node, prefix, count);
         let revert = format!("revert {prefix} --prefix --to {}", revision(node));
         shell.must_run(&format!("del {prefix} --prefix"));
-        let mut terminal = command("script");
-        terminal.args(["-qec", &format!("'{}' {revert}", env!("CARGO_BIN_EXE_raftkv")), "/dev/null"]);
-        terminal.env("RAFTKV_ENDPOINTS", node.endpoint()).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut terminal = KillOnDrop(terminal.spawn().unwrap());
-        let (mut screen, mut printed) = (BufReader::new(terminal.0.stdout.take().unwrap()), Vec::new());
-        while !String::from_utf8_lossy(&printed).contains("Type yes") {
-            assert!(screen.read_until(b':', &mut printed).unwrap() > 0, "{}", printed.escape_ascii());
-        }
-        node.must_put(&format!("{prefix}0001"), "theirs");
-        writeln!(terminal.0.stdin.as_mut().unwrap(), "yes").unwrap();
-        let mut printed = String::new();
-        screen.read_to_string(&mut printed).unwrap();
-        assert_eq!(terminal.0.wait().unwrap().code(), Some(1), "{printed}");
+        let (code, printed) = confirm_after(node, &revert, || node.must_put(&format!("{prefix}0001"), "theirs"));
+        assert_eq!(code, Some(1), "{printed}");
         assert!(printed.contains("0001\tnot updated: another client has changed it"), "{printed}");
         assert_eq!(node.must_get(&format!("{prefix}0001")), b"theirs");
         assert_eq!(keys(&shell.must_run(&format!("export {prefix} --prefix"))).len(), written + 1);
