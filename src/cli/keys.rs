@@ -6,7 +6,7 @@ use raftkv_client::{Client, Error, Range};
 use super::error::{CommandError, Result, warn};
 use super::printer::escape_line;
 
-const PREFIX_HINT: &str = "; to select the keys that start with it, add --prefix";
+pub const PREFIX_HINT: &str = "; to select the keys that start with it, add --prefix";
 
 #[derive(Debug, Args)]
 pub struct KeySelection {

@@ -92,13 +92,18 @@ impl Printer {
 
     /// Like [`Printer::result`], but a table shows only `columns`: field paths such as `status/id`.
     pub fn row(&mut self, json: &Value, columns: &[&str], plain: &str) -> Result<()> {
+        ignore_closed_pipe(self.stream_row(json, columns, plain))
+    }
+
+    /// Like [`Printer::row`], but fails if the reader has closed the pipe.
+    pub fn stream_row(&mut self, json: &Value, columns: &[&str], plain: &str) -> io::Result<()> {
         match self.output {
-            Output::Json => ignore_closed_pipe(self.json(json))?,
+            Output::Json => self.json(json)?,
             Output::Table => {
                 self.table.get_or_insert_with(|| table(columns)).add_row(cells(json, columns));
             }
             Output::Plain if plain.is_empty() => {}
-            Output::Plain => ignore_closed_pipe(writeln!(self.out, "{plain}"))?,
+            Output::Plain => writeln!(self.out, "{plain}")?,
         }
         Ok(())
     }

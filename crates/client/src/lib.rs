@@ -71,7 +71,7 @@ pub use self::permission::{Access, Permission, Role, User};
 pub use self::pool::is_loopback;
 pub use self::range::Range;
 use self::request::Request;
-pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Limits, Member, OldestMoment, Page};
+pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, OldestMoment, Page};
 pub use self::watch::{Event, Watch};
 
 /// A condition on the key that a write changes.
@@ -227,13 +227,6 @@ impl Client {
     pub async fn count(&self, range: &Range) -> Result<u64, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("count_only", "true");
         self.field(request, "count").await
-    }
-
-    /// Returns the limits for reverting a range to a revision in the history.
-    pub async fn limits(&self, range: &Range, revision: u64) -> Result<Limits, Error> {
-        let revision = revision.to_string();
-        let request = Request::new(Method::GET, "/v1/history").range(range);
-        self.send(request.parameter("since", &revision).parameter("at", &revision)).await?.json()
     }
 
     /// Runs a transaction, in the JSON format of `POST /v1/txn`.

@@ -89,6 +89,10 @@ pub struct HistoryPage {
     pub oldest: OldestMoment,
     /// The changes of this page.
     pub changes: Vec<Change>,
+    /// How much the history can grow before it drops a change after `since`.
+    pub room_bytes: u64,
+    /// The size of the largest value that the member accepts.
+    pub value_bytes_max: usize,
     /// Where the next page starts, or `None` if this is the last one.
     pub cursor: Option<String>,
 }
@@ -119,15 +123,6 @@ pub struct Change {
     pub entry: Entry,
     /// The previous value, without the key. `None` if the key did not exist, or was compacted.
     pub prev: Option<Entry>,
-}
-
-/// What limits the writes that put earlier values back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub struct Limits {
-    /// How much the history can grow before it drops the requested revision.
-    pub room_bytes: u64,
-    /// The size of the largest value that the member accepts.
-    pub value_bytes_max: usize,
 }
 
 /// A time to live that several keys can share.

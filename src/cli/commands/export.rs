@@ -49,6 +49,6 @@ impl Request for Export {
         } else {
             source::list(client, at, &ranges, print).await.map_err(CommandError::suggest_backups)?;
         }
-        self.source.report_empty(client, at, &ranges, &empty).await
+        self.source.check_empty(client, at, &empty, ranges.len()).await
     }
 }

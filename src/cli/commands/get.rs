@@ -34,8 +34,8 @@ impl Request for Get {
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.prefix {
-            let range = Range::Prefix(self.key.clone().into());
-            let contents = self.source.read(client, self.at.as_ref(), &[range]).await?;
+            let ranges = [Range::Prefix(self.key.clone().into())];
+            let contents = self.source.read(client, self.at.as_ref(), &ranges).await?;
             if contents.entries.is_empty() {
                 keys::warn_no_match(self.key.as_bytes(), false);
             }

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
-use crate::cli::keys::OneKey;
+use crate::cli::keys::{self, OneKey};
 use crate::cli::printer::{escape_line, set_bytes};
 use crate::cli::source::{self, BackupAccess, MomentArg};
 
@@ -58,6 +58,8 @@ pub struct History {
 }
 
 impl Request for History {
+    const ALLOWS_TRUNCATION: bool = true;
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let range = self.key.range();
         let limit = self.limit.unwrap_or(usize::MAX);
@@ -96,6 +98,10 @@ async fn print_history(
         page.changes.iter().try_for_each(|change| print(out, change))?;
         out.flush()?;
         if page.cursor.is_none() {
+            if page.changes.is_empty() && cursor.is_none() {
+                let is_prefix = matches!(range, Range::Key(key) if keys::is_prefix(client, key).await);
+                warn(format_args!("no change matches{}", if is_prefix { keys::PREFIX_HINT } else { "" }));
+            }
             let OldestMoment { revision, time } = page.oldest;
             if since.is_none() && revision > 1 {
                 warn(format_args!("the history begins at revision {revision}, at {time}; {EARLIER_CHANGES}"));
@@ -131,5 +137,5 @@ fn print(out: &mut Printer, change: &Change) -> Result<()> {
     if let Some(prev) = prev {
         set_bytes(&mut json, "prev_value", &prev.value);
     }
-    out.row(&json, &["revision", "time", "user", "type", "key", "value"], &plain)
+    Ok(out.stream_row(&json, &["revision", "time", "user", "type", "key", "value"], &plain)?)
 }

@@ -103,7 +103,7 @@ impl Request for Import {
             reconcile.confirm(&plan)?;
         }
         if let Some(revision) = raised {
-            if has_history_before(client, &ranges[0], revision.min(plan.revision)).await? {
+            if plan.oldest_revision < revision.min(plan.revision) {
                 self.options.confirmation.ask("discarding the history of all keys")?;
             }
             client.bump_revision(revision).await?;
@@ -136,16 +136,6 @@ fn revision_above(source: u64) -> Result<u64, Error> {
         return Err(Error::Rejected(format!("the source's revision {source} leaves no room for a restore; {advice}")));
     }
     Ok(source + REVISION_GAP)
-}
-
-async fn has_history_before(client: &Client, range: &Range, revision: u64) -> Result<bool, Error> {
-    if revision == 1 {
-        return Ok(false);
-    }
-    match client.list(range, true, Some(&(revision - 1).to_string()), None).await {
-        Err(Error::Compacted(_)) => Ok(false),
-        page => page.map(|_| true),
-    }
 }
 
 /// Whether a source is `http://…`, `https://…` or `HOST:PORT`, and not a file or a bucket.

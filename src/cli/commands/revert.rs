@@ -58,7 +58,7 @@ impl Request for Revert {
                 empty.push(range.clone());
             }
         }
-        self.source.report_empty(client, self.to.as_ref(), &ranges, &empty).await?;
+        self.source.check_empty(client, self.to.as_ref(), &empty, ranges.len()).await?;
         if self.to.is_some() {
             // A duration means another moment each time.
             warn(format_args!("reverting to revision {}", source.revision));

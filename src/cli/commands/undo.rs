@@ -42,7 +42,8 @@ pub struct Undo {
 }
 
 impl Request for Undo {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+    async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
+        self.source.select_own_backups(client).await?;
         let range = Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes());
         let (changed, before) = match self.source.from {
             Some(_) => self.read_backups(client, &[range]).await?,

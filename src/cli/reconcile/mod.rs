@@ -81,6 +81,8 @@ pub struct Plan<'a> {
     /// Keys that the cluster would reject, in key order.
     oversized: Vec<Difference<'a>>,
     pub revision: u64,
+    /// Where the cluster's history begins.
+    pub oldest_revision: u64,
 }
 
 /// How many keys were created, updated and deleted.
@@ -107,7 +109,9 @@ impl<'a> Reconcile<'a> {
     /// run.
     pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>> {
         let mut plan = self.compare().await?;
-        let limits = self.client.limits(&self.ranges[0], self.history_revision.unwrap_or(plan.revision)).await?;
+        let since = self.history_revision.unwrap_or(plan.revision).to_string();
+        let limits = self.client.history(&self.ranges[0], Some(&since), 1, None).await?;
+        plan.oldest_revision = limits.oldest.revision;
         let has_changed = |difference: &mut Difference<'_>| self.has_changed_again(difference);
         let mut changed = Vec::from_iter(plan.writes.extract_if(.., has_changed));
         changed.extend(plan.leased.extract_if(.., has_changed));
@@ -118,9 +122,7 @@ impl<'a> Reconcile<'a> {
         report::print(out, &plan.oversized, Some(TOO_LARGE), is_dry_run)?;
         report::print(out, &changed, Some(CHANGED_AGAIN), is_dry_run)?;
         if !changed.is_empty() {
-            return Err(CommandError::failed(
-                "keys have changed again, so nothing was written; leave them out with --exclude",
-            ));
+            return Err(CommandError::failed("nothing was written; --exclude the keys that have changed again"));
         }
         let added_bytes: u64 = plan.writes.iter().map(Difference::history_bytes).sum();
         if let Some(revision) = self.history_revision.filter(|_| added_bytes > limits.room_bytes) {

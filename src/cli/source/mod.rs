@@ -172,14 +172,8 @@ impl SourceArgs {
         collect(client, at, ranges).await.map_err(CommandError::suggest_backups)
     }
 
-    /// Names the `empty` ones among the selected `ranges`, and fails if all are empty.
-    pub async fn report_empty(
-        &self,
-        client: &Client,
-        at: Option<&MomentArg>,
-        ranges: &[Range],
-        empty: &[Range],
-    ) -> Result<()> {
+    /// Names the `empty` ranges of a selection `of` that many, and fails if all are empty.
+    pub async fn check_empty(&self, client: &Client, at: Option<&MomentArg>, empty: &[Range], of: usize) -> Result<()> {
         for range in empty {
             match range {
                 Range::Key(key) => {
@@ -193,7 +187,7 @@ impl SourceArgs {
                 _ => return Ok(()),
             }
         }
-        if empty == ranges { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
+        if empty.len() == of { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
     }
 }
 
