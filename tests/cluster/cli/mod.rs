@@ -1,6 +1,7 @@
 //! Tests the command line without starting a server: what `raftkv` prints, where it prints it, and
 //! its exit code.
 
+mod accidents;
 mod bench;
 mod client;
 mod configuration;

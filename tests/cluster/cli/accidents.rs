@@ -1,0 +1,241 @@
+//! Runs every command against a closed pipe, a signal, a lost quorum and an empty selection.
+
+use std::io::{self, Read};
+use std::net::TcpListener;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{Command, ExitStatus, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use self::Needs::{Member, Nothing, OwnServer, Quorum};
+use crate::harness::{Cluster, KillOnDrop, must_run, raftkv, wait_for, wait_ready};
+use crate::security::Shell;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Needs {
+    Nothing,
+    Member,
+    Quorum,
+    OwnServer,
+}
+
+/// A command line that selects nothing, its exit code, and a part of its message.
+type EmptySelection = (&'static str, i32, &'static str);
+
+/// A command line, what it needs, its exit code with a closed pipe, and its empty selection. Later
+/// rows use what earlier ones have written.
+const COMMANDS: &[(&str, Needs, i32, Option<EmptySelection>)] = &[
+    ("put dir/k v", Quorum, 0, None),
+    ("get dir/k", Quorum, 0, Some(("get dir/", 1, "add --prefix"))),
+    ("list dir/", Quorum, 0, Some(("list none/", 0, "no key matches"))),
+    ("watch dir/k --initial", Quorum, 0, None),
+    ("history dir/k", Quorum, 0, Some(("history dir/", 0, "add --prefix"))),
+    ("export", Quorum, 4, Some(("export dir/", 1, "add --prefix"))),
+    ("backup saved", Quorum, 0, None),
+    ("backup -", Quorum, 3, None),
+    ("put dir/k wrong", Quorum, 0, None),
+    ("undo 3 --yes", Quorum, 0, Some(("undo 2 --prefix none/", 1, "no key matches"))),
+    ("del dir/ --prefix", Quorum, 0, Some(("del none/ --prefix", 0, "no key matches"))),
+    ("revert dir/k --to 2 --yes", Quorum, 0, Some(("revert dir/ --to 2", 1, "add --prefix"))),
+    ("import keys.jsonl --prefix imported", Quorum, 0, Some(("import keys.jsonl --prefix none/", 1, "no key matches"))),
+    (r#"txn {"if":[{"key":"none","exists":true}]}"#, Quorum, 1, None),
+    ("incr counter", Quorum, 0, None),
+    ("ttl dir/k", Quorum, 0, Some(("ttl none", 1, "does not exist"))),
+    ("lease grant 1h", Quorum, 0, None),
+    ("lease list", Quorum, 0, None),
+    ("lease get 7", Quorum, 1, Some(("lease get 7", 1, "no lease"))),
+    ("lease renew 7", Quorum, 1, None),
+    ("lease revoke 7", Quorum, 1, None),
+    ("lock job -- true", Quorum, 0, None),
+    ("compact 2", Quorum, 0, None),
+    ("status", Quorum, 0, None),
+    ("health", Quorum, 0, None),
+    ("verify", Quorum, 0, None),
+    ("leader transfer 1", Quorum, 0, None),
+    ("member list", Member, 0, None),
+    ("member add http://127.0.0.1:1", Quorum, 0, None),
+    ("member update 9 http://127.0.0.1:2", Quorum, 1, Some(("member update 9 http://a:1", 1, "no member"))),
+    ("member promote 9", Quorum, 3, None),
+    ("member remove 9", Quorum, 3, None),
+    ("role add app", Quorum, 0, None),
+    ("role grant app read k", Quorum, 0, None),
+    ("role get app", Quorum, 0, None),
+    ("role list", Quorum, 0, None),
+    ("user add ann --no-password", Quorum, 0, None),
+    ("user passwd ann --new-password-file secret", Quorum, 0, None),
+    ("user grant ann app", Quorum, 0, None),
+    ("user get ann", Quorum, 0, None),
+    ("user list", Quorum, 0, None),
+    ("user revoke ann app", Quorum, 0, None),
+    ("user delete ann", Quorum, 0, None),
+    ("role revoke app k", Quorum, 0, None),
+    ("role delete app", Quorum, 0, None),
+    ("auth status", Quorum, 0, None),
+    ("auth enable", Quorum, 3, None),
+    ("auth disable", Quorum, 0, None),
+    ("auth token --user ann --password-file secret", Quorum, 3, None),
+    ("bench --stop-after 1 --warm-up 0s --connections 1", Quorum, 0, None),
+    ("config", Nothing, 0, None),
+    ("secret new", Nothing, 0, None),
+    ("cert ca --secret-file secret", Nothing, 0, None),
+    ("cert user ann --secret-file secret", Nothing, 0, None),
+    ("list-backups .", Nothing, 3, None),
+    ("inspect saved", Nothing, 0, None),
+    ("restore saved --data-dir restored", Nothing, 0, None),
+    ("recover --data-dir restored --yes", Nothing, 0, None),
+    ("unmark --data-dir restored --yes", Nothing, 0, None),
+    ("completions bash", Nothing, 0, None),
+    ("man pages", Nothing, 0, None),
+    ("demo", OwnServer, 1, None),
+    ("serve", OwnServer, 0, None),
+];
+
+/// Writes the files that the commands read.
+fn prepare(cluster: &Cluster) -> Shell {
+    let shell = Shell::new(cluster);
+    shell.write("secret", &"0123456789abcdef".repeat(4));
+    shell.write("keys.jsonl", r#"{"key":"imported","value":"v"}"#);
+    shell
+}
+
+fn command(cluster: &Cluster, line: &str, needs: Needs, port: u16, timeout: &str) -> Command {
+    let mut words = line.split(' ');
+    let name = words.next().unwrap();
+    let mut command = raftkv(&[name]);
+    let url = format!("http://127.0.0.1:{port}");
+    if matches!(needs, Member | Quorum) {
+        command.args(["--timeout", timeout]).args((name == "bench").then_some(&url));
+    }
+    command.args(words).env("RAFTKV_ENDPOINTS", url).current_dir(&cluster.root);
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    command
+}
+
+fn closed_pipe() -> io::PipeWriter {
+    let (reader, mut writer) = io::pipe().unwrap();
+    drop(reader);
+    // A child of another test holds the reader between its fork and its exec.
+    wait_for("the pipe closes", || io::Write::write(&mut writer, b"x").err());
+    writer
+}
+
+fn spawn(command: &mut Command) -> KillOnDrop {
+    KillOnDrop(command.spawn().unwrap())
+}
+
+fn wait(line: &str, mut process: KillOnDrop) -> ExitStatus {
+    wait_for(line, || process.0.try_wait().unwrap())
+}
+
+fn terminate(line: &str, process: KillOnDrop) -> ExitStatus {
+    kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
+    wait(line, process)
+}
+
+/// Checks that the table has the command at `path`, or all of its subcommands.
+fn check_listed(path: &[&str]) {
+    let help = must_run(&[path, &["-h"][..]].concat());
+    let Some((_, commands)) = help.split_once("\nCommands:\n") else {
+        let is_listed = COMMANDS.iter().any(|row| Vec::from_iter(row.0.split(' ')).starts_with(path));
+        assert!(is_listed && !path.is_empty(), "add {path:?} to COMMANDS");
+        return;
+    };
+    for line in commands.lines().take_while(|line| !line.is_empty()) {
+        // A wrapped description has no name.
+        let name = line[2..].split(' ').next().unwrap();
+        if !["", "help"].contains(&name) {
+            check_listed(&[path, &[name][..]].concat());
+        }
+    }
+}
+
+#[test]
+fn table_has_every_command() {
+    check_listed(&[]);
+}
+
+#[test]
+fn closed_pipe_hides_no_failure_and_no_work() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], prepare(&cluster));
+    for &(line, needs, code, _) in COMMANDS {
+        let mut command = command(&cluster, line, needs, node.port, "30s");
+        command.stdout(closed_pipe());
+        let status = if line == "serve" { serve_until_signal(command) } else { wait(line, spawn(&mut command)) };
+        assert_eq!(status.code(), Some(code), "{line}");
+        if line.starts_with("undo") {
+            assert_eq!(node.must_get("dir/k"), b"v");
+        }
+    }
+    assert_eq!(shell.must_run("list"), "counter\t1\ndir/k\tv\nimported\tv\n");
+}
+
+fn serve_until_signal(mut serve: Command) -> ExitStatus {
+    let cluster = Cluster::new(1);
+    let node = &cluster.nodes[0];
+    serve.args(["--port", &node.port.to_string(), "--cluster", &node.url()]).current_dir(&cluster.root);
+    let process = spawn(&mut serve);
+    wait_ready(node.port);
+    terminate("serve", process)
+}
+
+#[test]
+fn signal_ends_each_command() {
+    let cluster = Cluster::new(1);
+    prepare(&cluster);
+    for &(line, needs, ..) in COMMANDS {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        silent.set_nonblocking(true).unwrap();
+        let mut command = command(&cluster, line, needs, silent.local_addr().unwrap().port(), "30s");
+        match needs {
+            Member | Quorum => {
+                let process = spawn(&mut command);
+                let _connection = wait_for(line, || silent.accept().ok());
+                let status = terminate(line, process);
+                assert!(status.signal().is_some(), "{line}: {status}");
+            }
+            // These never wait, so they may finish before the signal arrives.
+            Nothing => assert_ne!(terminate(line, spawn(&mut command)).code(), Some(101), "{line} panics"),
+            OwnServer if line == "serve" => assert!(serve_until_signal(command).success()),
+            OwnServer => {
+                let mut process = spawn(command.stdout(Stdio::piped()));
+                process.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+                assert!(terminate(line, process).success(), "{line}");
+            }
+        }
+    }
+}
+
+#[test]
+fn lost_quorum_fails_each_command_that_needs_it() {
+    let mut cluster = Cluster::with_flags(2, &["--request-timeout", "1s"]);
+    cluster.start_all();
+    prepare(&cluster);
+    let leader = cluster.leader();
+    cluster.nodes[leader].kill();
+    let survivor = &cluster.nodes[1 - leader];
+    wait_for("no leader", || survivor.status().filter(|status| status["leader"] == 0));
+    let mut running = Vec::new();
+    for &(line, needs, ..) in COMMANDS.iter().filter(|row| matches!(row.1, Member | Quorum)) {
+        let timeout = if needs == Member { "3s" } else { "200ms" };
+        running.push((line, needs, spawn(&mut command(&cluster, line, needs, survivor.port, timeout))));
+    }
+    for (line, needs, process) in running {
+        let code = wait(line, process).code();
+        assert!(matches!((needs, code), (Member, Some(0)) | (Quorum, Some(1 | 3 | 4))), "{line}: {code:?}");
+    }
+}
+
+#[test]
+fn empty_selection_is_reported() {
+    let cluster = Cluster::start(1);
+    let shell = prepare(&cluster);
+    shell.must_run("put dir/k v");
+    for (line, code, message) in COMMANDS.iter().filter_map(|row| row.3) {
+        shell.must_fail(line, code, &[message]);
+    }
+    shell.must_fail("del dir/", 1, &["add --prefix"]);
+    assert!(!shell.must_fail("export none", 1, &["no key matches"]).contains("--prefix"));
+    shell.must_run("del dir/k");
+    shell.must_fail("revert dir/ --to 2", 1, &["add --prefix"]);
+}
