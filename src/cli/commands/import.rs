@@ -78,16 +78,9 @@ impl Request for Import {
             return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
         }
         let wanted = &source.entries;
-        let options = &self.options;
-        let reconcile = Reconcile {
-            client,
-            ranges: &ranges,
-            wanted,
-            deletes: self.delete,
-            history_revision: None,
-            only: None,
-            options,
-        };
+        let (deletes, options) = (self.delete, &self.options);
+        let reconcile =
+            Reconcile { client, ranges: &ranges, wanted, deletes, history_revision: None, only: None, options };
         let plan = reconcile.plan(out).await?;
         // Otherwise a revision that a client read from the source could match another version of
         // the key.

@@ -90,10 +90,13 @@ impl Request for List {
 }
 
 async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result<()> {
-    let mut cursor = None;
+    let mut cursor: Option<String> = None;
     loop {
         let level = client.browse(prefix, cursor.as_deref()).await?;
         let mut names = Vec::from_iter(level.prefixes.iter().chain(&level.kvs).map(|entry| &entry.key));
+        if names.is_empty() && cursor.is_none() && !prefix.is_empty() {
+            keys::warn_no_match(prefix, false);
+        }
         names.sort();
         for name in names {
             out.row(&describe_name(name), &["key"], &escape_line(name))?;

@@ -73,7 +73,7 @@ impl Undo {
         let since = (self.revision - 1).to_string();
         let mut changed = ChangedKeys::new();
         let mut before = BTreeMap::new();
-        let mut cursor = None;
+        let mut cursor: Option<String> = None;
         loop {
             let page = client.history(range, Some(&since), PAGE_CHANGES, cursor.as_deref()).await?;
             // The newest change comes first.
