@@ -32,9 +32,9 @@ pub struct BackupFlags {
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration(INTERVAL_MIN..=RETENTION_MAX))]
     backup_retention: Duration,
 
-    /// Maximum number of full backups to keep, even if that shortens the retention
-    #[arg(long, value_name = "BACKUPS", default_value = "1000", value_parser = number(1..=100_000_usize))]
-    backup_keep: usize,
+    /// Maximum number of full backups to keep, even if that shortens the retention [default: none]
+    #[arg(long, value_name = "BACKUPS", value_parser = number(1..=100_000_usize))]
+    backup_keep: Option<usize>,
 
     /// Encrypt backups for these public keys from `age-keygen` [default: none]
     ///
@@ -42,6 +42,13 @@ pub struct BackupFlags {
     // `schedule` checks the value, too. It may be a private key.
     #[arg(long, value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
     backup_recipients: Option<String>,
+
+    /// End the encryption of backups
+    ///
+    /// Once a cluster encrypts its backups, a member without --backup-recipients writes none,
+    /// unless it has this flag.
+    #[arg(long)]
+    backup_allow_plaintext: bool,
 }
 
 impl BackupFlags {
@@ -60,6 +67,7 @@ impl BackupFlags {
             retention: self.backup_retention,
             keep: self.backup_keep,
             recipients,
+            allows_plaintext: self.backup_allow_plaintext,
         }))
     }
 }

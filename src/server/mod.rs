@@ -1,7 +1,7 @@
 //! Runs the server: wires up the log, the service and the client ports.
 //!
 //! On graceful shutdown, the server stops accepting requests, finishes those in flight, transfers
-//! leadership and syncs the log.
+//! leadership, syncs the log and archives the last writes.
 
 mod advertise;
 mod certificates;
@@ -124,9 +124,11 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     // The task runs until the runtime shuts down.
     tokio::spawn(async move { background.run().await });
 
+    let mut stop_backups = None;
     if let Some(schedule) = config.backups.schedule().map_err(Error::Usage)? {
         let disk_usage = config.log_options(shares.log_bytes, tls.clone()).disk_usage();
-        schedule.start(service.backup_source(), disk_usage, backup_metrics.clone()).map_err(Error::Runtime)?;
+        let stop = schedule.start(service.backup_source(), disk_usage, backup_metrics.clone());
+        stop_backups = Some(stop.map_err(Error::Runtime)?);
     } else {
         tokio::spawn(backup::run_without_schedule(service.backup_source()));
     }
@@ -152,7 +154,7 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     let backup_status = Box::new(move || serde_json::json!(backup_metrics.status()));
     let clients = ports.serve(api, raftkv_http::Options { origins, backup_status }, tls, redis_address);
     tokio::spawn(systemd::report_running(id, leadership));
-    run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
+    run_until_stopped(replica, clients, signals, stop_backups, config.request_timeout + GRACE).await
 }
 
 /// Returns the metrics behind `/metrics`, and the part of them that the backups update.
@@ -217,6 +219,7 @@ async fn run_until_stopped(
     mut replica: Replica<Store>,
     mut clients: Clients,
     mut signals: Signals,
+    stop_backups: Option<impl Future<Output = ()>>,
     grace: Duration,
 ) -> Result<(), Error> {
     let outcome = tokio::select! {
@@ -231,7 +234,12 @@ async fn run_until_stopped(
                     outcome = replica.ended() => return outcome,
                 }
                 replica.stop();
-                replica.ended().await
+                let outcome = replica.ended().await;
+                // The store is final now, and the leadership transfer is over.
+                if let Some(stop_backups) = stop_backups.filter(|_| outcome.is_ok()) {
+                    stop_backups.await;
+                }
+                outcome
             };
             tokio::select! {
                 outcome = graceful => outcome,

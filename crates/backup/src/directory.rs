@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{self, Path, PathBuf};
@@ -14,7 +15,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::partial_file::PartialFile;
-use super::{Checksum, Digest, Error, PARTIAL, Parts, read_chunks};
+use super::{Checksum, Digest, Error, Name, PARTIAL, Parts, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,24 +50,19 @@ impl Directory {
     pub async fn room_bytes(&self, log: &DiskUsage, state_bytes: u64) -> Result<i64, Error> {
         let path = self.0.clone();
         let log = log.clone();
-        step("find the free space in", &self.0, move || {
-            // The first backup creates the directory.
-            let path = path::absolute(path)?;
-            let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
-            let stats = rustix::fs::statvfs(existing)?;
-            let free_bytes = stats.f_bavail * stats.f_frsize;
-            let is_shared = fs::metadata(existing)?.dev() == fs::metadata(log.data_dir())?.dev();
-            let reserved = if is_shared { log.growth_bytes_max(state_bytes).map_err(io::Error::other)? } else { 0 };
-            Ok(free_bytes.cast_signed() - reserved.cast_signed())
-        })
-        .await
+        step("find the free space in", &self.0, move || room_bytes(&path, &log, state_bytes)).await
     }
 
     /// Writes a file and returns its checksum. The file gets its name once it is durable and
     /// verified.
     pub async fn put(&self, name: &str, mut parts: impl Parts) -> Result<Checksum, Error> {
         let path = self.0.join(name);
-        let mut file = self.create(name).await?;
+        // Members that stop may write the same archive file at once, so each needs its own copy.
+        let unfinished = match Name::parse(name).filter(Name::is_archive) {
+            Some(archive) => Name { index: RandomState::new().hash_one(name), ..archive }.to_string(),
+            None => name.to_owned(),
+        };
+        let mut file = self.create(&unfinished).await?;
         let mut written = Digest::default();
         while let Some(part) = parts.next().await {
             let part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
@@ -82,7 +78,7 @@ impl Directory {
         }
         let file = step("sync", &path, move || file.sync().map(|()| file)).await?;
 
-        let read = self.digest(&format!("{name}{PARTIAL}")).await?;
+        let read = self.digest(&format!("{unfinished}{PARTIAL}")).await?;
         let checksum = written.verify(&read, path.display())?;
         let published = path.clone();
         step("rename", &path, move || file.publish(&published)).await?;
@@ -132,6 +128,18 @@ impl Directory {
         let path = self.0.join(name);
         step("delete", &path.clone(), move || if_exists(fs::remove_file(path)).map(drop)).await
     }
+}
+
+/// Like [`Directory::room_bytes`], but it blocks, and does not queue behind the steps of a target.
+pub fn room_bytes(path: &Path, log: &DiskUsage, state_bytes: u64) -> io::Result<i64> {
+    // The first backup creates the directory.
+    let path = path::absolute(path)?;
+    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
+    let stats = rustix::fs::statvfs(existing)?;
+    let free_bytes = stats.f_bavail * stats.f_frsize;
+    let is_shared = fs::metadata(existing)?.dev() == fs::metadata(log.data_dir())?.dev();
+    let reserved = if is_shared { log.growth_bytes_max(state_bytes).map_err(io::Error::other)? } else { 0 };
+    Ok(free_bytes.cast_signed() - reserved.cast_signed())
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

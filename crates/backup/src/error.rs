@@ -1,6 +1,6 @@
 //! Why an operation on backups failed.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -29,12 +29,10 @@ pub enum Error {
          storage"
     )]
     Mismatch { url: String, read_bytes: u64, written_bytes: u64 },
-    /// Deleting old backups would not free enough space.
-    #[error(
-        "cannot write a backup to {url}: it needs {missing} more, after keeping the newest backup and the space for \
-         the log; free some space, or choose another disk"
-    )]
+    #[error("cannot write to {url}: it needs {missing} more, after keeping the space for the log; free some space")]
     NoRoom { url: String, missing: ByteSize },
+    #[error("the backups are encrypted, but member {0} has no --backup-recipients; set it or --backup-allow-plaintext")]
+    NoRecipients(u64),
     #[error("cannot back up to {location}: {source}")]
     Leader { location: String, source: LeaderError },
 
@@ -78,15 +76,6 @@ pub enum LeaderError {
 impl Error {
     pub(super) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Error::File { operation, path: path.to_owned(), source }
-    }
-
-    /// Whether the target has rejected a write for lack of space.
-    pub(super) fn is_full(&self) -> bool {
-        match self {
-            Error::File { source, .. } => matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded),
-            Error::S3 { source, .. } => matches!(source, S3Error::Full { .. }),
-            _ => false,
-        }
     }
 }
 

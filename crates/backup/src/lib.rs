@@ -7,7 +7,7 @@
 //! ```text
 //! schedule/      writes backups and the archive   target.rs         a directory or an S3 prefix
 //! status.rs      the outcome, on every member     directory.rs      reads and writes files
-//! retention.rs   deletes old files                partial_file.rs   publishes a file durably
+//! retention.rs   selects old files                partial_file.rs   publishes a file durably
 //! name.rs        the names of the files           bucket.rs         reads and writes S3 objects
 //! listing.rs     the time spans that they cover   connect.rs        S3 settings
 //! archive.rs     the format of archive files      s3_error.rs       why a request to S3 failed

@@ -9,6 +9,7 @@ use raftkv_log::metrics::add;
 use serde::{Deserialize, Serialize};
 
 use super::name::Name;
+use super::retention::Receipt;
 
 /// What the leader replicates to all members, as JSON in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +21,27 @@ pub struct Record {
     pub archive: Option<Success>,
     /// The last gap in the archive, until it is older than the retention.
     pub gap: Option<Gap>,
+    /// The first and the last moment that can be restored. There may be gaps between them.
+    pub oldest: Option<RestorePoint>,
+    pub newest: Option<RestorePoint>,
+    /// Whether a member without public keys must refuse to write.
+    pub requires_encryption: bool,
+    /// From old to new. The status omits them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) receipts: Vec<Receipt>,
+}
+
+/// A moment that can be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RestorePoint {
+    pub revision: u64,
+    pub time: Time,
+}
+
+impl RestorePoint {
+    pub(super) fn end_of(file: Name) -> Self {
+        RestorePoint { revision: file.revision, time: file.time }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,10 +111,12 @@ pub struct BackupStatus {
     pub to: String,
     pub interval_seconds: u64,
     pub retention_seconds: u64,
-    pub keep: usize,
+    pub keep: Option<usize>,
     pub encrypted: bool,
     /// The size of the changes that are not archived yet.
     pub unarchived_bytes: u64,
+    /// How often this member has deleted backups to make room for its log, since its start.
+    pub early_deletions: u64,
     #[serde(flatten)]
     pub record: Record,
 }
@@ -103,6 +127,9 @@ pub struct Metrics {
     /// `None` without `--backup-to`.
     status: Mutex<Option<BackupStatus>>,
     pub(super) failures: Counter,
+    pub(super) early_deletions: Counter,
+    oldest: Gauge,
+    newest: Gauge,
     failing: Gauge,
     interval: Gauge,
     last_success: Gauge,
@@ -116,6 +143,9 @@ impl Metrics {
         Metrics {
             status: Mutex::default(),
             failures: add(to, "backup_failures", "Scheduled backups and archive files that failed on this member"),
+            early_deletions: add(to, "backup_early_deletions", "Times that backups were deleted to save the log"),
+            oldest: add(to, "backup_oldest_restorable_timestamp_seconds", "Unix time of the oldest restorable moment"),
+            newest: add(to, "backup_newest_restorable_timestamp_seconds", "Unix time of the newest restorable moment"),
             failing: add(to, "backup_failing", "1 if the cluster's last attempt at a backup or an archive file failed"),
             interval: add(to, "backup_interval_seconds", "The value of --backup-interval, or 0 without --backup-to"),
             last_success: add(
@@ -130,7 +160,9 @@ impl Metrics {
     }
 
     pub(super) fn show(&self, status: BackupStatus) {
-        let Record { last, error, .. } = &status.record;
+        let Record { last, error, oldest, newest, .. } = &status.record;
+        self.oldest.set(oldest.map_or(0, |point| point.time.seconds().cast_signed()));
+        self.newest.set(newest.map_or(0, |point| point.time.seconds().cast_signed()));
         self.gap.set(status.record.has_open_gap().into());
         self.unarchived.set(status.unarchived_bytes.cast_signed());
         self.failing.set(error.is_some().into());

@@ -57,7 +57,8 @@ backup:
   to: ""
   interval: 1h
   retention: 7d
-  keep: 1000
+  # Limits the number of full backups, even if that shortens the retention.
+  keep: null
   # Encrypts the backups for these public keys from age-keygen.
   recipients: []
   # A Secret with variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.

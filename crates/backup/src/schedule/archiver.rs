@@ -5,7 +5,8 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use raftkv_kv::backup::{Journal, JournalChange};
 use raftkv_kv::moment::Time;
-use raftkv_net::Backoff;
+use raftkv_log::ClusterId;
+use raftkv_net::{Backoff, blocking};
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
@@ -13,11 +14,10 @@ use tracing::{debug, warn};
 use super::leader::{FILES_MISSING, Leader};
 use super::poller::Poller;
 use super::{JOURNAL_OFF, Scheduler};
-use crate::directory::Directory;
-use crate::name::Hash;
-use crate::status::Success;
+use crate::name::{Hash, Name};
+use crate::status::{Record, Success};
 use crate::target::Target;
-use crate::{Error, archive};
+use crate::{Checksum, Error, archive, directory};
 
 /// The time between two files. It leaves half of the promised 10 s for an election and the upload.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -28,6 +28,9 @@ pub const FILE_BYTES: u64 = 4 << 20;
 /// The delay after a failure doubles between these.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+
+/// How often a member that stops repeats a failed upload.
+const STOP_RETRIES: usize = 4;
 
 const DISK_SHORT: &str = "the target failed, and the disk of the log had no room for the unarchived changes";
 
@@ -59,7 +62,7 @@ impl<'a> Archiver<'a> {
                 Err(error) => {
                     warn!(%error, "cannot archive the latest changes; retrying");
                     let failure = self.leader.failure(&error);
-                    *self.leader.archive_error.borrow_mut() = Some(failure);
+                    *self.leader.archive_error.lock() = Some(failure);
                     sleep(backoff.next_delay()).await;
                 }
             }
@@ -78,41 +81,36 @@ impl<'a> Archiver<'a> {
     }
 
     async fn upload_current(&self) -> Result<(), Error> {
-        let Leader { scheduler, cluster_id, .. } = *self.leader;
+        let scheduler = self.leader.scheduler;
         let target = self.target.get_or_try_init(|| Target::open(&scheduler.schedule.location)).await?;
         let guard = self.lock_uploads().await;
         let journal = scheduler.source.journal();
         // Only the next full backup can make archive files obsolete, so they must leave room for
         // it.
-        let bytes = journal.size_bytes() + scheduler.source.size_bytes();
-        if !scheduler.has_room(target, bytes).await? {
-            let listing = target.list().await?;
-            scheduler.retention(target, &listing, cluster_id).make_room(bytes).await?;
+        scheduler.check_room(target, journal.size_bytes() + scheduler.source.size_bytes()).await?;
+        let record = self.leader.record.lock().clone();
+        if lacks_predecessor(target, &record, &journal).await? {
+            self.leader.open_gap(None, FILES_MISSING);
         }
-        self.check_predecessor(target, &journal).await?;
-        match self.upload(&guard, target, &journal).await {
-            // A storage limit shows only when a write fails. Make room for the retry.
-            Err(error) if error.is_full() => {
-                let listing = target.list().await?;
-                scheduler.retention(target, &listing, cluster_id).delete_oldest().await?;
-                Err(error)
-            }
-            uploaded => uploaded,
-        }
+        self.upload(&guard, target, &journal).await
     }
 
-    /// Discards the journal if uploads fail and the log needs its space. Each snapshot contains the
-    /// journal, so a failing target could otherwise fill the disk and stop writes.
+    /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
+    /// contains the journal, so a failing target could otherwise fill the disk and stop writes.
     pub async fn discard_stuck_journal(&self) {
         let Scheduler { source, log, .. } = self.leader.scheduler;
-        let disk = Directory(log.data_dir().to_owned());
         let mut poller = Poller::new();
         loop {
-            poller.until(|| self.is_stuck()).await;
-            let archived_until = Time(source.journal().start().unix_millis);
-            let room_bytes = disk.room_bytes(log, self.leader.scheduler.snapshot_bytes()).await;
-            if room_bytes.is_ok_and(i64::is_negative) {
-                self.leader.open_gap(Some(archived_until), DISK_SHORT);
+            poller.until(|| source.journal().size_bytes() >= FILE_BYTES).await;
+            let start = source.journal().start();
+            let deadline = Instant::now() + INTERVAL;
+            while self.leader.archive_error.lock().is_none() && Instant::now() < deadline {
+                poller.tick().await;
+            }
+            let (log, state_bytes) = (log.clone(), self.leader.scheduler.snapshot_bytes());
+            let room_bytes = blocking::run(move || directory::room_bytes(log.data_dir(), &log, state_bytes)).await;
+            if source.journal().start() == start && room_bytes.is_ok_and(i64::is_negative) {
+                self.leader.open_gap(Some(Time(start.unix_millis)), DISK_SHORT);
                 if let Err(error) = self.leader.replicate(JOURNAL_OFF).await {
                     debug!(%error, "cannot discard the journal; retrying");
                 }
@@ -120,42 +118,68 @@ impl<'a> Archiver<'a> {
         }
     }
 
-    /// Whether the journal is large, and the last upload has failed.
-    fn is_stuck(&self) -> bool {
-        let bytes = self.leader.scheduler.source.journal().size_bytes();
-        bytes >= FILE_BYTES && self.leader.archive_error.borrow().is_some()
-    }
-
-    /// Opens a gap if the file that ends at the start of the journal has vanished from the target.
-    async fn check_predecessor(&self, target: &Target, journal: &Journal) -> Result<(), Error> {
-        let start = Hash::of(journal.start());
-        let mut predecessors = self.leader.record.borrow().newest_files();
-        predecessors.retain(|name| name.hash() == Some(start));
-        for name in &predecessors {
-            if target.exists(*name).await? {
-                return Ok(());
-            }
-        }
-        if !predecessors.is_empty() {
-            self.leader.open_gap(None, FILES_MISSING);
-        }
-        Ok(())
-    }
-
     /// Uploads a journal. The caller must have read it while holding the guard.
     pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, journal: &Journal) -> Result<(), Error> {
         let leader = self.leader;
         if journal.size_bytes() > 0 {
-            let previous = leader.record.borrow().archive.as_ref().and_then(Success::name);
-            let parts = stream::iter(archive::encode(journal, previous)).map(Ok);
-            let name = archive::name(leader.cluster_id, journal.start(), journal.end());
-            let (name, checksum) = leader.put(target, name, journal.size_bytes(), parts).await?;
+            let name = file_name(leader.scheduler, leader.cluster_id, journal);
+            let checksum = put(leader.scheduler, target, name, journal).await?;
             let success = leader.success(target, name, checksum);
             debug!(success.url, success.size_bytes, "archived the latest changes");
-            leader.record.borrow_mut().archive = Some(success);
+            leader.record.lock().archive = Some(success);
+            leader.update_newest();
             leader.replicate(JournalChange::Release(journal.end())).await?;
         }
-        *leader.archive_error.borrow_mut() = None;
+        *leader.archive_error.lock() = None;
         Ok(())
     }
+}
+
+/// Uploads the journal of a member that stops, without releasing it. Followers do so too, because
+/// they cannot know whether a leader will outlive them.
+pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
+    let (journal, record) = (scheduler.source.journal(), scheduler.read_record());
+    let Some(cluster_id) = scheduler.source.known_cluster_id().filter(|_| journal.size_bytes() > 0) else {
+        return Ok(());
+    };
+    let name = file_name(scheduler, cluster_id, &journal);
+    let target = Target::open(&scheduler.schedule.location).await?;
+    let attempt = || async {
+        if lacks_predecessor(&target, &record, &journal).await? {
+            warn!("cannot archive the last writes: {FILES_MISSING}");
+        } else if !target.exists(name).await? {
+            scheduler.check_room(&target, journal.size_bytes()).await?;
+            put(scheduler, &target, name, &journal).await?;
+        }
+        Ok::<(), Error>(())
+    };
+    for _ in 0..STOP_RETRIES {
+        let Err(error) = attempt().await else { return Ok(()) };
+        debug!(%error, "cannot archive the last writes; retrying");
+        // Members that write the same object can make each other fail, so their delays differ.
+        sleep(Duration::from_millis(100 * (1 + scheduler.source.member() % 7))).await;
+    }
+    attempt().await
+}
+
+fn file_name(scheduler: &Scheduler, cluster_id: ClusterId, journal: &Journal) -> Name {
+    Name { is_encrypted: scheduler.requires_encryption(), ..archive::name(cluster_id, journal.start(), journal.end()) }
+}
+
+async fn put(scheduler: &Scheduler, target: &Target, name: Name, journal: &Journal) -> Result<Checksum, Error> {
+    let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
+    let parts = stream::iter(archive::encode(journal, previous)).map(Ok);
+    scheduler.put(target, name, journal.size_bytes(), parts).await
+}
+
+/// Whether the recorded file that ends at the start of the journal is missing from the target.
+async fn lacks_predecessor(target: &Target, record: &Record, journal: &Journal) -> Result<bool, Error> {
+    let mut predecessors = record.newest_files();
+    predecessors.retain(|name| name.hash() == Some(Hash::of(journal.start())));
+    for name in &predecessors {
+        if target.exists(*name).await? {
+            return Ok(false);
+        }
+    }
+    Ok(!predecessors.is_empty())
 }

@@ -1,4 +1,4 @@
-//! Takes one full backup per interval and one after each gap, and applies the retention.
+//! Takes one full backup per interval and one after each gap.
 
 use std::io;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use super::leader::{FILES_MISSING, Leader, warn_if_not_discarded};
 use super::poller::Poller;
 use crate::listing::Listing;
 use crate::name::{Hash, Kind, Name};
-use crate::retention::Retention;
-use crate::status::Success;
+use crate::retention::{Receipt, Retention};
+use crate::status::{RestorePoint, Success};
 use crate::target::Target;
 use crate::{Error, LeaderError};
 
@@ -55,13 +55,14 @@ impl FullBackups<'_> {
         loop {
             poller.tick().await;
             self.note_stopped_journal();
-            let has_gap = leader.record.borrow().has_open_gap();
+            let has_gap = leader.record.lock().has_open_gap();
             let is_needed = self.is_due() || has_gap || !has_checked_target;
             if !is_needed || Instant::now() < retry_at {
                 continue;
             }
 
-            let outcome = self.ensure_backup(&mut has_checked_target).await;
+            let outcome = self.ensure_backup().await;
+            has_checked_target = outcome.is_ok();
             if let Err(error) = &outcome {
                 warn!(%error, "scheduled backup failed");
             }
@@ -71,13 +72,13 @@ impl FullBackups<'_> {
             } else {
                 backoff.reset();
             }
-            leader.record.borrow_mut().error = outcome.err().map(|error| leader.failure(&error));
+            leader.record.lock().error = outcome.err().map(|error| leader.failure(&error));
         }
     }
 
     /// Whether the record lacks a backup from the current interval.
     fn is_due(&self) -> bool {
-        match &self.leader.record.borrow().last {
+        match &self.leader.record.lock().last {
             Some(last) => self.leader.scheduler.schedule.is_due(last.time, self.leader.now()),
             None => true,
         }
@@ -93,14 +94,13 @@ impl FullBackups<'_> {
             Some(Time(journal.end().unix_millis))
         } else {
             // A leader without a schedule has discarded the journal, and moved its end.
-            self.leader.record.borrow().archive.as_ref().map(|last| last.time)
+            self.leader.record.lock().archive.as_ref().map(|last| last.time)
         };
         self.leader.open_gap(after, &LeaderError::JournalStopped.to_string());
     }
 
-    /// Takes a full backup if one is needed, and applies the retention. Sets `has_checked_target`
-    /// even if the retention then fails.
-    async fn ensure_backup(&self, has_checked_target: &mut bool) -> Result<(), Error> {
+    /// Takes a full backup if one is needed.
+    async fn ensure_backup(&self) -> Result<(), Error> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
         let target = Target::open(&schedule.location).await?;
@@ -110,28 +110,15 @@ impl FullBackups<'_> {
         leader.confirm().await.map_err(|error| leader.not_taken(error))?;
         self.discard_unfinished(&target, &listing).await?;
 
-        let mut retention = leader.scheduler.retention(&target, &listing, leader.cluster_id);
-        let now = leader.now();
-        let newest = retention.newest();
-        self.check_chain(&listing, newest, archived);
-        let success = match self.reuse(&target, newest).await? {
+        let retention = Retention::new(&listing, leader.cluster_id);
+        self.check_chain(&listing, &retention, archived);
+        let success = match self.reuse(&target, retention.newest()).await? {
             Some(success) => success,
-            None => match self.take(&target, &listing, &mut retention).await {
-                // A storage limit shows only when a write fails. Make room for the retry.
-                Err(error) if error.is_full() => {
-                    retention.delete_oldest().await?;
-                    return Err(error);
-                }
-                taken => taken?,
-            },
+            None => self.take(&target, &listing).await?,
         };
-
-        let oldest = Time(now.0.saturating_sub(schedule.retention.as_millis() as u64));
-        leader.record.borrow_mut().last = Some(success);
-        leader.record.borrow_mut().forget_gap_before(oldest);
-        *has_checked_target = true;
-        let kept = retention.count_since(oldest).min(schedule.keep);
-        retention.trim(kept).await
+        leader.record.lock().last = Some(success);
+        leader.update_newest();
+        Ok(())
     }
 
     async fn discard_unfinished(&self, target: &Target, listing: &Listing) -> Result<(), Error> {
@@ -151,11 +138,12 @@ impl FullBackups<'_> {
         Ok(())
     }
 
-    /// Opens a gap unless the archive leads from the `newest` backup to the hash `archived`, and
+    /// Opens a gap unless the archive leads from the recorded backup to the hash `archived`, and
     /// has no changes that this cluster lacks.
-    fn check_chain(&self, listing: &Listing, newest: Option<Name>, archived: Hash) {
+    fn check_chain(&self, listing: &Listing, retention: &Retention, archived: Hash) {
         let leader = self.leader;
-        let Some(newest) = newest else {
+        let recorded = leader.record.lock().receipts.last().and_then(|receipt| retention.find(receipt));
+        let Some(newest) = recorded else {
             leader.open_gap(None, FILES_MISSING);
             return;
         };
@@ -169,14 +157,14 @@ impl FullBackups<'_> {
         }
     }
 
-    /// Returns the `newest` backup if no new one is needed: there is no gap, the public keys are
-    /// the same, and the backup is from this interval or the store has not changed since.
+    /// Returns the `newest` backup if no new one is needed: it is recorded, there is no gap,
+    /// the public keys are the same, and it is from this interval or the store has not changed.
     async fn reuse(&self, target: &Target, newest: Option<Name>) -> Result<Option<Success>, Error> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
         let Some(name) = newest else { return Ok(None) };
         let journal = source.journal();
-        let record = leader.record.borrow().clone();
+        let record = leader.record.lock().clone();
         let has_same_keys =
             record.last.as_ref().is_none_or(|last| last.recipients == schedule.recipients.fingerprint());
         if !journal.is_recording() || record.has_open_gap() || !has_same_keys {
@@ -189,29 +177,21 @@ impl FullBackups<'_> {
         let recorded = record.last.filter(|last| last.name() == Some(name));
         match recorded {
             Some(last) if is_from_this_interval => Ok(Some(last)),
-            // The previous leader has finished the backup, but not its record.
-            None if is_from_this_interval => Ok(Some(self.read_back(target, name).await?)),
             // This backup stays the only current one, so it must still be intact.
             Some(last) if is_store_unchanged => {
-                let is_intact = self.read_back(target, name).await?.checksum == last.checksum;
+                let is_intact = leader.success(target, name, target.checksum(name).await?).checksum == last.checksum;
                 Ok(is_intact.then_some(Success { time: now, ..last }))
             }
             _ => Ok(None),
         }
     }
 
-    /// Reads a whole backup, and describes it for the record.
-    async fn read_back(&self, target: &Target, name: Name) -> Result<Success, Error> {
-        let checksum = target.checksum(name).await?;
-        Ok(self.leader.success(target, name, checksum))
-    }
-
-    /// Writes and verifies a new backup, and adds it to the `retention`.
-    async fn take(&self, target: &Target, listing: &Listing, retention: &mut Retention<'_>) -> Result<Success, Error> {
+    /// Writes and verifies a new backup, and records its receipt.
+    async fn take(&self, target: &Target, listing: &Listing) -> Result<Success, Error> {
         let leader = self.leader;
-        let source = &leader.scheduler.source;
+        let Scheduler { schedule, source, .. } = leader.scheduler;
         let about_bytes = source.size_bytes();
-        retention.make_room(about_bytes + source.journal().size_bytes()).await?;
+        leader.scheduler.check_room(target, about_bytes + source.journal().size_bytes()).await?;
 
         let Snapshot { mut parts, time, position, starts_chain } = self.snapshot(target).await?;
         let name = Name {
@@ -220,24 +200,24 @@ impl FullBackups<'_> {
             index: listing.next_index(leader.cluster_id, position.index),
             revision: position.revision,
             kind: Kind::Scheduled { hash: Hash::of(position) },
-            is_encrypted: false,
+            is_encrypted: leader.scheduler.requires_encryption(),
         };
-        let earlier = &mut *retention;
         let content = async_stream::try_stream! {
             while let Some(part) = parts.recv().await {
                 let part = part?;
                 // The size is an estimate, so each part needs room, too.
-                earlier.make_room(part.len() as u64).await.map_err(io::Error::other)?;
+                leader.scheduler.check_room(target, part.len() as u64).await.map_err(io::Error::other)?;
                 yield part;
             }
             // A deposed leader must not complete its backup, because its successor takes one.
             leader.confirm().await.map_err(io::Error::other)?;
         };
-        let (name, checksum) = leader.put(target, name, about_bytes, Box::pin(content)).await?;
+        let checksum = leader.scheduler.put(target, name, about_bytes, Box::pin(content)).await?;
 
-        retention.add(name, checksum.bytes);
+        Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), schedule);
+        leader.record.lock().oldest.get_or_insert(RestorePoint::end_of(name));
         if starts_chain {
-            leader.record.borrow_mut().close_gap(time);
+            leader.record.lock().close_gap(time);
         }
         let success = leader.success(target, name, checksum);
         let Success { url, size_bytes, revision, .. } = &success;
@@ -253,10 +233,10 @@ impl FullBackups<'_> {
         let guard = self.archiver.lock_uploads().await;
         self.note_stopped_journal();
         // A new chain has new hashes, so no file from before a gap can continue it.
-        let starts_chain = !source.journal().is_recording() || leader.record.borrow().has_open_gap();
+        let starts_chain = !source.journal().is_recording() || leader.record.lock().has_open_gap();
         if starts_chain {
             self.archiver.upload(&guard, target, &source.journal()).await?;
-            leader.record.borrow_mut().archive = None;
+            leader.record.lock().archive = None;
             leader.replicate(JournalChange::Reset { bytes_max: source.journal_bytes_max() }).await?;
         }
 

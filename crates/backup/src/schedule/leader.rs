@@ -1,7 +1,6 @@
 //! What the leader's backup tasks share during one term: the record, and the proof of leadership.
 
-use std::cell::RefCell;
-
+use parking_lot::Mutex;
 use raftkv_kv::backup::JournalChange;
 use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
@@ -10,9 +9,9 @@ use tracing::{debug, warn};
 use super::Scheduler;
 use super::poller::Poller;
 use crate::name::Name;
-use crate::status::{FailedAttempt, Gap, Record, Success};
+use crate::status::{FailedAttempt, Gap, Record, RestorePoint, Success};
 use crate::target::Target;
-use crate::{Checksum, Error, LeaderError, Parts};
+use crate::{Checksum, Error, LeaderError};
 
 /// Keeps the record small, because it is in the log and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;
@@ -24,8 +23,9 @@ pub struct Leader<'a> {
     pub cluster_id: ClusterId,
     term: u64,
     /// Its `error` is that of the last full backup.
-    pub record: RefCell<Record>,
-    pub archive_error: RefCell<Option<FailedAttempt>>,
+    pub record: Mutex<Record>,
+    pub archive_error: Mutex<Option<FailedAttempt>>,
+    pub expiry_error: Mutex<Option<FailedAttempt>>,
 }
 
 impl<'a> Leader<'a> {
@@ -35,13 +35,14 @@ impl<'a> Leader<'a> {
         let cluster_id = loop {
             poller.tick().await;
             if scheduler.source.leads(term).await.is_ok()
-                && let Ok(cluster_id) = scheduler.source.cluster_id().await
+                && let Some(cluster_id) = scheduler.source.known_cluster_id()
             {
                 break cluster_id;
             }
         };
-        let record = RefCell::new(scheduler.read_record());
-        Leader { scheduler, cluster_id, term, record, archive_error: RefCell::default() }
+        let record =
+            Mutex::new(Record { requires_encryption: scheduler.requires_encryption(), ..scheduler.read_record() });
+        Leader { scheduler, cluster_id, term, record, archive_error: Mutex::default(), expiry_error: Mutex::default() }
     }
 
     /// Returns the cluster's time, which the changes in the archive have, too.
@@ -75,39 +76,28 @@ impl<'a> Leader<'a> {
         replicated.map_err(|error| self.not_taken(error))
     }
 
-    /// Returns the record with the error of the full backups, or else with that of the archive.
+    /// Returns the record with the first error of the full backups, the archive and the expiry.
     fn public_record(&self) -> Record {
-        let mut record = self.record.borrow().clone();
-        if record.error.is_none() {
-            record.error = self.archive_error.borrow().clone();
-        }
+        let mut record = self.record.lock().clone();
+        record.error = record.error.or(self.archive_error.lock().clone()).or(self.expiry_error.lock().clone());
         record
+    }
+
+    /// Advances the newest restorable moment, unless no backup leads to the newest files.
+    pub fn update_newest(&self) {
+        let mut record = self.record.lock();
+        if record.last.is_some() && !record.has_open_gap() {
+            record.newest = record.newest_files().into_iter().map(RestorePoint::end_of).max();
+        }
     }
 
     /// Records a gap, unless one is open, or the cluster has never had a backup.
     pub fn open_gap(&self, after: Option<Time>, reason: &str) {
-        let mut record = self.record.borrow_mut();
+        let mut record = self.record.lock();
         if record.last.is_some() && !record.has_open_gap() {
             warn!(after = after.map(String::from), reason, "the archive has a gap; a full backup follows");
             record.gap = Some(Gap { after, until: None, reason: reason.to_owned() });
         }
-    }
-
-    /// Encrypts a file if the schedule says so, writes it and verifies it.
-    pub async fn put(
-        &self,
-        target: &Target,
-        name: Name,
-        about_bytes: u64,
-        parts: impl Parts,
-    ) -> Result<(Name, Checksum), Error> {
-        let recipients = &self.scheduler.schedule.recipients;
-        let name = Name { is_encrypted: !recipients.is_empty(), ..name };
-        let written = target.put(name, about_bytes, recipients.encrypt(parts)).await;
-        if written.is_err() {
-            warn_if_not_discarded(target.discard(name).await);
-        }
-        Ok((name, written?))
     }
 
     /// Describes a verified file for the record.

@@ -3,12 +3,14 @@
 //!
 //! ```text
 //! full_backups.rs  takes one backup per interval, and one after each gap
-//! archiver.rs      uploads the journal every few seconds
-//! leader.rs        what both share during a term
+//! archiver.rs      uploads the journal every few seconds, and at a clean stop
+//! expiry.rs        deletes old files
+//! leader.rs        what they share during a term
 //! poller.rs        how they wait
 //! ```
 
 mod archiver;
+mod expiry;
 mod full_backups;
 mod leader;
 mod poller;
@@ -17,26 +19,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
+use bytesize::ByteSize;
 use raftkv_kv::backup::{BackupSource, JournalChange};
 use raftkv_kv::moment::Time;
-use raftkv_log::{ClusterId, DiskUsage};
-use tokio::time::sleep;
-use tracing::debug;
+use raftkv_log::DiskUsage;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
 
 use self::archiver::Archiver;
 use self::full_backups::FullBackups;
-use self::leader::Leader;
+use self::leader::{Leader, warn_if_not_discarded};
 use self::poller::Poller;
-use super::Error;
-use super::encryption::Recipients;
-use super::listing::Listing;
-use super::location::Location;
-use super::retention::Retention;
-use super::status::{BackupStatus, Metrics, Record};
-use super::target::Target;
+use super::status::{BackupStatus, Gap, Metrics, Record};
+use super::{Checksum, Error, LeaderError, Location, Name, Parts, Recipients, Target};
 
-/// How often a member checks that its backups leave room for the log.
-const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The limit for archiving at a clean stop. It leaves part of the promised 5 s for the exit.
+const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// How often a leader without a schedule checks that the journal is off.
 const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -51,19 +50,60 @@ pub struct Schedule {
     /// Whole seconds.
     pub interval: Duration,
     pub retention: Duration,
-    pub keep: usize,
+    pub keep: Option<usize>,
     pub recipients: Recipients,
+    /// Whether a member without recipients may end the encryption of the backups.
+    pub allows_plaintext: bool,
 }
 
 impl Schedule {
-    /// Runs the schedule until the process exits. It has a thread and a runtime of its own, so that
-    /// hashing, encryption and a hung target never hold up clients or the shutdown.
-    pub fn start(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>) -> io::Result<()> {
-        let scheduler = Scheduler { schedule: self, source, log, metrics };
-        scheduler.show(Record::default());
+    /// Runs the schedule on a thread and a runtime of its own, so that hashing, encryption and a
+    /// hung target never hold up clients. Awaiting the returned future stops the schedule.
+    pub fn start(
+        self,
+        source: BackupSource,
+        log: DiskUsage,
+        metrics: Arc<Metrics>,
+    ) -> io::Result<impl Future<Output = ()>> {
+        metrics.show(self.status(&source, &metrics, Record::default()));
+        let (stop, stopped) = (CancellationToken::new(), CancellationToken::new());
+        let run = self.run(source, log, metrics, stop.clone());
+        let running = stopped.clone().drop_guard();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        thread::Builder::new().name("backup".to_owned()).spawn(move || runtime.block_on(scheduler.run()))?;
-        Ok(())
+        thread::Builder::new().name("backup".to_owned()).spawn(move || {
+            runtime.block_on(run);
+            // This comes first, because dropping the runtime waits for a hung disk.
+            drop(running);
+        })?;
+        Ok(async move {
+            stop.cancel();
+            stopped.cancelled().await;
+        })
+    }
+
+    /// Runs the schedule until `stop` is cancelled. Then it archives the last writes that this
+    /// member has applied, which needs no quorum and takes less than 5 s.
+    pub async fn run(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>, stop: CancellationToken) {
+        let scheduler = Scheduler { schedule: self, source, log, metrics };
+        stop.run_until_cancelled(scheduler.run()).await;
+        match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => warn!(%error, "cannot archive the last writes; keep the data directory"),
+            Err(_) => warn!("cannot archive the last writes within {STOP_TIMEOUT:?}; keep the data directory"),
+        }
+    }
+
+    fn status(&self, source: &BackupSource, metrics: &Metrics, record: Record) -> BackupStatus {
+        BackupStatus {
+            to: self.location.to_string(),
+            interval_seconds: self.interval.as_secs(),
+            retention_seconds: self.retention.as_secs(),
+            keep: self.keep,
+            encrypted: !self.recipients.is_empty(),
+            unarchived_bytes: source.journal().size_bytes(),
+            early_deletions: metrics.early_deletions.get(),
+            record: Record { receipts: Vec::new(), ..record },
+        }
     }
 
     /// Whether the interval that contains `now` lacks a backup. Intervals count from the Unix
@@ -105,7 +145,7 @@ struct Scheduler {
 impl Scheduler {
     async fn run(&self) {
         let lead = self.source.while_leading(|term| self.lead(term));
-        tokio::join!(self.observe(), self.keep_room_for_log(), lead);
+        tokio::join!(self.observe(), expiry::keep_room_for_log(self), lead);
     }
 
     /// Copies the replicated record of the backups to the status and the metrics.
@@ -113,21 +153,14 @@ impl Scheduler {
         let mut poller = Poller::new();
         loop {
             poller.tick().await;
-            self.show(self.read_record());
+            let mut record = self.read_record();
+            // A leader without a schedule stops the journal, and records no gap.
+            if record.last.is_some() && !record.has_open_gap() && !self.source.journal().is_recording() {
+                let after = record.newest.map(|newest| newest.time);
+                record.gap = Some(Gap { after, until: None, reason: LeaderError::JournalStopped.to_string() });
+            }
+            self.metrics.show(self.schedule.status(&self.source, &self.metrics, record));
         }
-    }
-
-    fn show(&self, record: Record) {
-        let Schedule { location, interval, retention, keep, recipients } = &self.schedule;
-        self.metrics.show(BackupStatus {
-            to: location.to_string(),
-            interval_seconds: interval.as_secs(),
-            retention_seconds: retention.as_secs(),
-            keep: *keep,
-            encrypted: !recipients.is_empty(),
-            unarchived_bytes: self.source.journal().size_bytes(),
-            record,
-        });
     }
 
     /// Returns the replicated record. An unreadable one counts as empty.
@@ -135,39 +168,29 @@ impl Scheduler {
         serde_json::from_str(&self.source.record()).unwrap_or_default()
     }
 
-    /// Deletes old backups when the store has grown and the log needs their space. Followers do so
-    /// too, because they keep the backups from their time as leader.
-    async fn keep_room_for_log(&self) {
-        if !matches!(self.schedule.location, Location::Path(_)) {
-            return;
-        }
-        loop {
-            sleep(SPACE_CHECK_INTERVAL).await;
-            if let Ok(cluster_id) = self.source.cluster_id().await
-                && let Err(error) = self.make_room_for_log(cluster_id).await
-            {
-                debug!(%error, "cannot check the space for the log; the next backup reports why");
-            }
-        }
+    /// Whether this member or an earlier leader encrypts, and the operator has not ended that.
+    fn requires_encryption(&self) -> bool {
+        let Schedule { recipients, allows_plaintext, .. } = &self.schedule;
+        !recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
     }
 
-    async fn make_room_for_log(&self, cluster_id: ClusterId) -> Result<(), Error> {
-        let target = Target::open(&self.schedule.location).await?;
-        if self.has_room(&target, 0).await? {
-            return Ok(());
+    /// Writes a file and verifies it. The name says whether it must be encrypted.
+    async fn put(&self, target: &Target, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+        if name.is_encrypted && self.schedule.recipients.is_empty() {
+            return Err(Error::NoRecipients(self.source.member()));
         }
-        let listing = target.list().await?;
-        self.retention(&target, &listing, cluster_id).make_room_for_log().await
+        let written = target.put(name, about_bytes, self.schedule.recipients.encrypt(parts)).await;
+        if written.is_err() {
+            warn_if_not_discarded(target.discard(name).await);
+        }
+        written
     }
 
-    /// Whether the target can take `bytes` more. This needs no listing, which may be long.
-    async fn has_room(&self, target: &Target, bytes: u64) -> Result<bool, Error> {
+    /// Fails unless the target can take `bytes` more.
+    async fn check_room(&self, target: &Target, bytes: u64) -> Result<(), Error> {
         let room_bytes = target.room_bytes(&self.log, self.snapshot_bytes()).await?;
-        Ok(room_bytes.is_none_or(|room| room >= bytes.cast_signed()))
-    }
-
-    fn retention<'a>(&'a self, target: &'a Target, listing: &Listing, cluster_id: ClusterId) -> Retention<'a> {
-        Retention::new(target, listing, cluster_id, &self.log, self.snapshot_bytes())
+        let Some(room) = room_bytes.filter(|room| *room < bytes.cast_signed()) else { return Ok(()) };
+        Err(Error::NoRoom { url: target.url(""), missing: ByteSize(bytes.cast_signed().abs_diff(room)) })
     }
 
     /// Estimates the size of a snapshot, which also contains the journal.
@@ -179,7 +202,8 @@ impl Scheduler {
         let leader = Leader::begin(self, term).await;
         let archiver = Archiver::new(&leader);
         let full_backups = FullBackups { leader: &leader, archiver: &archiver };
-        tokio::join!(full_backups.run(), archiver.run(), archiver.discard_stuck_journal(), leader.replicate_record());
+        let discard = archiver.discard_stuck_journal();
+        tokio::join!(full_backups.run(), archiver.run(), discard, expiry::run(&leader), leader.replicate_record());
     }
 }
 
@@ -190,7 +214,14 @@ mod tests {
     #[test]
     fn backup_is_due_once_per_interval_despite_skew() {
         let (location, interval) = (Location::Path("b".into()), Duration::from_secs(100));
-        let schedule = Schedule { location, interval, retention: interval, keep: 1, recipients: Recipients::default() };
+        let schedule = Schedule {
+            location,
+            interval,
+            retention: interval,
+            keep: None,
+            recipients: Recipients::default(),
+            allows_plaintext: false,
+        };
         for (now, is_due, story) in [
             (1099, false, "the same interval"),
             (1100, true, "the next interval"),

@@ -32,14 +32,20 @@ impl BackupSource {
         self.0.id()
     }
 
-    /// Returns the cluster ID. A member that has just started may have to wait for it.
-    pub async fn cluster_id(&self) -> Result<ClusterId, Error> {
-        self.0.cluster_id().await
+    /// Returns the cluster ID, unless this member has just started and does not know it yet.
+    pub fn known_cluster_id(&self) -> Option<ClusterId> {
+        self.0.known_cluster_id()
     }
 
     /// Returns the cluster's time, which the changes in the journal have, too.
     pub fn now(&self) -> Time {
         Time(self.0.now().unix_millis)
+    }
+
+    /// Returns the cluster's monotonic clock, which never runs faster than real time. Unlike the
+    /// store's clock, it also runs while the cluster is idle.
+    pub fn clock_millis(&self) -> u64 {
+        self.0.log.now().clock_millis
     }
 
     /// Returns the store's revision.

@@ -61,7 +61,9 @@ spec:
             - {{ print "--backup-to=" .Values.backup.to | quote }}
             - --backup-interval={{ .Values.backup.interval }}
             - --backup-retention={{ .Values.backup.retention }}
-            - --backup-keep={{ int .Values.backup.keep }}
+            {{- with .Values.backup.keep }}
+            - --backup-keep={{ int . }}
+            {{- end }}
             {{- with .Values.backup.recipients }}
             - --backup-recipients={{ join "," . }}
             {{- end }}
