@@ -27,7 +27,8 @@ const COLUMNS: &[&str] = &[
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
-/// unreachable member and no open finding. It also reports the repaired findings of the last day.
+/// unreachable member, no open finding and no failing backups. It also reports the moments that the
+/// backups can restore, and the repaired findings of the last day.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
@@ -73,6 +74,7 @@ impl Request for ShowStatus {
             }
         }
         report_findings(&statuses, &mut problems);
+        report_backups(&statuses, &mut problems);
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
 }
@@ -103,6 +105,24 @@ fn report_findings(statuses: &[Value], problems: &mut Vec<String>) {
         } else {
             warn(format_args!("member {member} had a finding at {}, now repaired: {detail}", Time(unix_millis)));
         }
+    }
+}
+
+/// Adds failing backups to `problems`, and prints what they can restore to stderr.
+fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
+    for status in statuses.iter().filter(|status| status["backup"]["early_deletions"].as_u64() > Some(0)) {
+        warn(format_args!("member {} has deleted backups early, to make room for its log", status["id"]));
+    }
+    let scheduled = statuses.iter().filter(|status| status["backup"].is_object());
+    let Some(status) = scheduled.max_by_key(|status| status["applied"].as_u64()) else { return };
+    let backup = &status["backup"];
+    let describe = |point: &Value| Some(format!("{} (revision {})", point["time"].as_str()?, point["revision"]));
+    if let (Some(oldest), Some(newest)) = (describe(&backup["oldest"]), describe(&backup["newest"])) {
+        warn(format_args!("backups are restorable from {oldest} to {newest}"));
+    }
+    let open_gap = backup["gap"]["reason"].as_str().filter(|_| backup["gap"]["until"].is_null());
+    if let Some(why) = backup["error"]["message"].as_str().or(open_gap) {
+        problems.push(format!("backups are failing: {why}"));
     }
 }
 

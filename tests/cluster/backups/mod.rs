@@ -71,6 +71,51 @@ fn elections_add_no_backup_and_no_gap() {
     assert!(must_run(&["inspect", text(target.path())]).contains("archive files: 3 keys"));
 }
 
+#[test]
+fn clean_stop_archives_the_last_writes() {
+    let target = TempDir::new().unwrap();
+    let mut cluster = Cluster::with_flags(3, &["--backup-to", text(target.path()), "--backup-interval=30days"]);
+    cluster.start_all();
+    wait_status(&cluster.nodes[0], "last", Value::is_object);
+    for node in &mut cluster.nodes {
+        node.put_with_retries(&format!("key-{}", node.id), "value");
+        node.stop();
+        node.start();
+        node.wait_ready();
+    }
+    assert_eq!(cluster.nodes[0].status().unwrap()["backup"]["gap"], Value::Null);
+
+    // Only a follower is left, without a quorum.
+    let follower = cluster.follower();
+    let id = cluster.nodes[follower].id;
+    cluster.nodes[follower].put_with_retries("last", "value");
+    cluster.nodes.iter_mut().filter(|node| node.id != id).for_each(Node::kill);
+    cluster.nodes[follower].stop();
+    assert!(must_run(&["inspect", text(target.path())]).contains(": 4 keys"));
+}
+
+#[test]
+fn encryption_ends_only_with_the_flag() {
+    let mut cluster = Cluster::new(1);
+    let (target, node) = (cluster.root.path().join("backups"), &mut cluster.nodes[0]);
+    let start = |node: &mut Node, flag: &str| {
+        node.set_flags(&["--backup-to", text(&target), flag]);
+        node.start();
+    };
+    start(node, "--backup-recipients=age1rur0up89qzxnw6mr8vpncgdf2wjsnlq5fsa8u46af7xcxnaaaqrq5uz8hm");
+    wait_status(node, "last", Value::is_object);
+    node.stop();
+
+    start(node, "--backup-interval=1h");
+    node.put_with_retries("key", "secret");
+    wait_status(node, "error", |error| error.to_string().contains("--backup-allow-plaintext"));
+    node.stop();
+    assert!(files(&target).iter().all(|name| name.ends_with(".age")));
+
+    start(node, "--backup-allow-plaintext");
+    assert_eq!(wait_status(node, "last", |last| last["revision"] == 2)["recipients"], Value::Null);
+}
+
 /// Each machine has a directory of its own, so the archive of a new leader has nothing to continue.
 #[test]
 fn new_leader_backs_up_to_its_own_directory() {
@@ -182,16 +227,16 @@ fn start_with_small_disk(node: &mut Node, disk: &Path, size: &str, keep: &str) -
 }
 
 #[test]
-fn full_target_recovers_by_retention() {
+fn full_target_fails_and_deletes_nothing() {
     let mut cluster = Cluster::new(1);
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
     let Some(()) = start_with_small_disk(node, &disk, "7m", "10") else { return };
-    while node.log().matches("deleting the oldest backup early").count() < 2 {
+    let first = node.path(wait_backup(node)["url"].as_str().unwrap());
+    wait_for("a second failure", || {
         node.must_put("small", "value");
-        wait_backup(node);
-    }
-    node.must_put("later", "value");
-    wait_backup(node);
+        (metric(node, "failures_total") >= 2).then_some(())
+    });
+    assert!(first.exists());
 }
 
 #[test]
@@ -227,18 +272,19 @@ fn old_backups_give_way_to_a_growing_store() {
     let Some(unshare) = require_mount_namespace() else { return };
     let target = disk.join("backups");
     node.dir = disk.join("data");
-    node.mount_tmpfs(unshare, &disk, "152m");
+    node.mount_tmpfs(unshare, &disk, "200m");
     node.set_flags(&["--backup-to", text(&target), "--backup-interval=30days"]);
     node.start();
     let newest = node.path(wait_status(node, "last", Value::is_object)["url"].as_str().unwrap());
     let cluster_id = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
     let oldest =
         node.path(target.join(format!("raftkv-{cluster_id}-20200101T000000.000Z-i1-r1-00000000000000aa.backup")));
-    fs::write(&oldest, vec![0; 10 << 20]).unwrap();
+    fs::write(&oldest, vec![0; 58 << 20]).unwrap();
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
     wait_for("the oldest backup is deleted", || (!oldest.exists()).then_some(()));
     assert!(newest.exists());
+    wait_status(node, "early_deletions", |count| count.as_u64() == Some(1));
 }
 
 #[test]
@@ -254,11 +300,16 @@ fn failing_target_shows_on_followers_until_fixed() {
     assert!(error["message"].as_str().unwrap().contains("obstacle/backups: Not a directory"), "{error}");
     assert_eq!((metric(follower, "failing"), metric(follower, "last_success_timestamp_seconds")), (1, 0));
     assert!(metric(&cluster.nodes[leader], "failures_total") > 0);
+    let (code, _, why) = run(&["status", "--endpoints", &follower.endpoint()]);
+    assert!(code == Some(1) && why.contains("backups are failing"), "{why}");
     follower.must_put("key", "value");
 
     fs::remove_file(obstacle).unwrap();
     wait_backup(follower);
     assert_eq!((metric(follower, "failing"), metric(follower, "interval_seconds")), (0, 3600));
+    let (_, _, report) = run(&["status", "--endpoints", &follower.endpoint()]);
+    assert!(report.contains("restorable from") && !report.contains("failing"), "{report}");
+    assert!(metric(follower, "oldest_restorable_timestamp_seconds") > 0);
 }
 
 #[test]

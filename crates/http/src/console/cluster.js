@@ -180,6 +180,8 @@ function backup({ backup, cluster_id }, result, report) {
         ),
       last && h('p.muted', {}, h('code', {}, last.url)),
       backup?.archive && h('p.muted', {}, `Changes are archived up to revision ${integer(backup.archive.revision)}.`),
+      backup?.oldest && backup.newest && h('p.muted', {}, `Restorable from ${dateTime(backup.oldest.time)} to ${dateTime(backup.newest.time)}.`),
+      backup?.early_deletions > 0 && notice('warning', 'This member has deleted backups early, to make room for its log.'),
       backup?.gap && notice('warning', `The archive has a gap${backup.gap.until ? ` before ${dateTime(backup.gap.until)}` : ''}: ${backup.gap.reason}.`),
       backup?.error && notice('error', `The last attempt failed: ${backup.error.message}`),
     ),
