@@ -39,6 +39,9 @@ mod s3_error;
 mod schedule;
 mod status;
 mod target;
+#[cfg(feature = "testing")]
+#[path = "../testing/target.rs"]
+pub mod testing;
 
 use std::fmt::Display;
 use std::io::{self, Read};

@@ -12,11 +12,15 @@ use super::{Checksum, Error, PARTIAL, Parts};
 pub enum Target {
     Directory(Directory),
     Bucket(Bucket),
+    #[cfg(feature = "testing")]
+    Memory(crate::testing::MemoryTarget),
 }
 
 impl Target {
     pub async fn open(location: &Location) -> Result<Self, Error> {
         Ok(match location {
+            #[cfg(feature = "testing")]
+            Location::Path(path) if crate::testing::is_mounted(path) => Target::Memory(crate::testing::mounted()),
             Location::Path(path) => Target::Directory(Directory(path.clone())),
             Location::S3(url) => Target::Bucket(Bucket::open(url).await?),
         })
@@ -27,6 +31,8 @@ impl Target {
         match self {
             Target::Directory(directory) => directory.0.join(name).display().to_string(),
             Target::Bucket(bucket) => bucket.url(name),
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.url(name),
         }
     }
 
@@ -39,6 +45,8 @@ impl Target {
         let sizes = match self {
             Target::Directory(directory) => directory.list().await?,
             Target::Bucket(bucket) => bucket.list().await?,
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.list().await?,
         };
         Ok(Listing::new(&sizes))
     }
@@ -49,6 +57,8 @@ impl Target {
         match self {
             Target::Directory(directory) => directory.room_bytes(log, state_bytes).await.map(Some),
             Target::Bucket(_) => Ok(None),
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.room_bytes().await,
         }
     }
 
@@ -61,6 +71,8 @@ impl Target {
                 bucket.put_small(&name.to_string(), parts).await
             }
             Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await,
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.put(name, parts).await,
         }
     }
 
@@ -69,6 +81,8 @@ impl Target {
         let digest = match self {
             Target::Directory(directory) => directory.digest(&name.to_string()).await,
             Target::Bucket(bucket) => bucket.digest(&name.to_string()).await,
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.digest(&name.to_string()).await,
         };
         Ok(digest?.checksum())
     }
@@ -77,6 +91,8 @@ impl Target {
         match self {
             Target::Directory(directory) => directory.exists(&name.to_string()).await,
             Target::Bucket(bucket) => bucket.exists(&name.to_string()).await,
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.exists(&name.to_string()).await,
         }
     }
 
@@ -85,6 +101,8 @@ impl Target {
         match self {
             Target::Directory(directory) => directory.delete(&format!("{name}{PARTIAL}")).await,
             Target::Bucket(bucket) => bucket.discard(&name.to_string()).await,
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.delete(&format!("{name}{PARTIAL}")).await,
         }
     }
 
@@ -92,6 +110,8 @@ impl Target {
         match self {
             Target::Directory(directory) => directory.delete(&name.to_string()).await,
             Target::Bucket(bucket) => bucket.delete(&name.to_string()).await,
+            #[cfg(feature = "testing")]
+            Target::Memory(memory) => memory.delete(&name.to_string()).await,
         }
     }
 }

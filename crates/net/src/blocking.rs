@@ -84,7 +84,7 @@ impl io::Write for Throttle {
 
 /// Drops a value on a thread that may block, because freeing it takes long.
 pub fn drop_later(value: impl Send + 'static) {
-    if IN_PLACE.get().is_none() {
+    if !is_in_place() {
         spawn_blocking(move || drop(value));
     }
 }
@@ -104,6 +104,11 @@ pub fn outcome<T>(ended: Result<T, JoinError>) -> Option<T> {
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
         Err(Err(_cancelled)) => None,
     }
+}
+
+/// Whether this thread runs a simulation, which must use no other threads and no real randomness.
+pub fn is_in_place() -> bool {
+    IN_PLACE.get().is_some()
 }
 
 /// Makes [`run`] do its work on the current thread from now on.

@@ -75,6 +75,14 @@ impl Backup {
     pub fn parts(self) -> mpsc::Receiver<io::Result<Bytes>> {
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
         let Backup { copy, permit, pinned, .. } = self;
+        // The simulation has only one thread, so the writer cannot wait for the reader.
+        #[cfg(feature = "testing")]
+        if raftkv_net::blocking::is_in_place() {
+            let mut file = Vec::new();
+            let written = copy.write(&mut file).map_err(io::Error::other);
+            chunks.try_send(written.map(|()| Bytes::from(file))).expect("the channel is empty");
+            return receiver;
+        }
         spawn_blocking(move || {
             let outcome = copy.write(&mut ChunkWriter(&chunks));
             if let Err(error) = outcome {

@@ -5,6 +5,8 @@
 use std::io::Write;
 use std::sync::Arc;
 
+use raftkv_net::blocking;
+
 use super::seen::SeenRequests;
 use crate::channel::{StateCopy, WriteSnapshot};
 use crate::state_checks::StateChecks;
@@ -42,6 +44,8 @@ impl Backup {
     ///
     /// Fails if `out`, the state machine or the system's random number generator does.
     pub fn write(self, out: &mut dyn Write) -> Result<(), wal::Error> {
-        snapshot::send(&self.meta, getrandom::u64().map_err(wal::Error::Random)?, out, self.write_data)
+        // The checksum of a scheduled backup enters the log, which a simulation must reproduce.
+        let salt = if blocking::is_in_place() { 1 } else { getrandom::u64().map_err(wal::Error::Random)? };
+        snapshot::send(&self.meta, salt, out, self.write_data)
     }
 }

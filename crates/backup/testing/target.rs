@@ -1,0 +1,169 @@
+//! A target in memory for the simulation. It writes files as a directory does, and can fail, hang
+//! and fill up.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep};
+
+use crate::{Checksum, Digest, Error, Location, Name, PARTIAL, Parts};
+
+const PATH: &str = "/simulated-target";
+
+/// A request to a hung target fails after this time, as with the real targets.
+const TIMEOUT: Duration = Duration::from_secs(30);
+const HUNG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+thread_local! {
+    static MOUNTED: RefCell<Option<MemoryTarget>> = const { RefCell::new(None) };
+}
+
+/// A target that all members share.
+#[derive(Clone, Default)]
+pub struct MemoryTarget(Arc<Mutex<Storage>>);
+
+/// The files and the condition of a [`MemoryTarget`].
+#[derive(Default)]
+pub struct Storage {
+    pub files: BTreeMap<String, Vec<u8>>,
+    /// Every file that a member has completed, in order.
+    pub written: Vec<Name>,
+    /// The files that members have deleted, in order.
+    pub deleted: Vec<Name>,
+    pub latency: Duration,
+    pub outage: Option<Outage>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outage {
+    Failing,
+    Hung,
+    /// Writes fail, and the target reports that it has no room, as a disk does.
+    Full,
+    /// Writes fail without a warning, as in S3.
+    OverQuota,
+}
+
+impl MemoryTarget {
+    /// Returns an empty target, which this thread finds at [`MemoryTarget::location`] from now on.
+    pub fn mount() -> Self {
+        MOUNTED.set(Some(MemoryTarget::default()));
+        mounted()
+    }
+
+    pub fn location() -> Location {
+        Location::Path(PATH.into())
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, Storage> {
+        self.0.lock()
+    }
+
+    pub(crate) fn url(&self, name: &str) -> String {
+        format!("{PATH}/{name}")
+    }
+
+    pub(crate) async fn list(&self) -> Result<BTreeMap<String, u64>, Error> {
+        self.request("list", "").await?;
+        Ok(self.lock().files.iter().map(|(name, content)| (name.clone(), content.len() as u64)).collect())
+    }
+
+    /// The result is never negative, because the log is on another disk.
+    pub(crate) async fn room_bytes(&self) -> Result<Option<i64>, Error> {
+        self.request("find the free space in", "").await?;
+        Ok((self.outage() == Some(Outage::Full)).then_some(0))
+    }
+
+    pub(crate) async fn put(&self, name: Name, mut parts: impl Parts) -> Result<Checksum, Error> {
+        let partial = format!("{name}{PARTIAL}");
+        self.request("create", &partial).await?;
+        self.lock().files.insert(partial.clone(), Vec::new());
+        let mut content = Vec::new();
+        while let Some(part) = parts.next().await {
+            let part = part.map_err(|source| Error::Content { url: self.url(&partial), source })?;
+            content.extend_from_slice(&part);
+        }
+        self.request("write", &partial).await?;
+        if matches!(self.outage(), Some(Outage::Full | Outage::OverQuota)) {
+            return Err(error("write", &partial, ErrorKind::StorageFull));
+        }
+        let checksum = digest(&content).checksum();
+        self.publish(&partial, name, content)?;
+        // If this fails, the file exists without its writer's knowledge.
+        self.request("sync", "").await?;
+        Ok(checksum)
+    }
+
+    fn publish(&self, partial: &str, name: Name, content: Vec<u8>) -> Result<(), Error> {
+        let mut storage = self.lock();
+        storage.files.remove(partial).ok_or_else(|| error("rename", partial, ErrorKind::NotFound))?;
+        storage.files.insert(name.to_string(), content);
+        storage.written.push(name);
+        Ok(())
+    }
+
+    pub(crate) async fn digest(&self, name: &str) -> Result<Digest, Error> {
+        self.request("read", name).await?;
+        let storage = self.lock();
+        let content = storage.files.get(name).ok_or_else(|| error("read", name, ErrorKind::NotFound))?;
+        Ok(digest(content))
+    }
+
+    pub(crate) async fn exists(&self, name: &str) -> Result<bool, Error> {
+        self.request("read", name).await?;
+        Ok(self.lock().files.contains_key(name))
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
+        self.request("delete", name).await?;
+        let mut storage = self.lock();
+        if storage.files.remove(name).is_some() {
+            storage.deleted.extend(Name::parse(name));
+        }
+        Ok(())
+    }
+
+    /// Waits until the target responds to a request.
+    async fn request(&self, operation: &'static str, name: &str) -> Result<(), Error> {
+        let deadline = Instant::now() + TIMEOUT;
+        let latency = self.lock().latency;
+        sleep(latency).await;
+        while self.outage() == Some(Outage::Hung) && Instant::now() < deadline {
+            sleep(HUNG_POLL_INTERVAL).await;
+        }
+        match self.outage() {
+            Some(Outage::Hung) => Err(error(operation, name, ErrorKind::TimedOut)),
+            Some(Outage::Failing) => Err(error(operation, name, ErrorKind::ConnectionReset)),
+            Some(Outage::Full | Outage::OverQuota) | None => Ok(()),
+        }
+    }
+
+    fn outage(&self) -> Option<Outage> {
+        self.lock().outage
+    }
+}
+
+/// Whether a path names the [`MemoryTarget`] of this thread.
+pub(crate) fn is_mounted(path: &Path) -> bool {
+    path == Path::new(PATH) && MOUNTED.with_borrow(Option::is_some)
+}
+
+pub(crate) fn mounted() -> MemoryTarget {
+    MOUNTED.with_borrow(Clone::clone).expect("this thread has mounted a target")
+}
+
+fn digest(content: &[u8]) -> Digest {
+    let mut digest = Digest::default();
+    digest.add(content);
+    digest
+}
+
+fn error(operation: &'static str, name: &str, kind: ErrorKind) -> Error {
+    Error::file(operation, &Path::new(PATH).join(name), kind.into())
+}
