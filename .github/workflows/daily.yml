@@ -21,6 +21,7 @@ jobs:
       - uses: actions/checkout@v5
       - run: scripts/simulate --minutes 30 --first "${SEED}000000"
       - run: scripts/simulate --integrity --minutes 5 --first "${SEED}000000"
+      - run: scripts/simulate --backups --minutes 5 --seconds 90 --first "${SEED}000000"
 
   property-tests:
     runs-on: ubuntu-24.04

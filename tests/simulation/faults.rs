@@ -349,7 +349,7 @@ fn cut_power_soon(world: &mut World, id: u64) {
     }
 }
 
-fn cut(world: &mut World, links: Vec<Link>, duration: Millis) {
+pub fn cut(world: &mut World, links: Vec<Link>, duration: Millis) {
     world.net.cut.extend(links.iter().copied());
     world.after(duration, move |world| world.net.cut.retain(|link| !links.contains(link)));
 }

@@ -9,6 +9,8 @@
 
 mod archive;
 mod auth_model;
+#[cfg(feature = "backups")]
+mod backups;
 mod blocking;
 mod clients;
 mod commands;
@@ -93,6 +95,12 @@ fn long_same_seed_reproduces_all_events() {
     check_reproduction(&[("SIMULATE_SEED", "1"), ("SIMULATE_STARTUP", "1")]);
 }
 
+#[cfg(feature = "backups")]
+#[test]
+fn same_backup_seed_reproduces_all_events() {
+    check_reproduction(&[("SIMULATE_SEED", "0"), ("SIMULATE_SECONDS", "10"), ("SIMULATE_BACKUPS", "1")]);
+}
+
 /// Runs the lines of `seeds.txt` that are in `range`, on all cores.
 #[cfg(test)]
 fn check_listed_seeds(range: std::ops::Range<usize>) {
@@ -156,8 +164,13 @@ fn scripts_l_to_z_print_recorded_output() {
     script::check_all(|name| name >= "l");
 }
 
-/// Runs an integrity scenario for every fifth seed, for `scripts/mutants` and `scripts/coverage`.
+/// Runs an integrity scenario for every fifth seed and a backup scenario for every tenth, for
+/// `scripts/mutants` and `scripts/coverage`.
 fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
+    #[cfg(feature = "backups")]
+    if seed % 10 == 1 {
+        return backups::run(seed, fault_millis, keep_events);
+    }
     let run = if seed.is_multiple_of(5) { startup::integrity::run } else { run };
     run(seed, fault_millis, keep_events)
 }
@@ -175,8 +188,11 @@ fn simulate() {
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable is a number"));
     let fault_millis = number("SIMULATE_SECONDS").unwrap_or(300) * 1000;
     let is_startup = std::env::var_os("SIMULATE_STARTUP").is_some();
+    let is_backups = std::env::var_os("SIMULATE_BACKUPS").is_some();
     let run = match number("SIMULATE_INTEGRITY") {
         _ if is_startup => startup::run,
+        #[cfg(feature = "backups")]
+        _ if is_backups => backups::run,
         Some(0) => run,
         Some(_) => startup::integrity::run,
         None => run_mixed,
@@ -192,7 +208,7 @@ fn simulate() {
     let minutes = number("SIMULATE_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     run_batch(&Batch {
         run,
-        required: if is_supervised { Counts::new() } else { reached::marked_branches() },
+        required: if is_supervised || is_backups { Counts::new() } else { reached::marked_branches() },
         required_millis_min: if is_supervised { 100 * 300_000 } else { 300 * 20_000 },
         first_seed: number("SIMULATE_FIRST").unwrap_or(0),
         seeds_max: number("SIMULATE_SEEDS").unwrap_or(u64::MAX),

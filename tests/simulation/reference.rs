@@ -88,6 +88,8 @@ impl Reference {
         if self.model.auth.version != auth_version {
             self.auth.insert(index, self.model.auth.clone());
         }
+        #[cfg(feature = "backups")]
+        crate::backups::timeline::record(&self.model);
         Ok(written)
     }
 

@@ -139,7 +139,7 @@ pub fn run_scenario(
     outcome(&world)
 }
 
-fn bootstrap_cluster(world: &mut World, parameters: &Parameters) {
+pub fn bootstrap_cluster(world: &mut World, parameters: &Parameters) {
     world.note(format_args!("{parameters:?}"));
     world.settings_vary = parameters.settings_vary;
     world.has_old_versions = parameters.is_upgraded;

@@ -1,0 +1,143 @@
+//! Restores moments from a copy of the target with the shipped code, and compares them with the model.
+
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::{fs, thread};
+
+use raftkv_backup::fetch::Fetch;
+use raftkv_backup::{Identities, Location};
+use raftkv_kv::Moment;
+use raftkv_kv::store::State;
+use raftkv_log::ClusterId;
+use tempfile::TempDir;
+
+use super::files::Coverage;
+use super::{Checked, Scenario, timeline};
+use crate::reached::mark_exempt;
+use crate::world::lock;
+
+/// Each check restores this many random revisions, besides the oldest and the newest one.
+const SAMPLES: usize = 4;
+
+/// The status may miss a loss until this many more backups are complete. The first of them may have
+/// listed the target before the loss.
+const BACKUPS_TO_NOTICE: usize = 3;
+
+struct Restored {
+    state: State,
+    has_replayed: bool,
+}
+
+impl Scenario {
+    /// Restores moments within the retention, by revision and by time.
+    pub(super) fn check_restores(&mut self) -> Checked {
+        let Some(&first) = self.schedules.reported.backups.first() else { return Ok(()) };
+        let oldest = self.oldest_retained().max(first);
+        let newest = self.schedules.reported.newest;
+        if oldest > newest {
+            return Ok(());
+        }
+        lock(&self.world).note(format_args!("restoring revisions from {oldest} to {newest}"));
+        let copy = self.copy_target();
+        let mut revisions = vec![oldest, newest];
+        revisions.extend((0..SAMPLES).map(|_| self.rng.u64(oldest..=newest)));
+        for revision in revisions {
+            self.check_moment(copy.path(), Moment::Revision(revision), revision)?;
+            let millis = timeline::unix_millis_of(revision).saturating_add_signed(self.rng.i64(-1..=1));
+            let expected = timeline::revision_at_unix(millis);
+            // A missing file may hide a later occurrence of the same time.
+            let is_hidden = timeline::has_correction() && !Coverage::of(&self.files()).has(&(oldest..=newest));
+            if oldest < expected && expected < newest && !is_hidden {
+                self.check_moment(copy.path(), Moment::UnixMillis(millis), expected)?;
+            }
+        }
+        if !self.foreign.is_empty() && restore(copy.path(), None, Some(Moment::Revision(newest))).is_ok() {
+            return Err("a restore has chosen among several clusters".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Checks that a restore without a moment includes this revision.
+    pub(super) fn check_newest(&self, revision: u64) -> Checked {
+        let cluster_id = lock(&self.world).oracle.cluster_id;
+        let restored = restore(self.copy_target().path(), cluster_id, None)?;
+        let compared = self.compare(&restored, revision.max(restored.state.revision()));
+        compared.map_err(|why| format!("the restore after a clean stop is wrong: {why}"))
+    }
+
+    fn check_moment(&self, directory: &Path, moment: Moment, revision: u64) -> Checked {
+        // Only the changes around a time prove which revision it means.
+        let needed = match moment {
+            Moment::Revision(_) => revision..=revision,
+            Moment::UnixMillis(_) => revision - 1..=revision + 1,
+        };
+        let cluster_id = lock(&self.world).oracle.cluster_id;
+        let checked = match restore(directory, cluster_id, Some(moment)) {
+            Ok(restored) => self.compare(&restored, revision),
+            Err(error) => self.exemption(&needed, &error).map(mark_exempt).ok_or(error),
+        };
+        checked.map_err(|why| format!("cannot restore {moment:?} as revision {revision}: {why}"))
+    }
+
+    /// Returns why a restore that needs these revisions may fail with this error.
+    fn exemption(&self, needed: &RangeInclusive<u64>, error: &str) -> Option<&'static str> {
+        let reported = &self.schedules.reported;
+        if Coverage::of(&self.files()).has(needed) {
+            return None;
+        }
+        if *needed.start() <= reported.gaps_until {
+            return Some("exempt: the status has reported a gap in the archive");
+        }
+        let was_written = Coverage::of(&self.target.lock().written).has(needed);
+        if self.lost.is_empty() || !was_written {
+            return None;
+        }
+        if self.lost.iter().any(|name| error.contains(&name.to_string())) {
+            return Some("exempt: a restore names a lost file");
+        }
+        if *needed.start() < reported.oldest {
+            return Some("exempt: the status has reported a later oldest moment");
+        }
+        let is_recent = reported.backups.len() < self.backups_at_loss + BACKUPS_TO_NOTICE;
+        is_recent.then_some("exempt: the leader has not noticed a lost file yet")
+    }
+
+    fn compare(&self, Restored { state, has_replayed }: &Restored, revision: u64) -> Checked {
+        if state.revision() != revision {
+            return Err(format!("it has revision {} instead of {revision}", state.revision()));
+        }
+        let keys = Vec::from_iter(state.iter().map(|(key, found)| (key.to_vec(), found)));
+        let expected = lock(&self.world).oracle.model().all_at(revision);
+        if keys != expected {
+            return Err(format!("it has {keys:?} instead of {expected:?}"));
+        }
+        // The archive lacks the renewals, which a full backup has.
+        for (id, lease) in state.leases().iter() {
+            let has_full_ttl = lease.deadline_millis == state.time().clock_millis + lease.ttl_millis;
+            if *has_replayed && !lease.is_of_key && !has_full_ttl {
+                return Err(format!("lease {id} lacks its full TTL at {:?}: {lease:?}", state.time()));
+            }
+        }
+        timeline::check_leases(state)
+    }
+
+    fn copy_target(&self) -> TempDir {
+        let copy = TempDir::new().expect("the temporary directory is writable");
+        for (name, content) in &self.target.lock().files {
+            fs::write(copy.path().join(name), content).expect("the temporary directory is writable");
+        }
+        copy
+    }
+}
+
+/// Restores a moment on another thread, with real files and real time. The simulation stands still.
+fn restore(directory: &Path, cluster_id: Option<ClusterId>, until: Option<Moment>) -> Result<Restored, String> {
+    let run = || -> Result<Restored, String> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("build a runtime");
+        let fetch = Fetch { until, cluster_id, identities: Identities::default(), directory, notify: drop };
+        let location = Location::Path(directory.to_owned());
+        let backup = runtime.block_on(fetch.run(&location)).map_err(|error| error.to_string())?;
+        Ok(Restored { state: backup.load()?, has_replayed: backup.archive_files() > 0 })
+    };
+    thread::scope(|scope| scope.spawn(run).join().expect("a restore does not panic"))
+}
