@@ -205,7 +205,8 @@ impl<A: Send + 'static> Node<A> {
         {
             self.clock.follow(message.term, time);
         }
-        if is_response_to_leader(&message) {
+        // A former leader would never hear that these disks have space again.
+        if is_response_to_leader(&message) && self.core.is_leader() {
             let is_full = self.election.succession.health_of(message.from).is_full;
             self.wal.note_follower(message.from, is_full, &self.core.conf_state().voters);
         }
