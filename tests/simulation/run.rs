@@ -171,7 +171,8 @@ pub async fn check_recovery(world: &Shared, keys: u64) {
             lock(world).oracle.fail(format!("the cluster does not recover after the faults: {last_error}"));
             return;
         }
-        run_until(world, now + 500).await;
+        // With a constant pause, each attempt could find one of the leader's ticks in flight.
+        run_until(world, now + 500 + (now - began) / 30_000 * 370).await;
         let now = lock(world).now();
         let task = tokio::spawn(try_all_members(world.clone(), keys));
         run_while(world, 50, |world| !task.is_finished() && world.now() < now + 2 * RECOVERY_MILLIS_MAX).await;
