@@ -52,7 +52,8 @@ impl Fetch<'_> {
                 let (bucket, key) = Bucket::resolve(url).await?;
                 let target = Target::Bucket(bucket);
                 let Some(key) = key else { return self.listed_files(location, &target).await };
-                self.single_file(self.download(&target, &[key]).await?.remove(0))
+                let file = self.download(&target, &[key]).await?.remove(0);
+                self.single_file(file)
             }
         }
     }
