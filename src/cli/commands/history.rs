@@ -71,8 +71,15 @@ impl Request for History {
         let fetch = self.access.prepare(None, &directory)?;
         let is_wanted = |key: &[u8]| range.contains(key);
         let mut changes = pin!(fetch.changes(&location, self.since.map(|since| since.moment), &is_wanted).take(limit));
+        let mut is_empty = true;
         while let Some(change) = changes.try_next().await? {
+            is_empty = false;
             print(out, &convert(&change))?;
+        }
+        if is_empty {
+            let hint =
+                if matches!(range, Range::Key(_)) { "; for the keys that start with it, add --prefix" } else { "" };
+            warn(format_args!("no change matches{hint}"));
         }
         Ok(())
     }

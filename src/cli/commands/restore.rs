@@ -79,6 +79,9 @@ impl Restore {
         let replay = |state: &mut State| source.replay(state).map(|()| warn(restore::describe_reached(state)));
         let restored = restore::restore(source.path(), replay, &self.data_dir, own, bump);
         let summary = restored.map_err(|error| CommandError::Failed(source.explain(&error)))?;
+        if self.access.identity.is_some() {
+            warn("the new cluster writes plaintext backups unless its members have --backup-recipients");
+        }
         succeed(format_args!("{summary} restored; {NEXT_STEPS}"))
     }
 }

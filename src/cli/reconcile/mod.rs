@@ -102,7 +102,9 @@ impl<'a> Reconcile<'a> {
             warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision));
         }
         let counts = self.write(&plan).await?;
-        self.verify(out, &plan, counts).await
+        self.verify(out, &plan, counts).await?;
+        // An undo that skips a key of its revision has not done its work.
+        check_equal(self.only.map_or(0, |_| plan.leased.len()), "add --include-leased, or --exclude them")
     }
 
     /// Compares the cluster with the source, and shows the differences. Returns `None` after a dry
@@ -110,7 +112,16 @@ impl<'a> Reconcile<'a> {
     pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>> {
         let mut plan = self.compare().await?;
         let since = self.history_revision.unwrap_or(plan.revision).to_string();
-        let limits = self.client.history(&self.ranges[0], Some(&since), 1, None).await?;
+        let limits = match self.client.history(&self.ranges[0], Some(&since), 1, None).await {
+            // The source was compacted after it was read, so this process has its only copy.
+            Err(Error::Compacted(_)) => self.client.history(&self.ranges[0], None, 1, None).await?,
+            limits => limits?,
+        };
+        for prefix in self.options.exclude.iter().filter(|key| key.ends_with(['/', '*'])) {
+            if plan.writes.iter().any(|write| escape_line(write.key()).starts_with(prefix.trim_end_matches('*'))) {
+                return Err(CommandError::Usage(format!("--exclude {prefix} takes no prefix; name each key")));
+            }
+        }
         plan.oldest_revision = limits.oldest.revision;
         let has_changed = |difference: &mut Difference<'_>| self.has_changed_again(difference);
         let mut changed = Vec::from_iter(plan.writes.extract_if(.., has_changed));

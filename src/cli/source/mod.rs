@@ -60,7 +60,7 @@ impl MomentArg {
 pub struct BackupAccess {
     /// Decrypt backups with the private keys in this file from `age-keygen`
     #[arg(long, value_name = "FILE", env = "RAFTKV_IDENTITY")]
-    identity: Option<PathBuf>,
+    pub identity: Option<PathBuf>,
 
     /// Accept files that are not encrypted, although --identity is set
     #[arg(long)]
@@ -172,8 +172,14 @@ impl SourceArgs {
         collect(client, at, ranges).await.map_err(CommandError::suggest_backups)
     }
 
-    /// Names the `empty` ranges of a selection `of` that many, and fails if all are empty.
-    pub async fn check_empty(&self, client: &Client, at: Option<&MomentArg>, empty: &[Range], of: usize) -> Result<()> {
+    /// Warns about each `empty` range. Fails if that is `all` of the selected ranges.
+    pub async fn check_empty(
+        &self,
+        client: &Client,
+        at: Option<&MomentArg>,
+        empty: &[Range],
+        all: usize,
+    ) -> Result<()> {
         for range in empty {
             match range {
                 Range::Key(key) => {
@@ -187,7 +193,7 @@ impl SourceArgs {
                 _ => return Ok(()),
             }
         }
-        if empty.len() == of { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
+        if empty.len() == all { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
     }
 }
 
