@@ -147,7 +147,7 @@ impl LocalFile {
         Name::parse(self.url.file_name()?.to_str()?)
     }
 
-    /// Returns the plaintext of this file's `content`, or `None` if that is acceptable as it is.
+    /// Decrypts `content`. Returns `None` if it is not encrypted and plaintext is allowed.
     pub fn decrypt<R: BufRead>(
         &self,
         content: R,

@@ -16,7 +16,7 @@ use super::name::{Hash, Name};
 /// The number of recent backups that all have a receipt.
 const RECENT_RECEIPTS: usize = 16;
 
-/// Older receipts are thinned out, and divide the retention and `--backup-keep` into these steps.
+/// Older receipts are thinned to about this many per retention, or per `--backup-keep` backups.
 const STEPS: u64 = 32;
 
 /// Beyond this, the oldest receipt is dropped, which can only delay a deletion.
@@ -100,8 +100,10 @@ impl Retention {
     /// Returns the oldest files that together free `bytes`, or `None` if that takes the newest
     /// backup.
     pub fn files_to_free(&self, bytes: u64, receipts: &[Receipt]) -> Option<Vec<ListedFile>> {
-        // A former leader's own directory may be older than all receipts.
-        let newest = receipts.iter().rev().find_map(|receipt| self.find(receipt)).or(self.newest())?;
+        // A former leader's own directory may be older than all receipts. A newer file is foreign.
+        let last = Name::parse(&receipts.last()?.name)?;
+        let unrecorded = self.backups.iter().map(|backup| backup.name).rfind(|name| name.index < last.index);
+        let newest = receipts.iter().rev().find_map(|receipt| self.find(receipt)).or(unrecorded)?;
         let freed_bytes = |kept: Name| self.files_before(kept).iter().map(|file| file.size_bytes).sum::<u64>();
         if freed_bytes(newest) < bytes {
             return None;

@@ -2,12 +2,16 @@
 
 use raftkv_log::DiskUsage;
 
-use super::bucket::{Bucket, PART_BYTES_MIN};
+use super::bucket::Bucket;
 use super::directory::Directory;
 use super::listing::Listing;
 use super::location::Location;
 use super::name::Name;
 use super::{Checksum, Error, PARTIAL, Parts};
+
+/// An archive file up to this size goes to S3 in one request, which several members may send at once.
+/// A larger one needs a marker, with which one member could discard the upload of another.
+pub const SINGLE_PUT_BYTES_MAX: u64 = 32 << 20;
 
 pub enum Target {
     Directory(Directory),
@@ -67,7 +71,7 @@ impl Target {
     pub(super) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
         match self {
             Target::Directory(directory) => directory.put(&name.to_string(), parts).await,
-            Target::Bucket(bucket) if name.is_archive() && about_bytes < PART_BYTES_MIN => {
+            Target::Bucket(bucket) if name.is_archive() && about_bytes <= SINGLE_PUT_BYTES_MAX => {
                 bucket.put_small(&name.to_string(), parts).await
             }
             Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await,

@@ -31,7 +31,7 @@ impl Fetch<'_> {
                     self.locate(&target, &listing, cluster_id, millis).await?.map_or(1, |(_, revision)| revision)
                 }
             };
-            // The changes up to this revision are still to come.
+            // The newest revision that has not been returned yet.
             let mut next = listing.archives_in_order(cluster_id).last().map_or(0, |file| file.revision);
             let mut replayed = Vec::new();
             for base in listing.backups_of(cluster_id).rev() {

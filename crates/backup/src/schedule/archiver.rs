@@ -16,7 +16,7 @@ use super::poller::Poller;
 use super::{JOURNAL_OFF, Scheduler};
 use crate::name::{Hash, Name};
 use crate::status::{Record, Success};
-use crate::target::Target;
+use crate::target::{SINGLE_PUT_BYTES_MAX, Target};
 use crate::{Checksum, Error, archive, directory};
 
 /// The time between two files. It leaves half of the promised 10 s for an election and the upload.
@@ -72,7 +72,8 @@ impl<'a> Archiver<'a> {
     fn needs_upload(&self, due: Instant) -> bool {
         let bytes = self.leader.scheduler.source.journal().size_bytes();
         let is_due = Instant::now() >= due;
-        bytes >= FILE_BYTES || (bytes > 0 && is_due)
+        // A release that has timed out may still empty the journal. Only an attempt clears its error.
+        bytes >= FILE_BYTES || is_due && (bytes > 0 || self.leader.archive_error.lock().is_some())
     }
 
     /// Waits for the current upload, and keeps [`Archiver::run`] from starting another.
@@ -147,6 +148,8 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     let attempt = || async {
         if lacks_predecessor(&target, &record, &journal).await? {
             warn!("cannot archive the last writes: {FILES_MISSING}");
+        } else if matches!(target, Target::Bucket(_)) && journal.size_bytes() > SINGLE_PUT_BYTES_MAX {
+            warn!(bytes = journal.size_bytes(), "cannot archive the last writes in time; they stay in the log");
         } else if !target.exists(name).await? {
             scheduler.check_room(&target, journal.size_bytes()).await?;
             put(scheduler, &target, name, &journal).await?;
