@@ -42,10 +42,8 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         if needs_tls && client.tls().is_none() {
             warn("http:// sends the password or the token unencrypted; use https://");
         }
-        match self.credentials()? {
-            Some(credentials) => Ok(client.credentials(credentials)),
-            None => Ok(client),
-        }
+        let Some(credentials) = self.credentials()? else { return Ok(client) };
+        Ok(client.credentials(credentials))
     }
 
     fn identity(&self) -> Result<Option<KeyFiles>> {
@@ -125,14 +123,10 @@ impl<const IS_SOURCE: bool> Args for Flags<IS_SOURCE> {
 impl<const IS_SOURCE: bool> FromArgMatches for Flags<IS_SOURCE> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let file = |name| matches.get_one::<PathBuf>(&Self::variable(name)).cloned();
-        Ok(Flags {
-            secret_file: file("secret-file"),
-            ca: file("cacert"),
-            cert: file("cert"),
-            key: file("key"),
-            user: matches.get_one::<String>(&Self::variable("user")).cloned(),
-            password_file: file("password-file"),
-        })
+        let user = matches.get_one::<String>(&Self::variable("user")).cloned();
+        let secret_file = file("secret-file");
+        let password_file = file("password-file");
+        Ok(Flags { secret_file, ca: file("cacert"), cert: file("cert"), key: file("key"), user, password_file })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

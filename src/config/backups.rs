@@ -61,13 +61,9 @@ impl BackupFlags {
         if self.backup_interval.subsec_nanos() != 0 {
             return Err(format!("--backup-interval {:?}: use whole seconds", self.backup_interval));
         }
-        Ok(Some(Schedule {
-            location,
-            interval: self.backup_interval,
-            retention: self.backup_retention,
-            keep: self.backup_keep,
-            recipients,
-            allows_plaintext: self.backup_allow_plaintext,
-        }))
+        let interval = self.backup_interval;
+        let retention = self.backup_retention;
+        let allows_plaintext = self.backup_allow_plaintext;
+        Ok(Some(Schedule { location, interval, retention, keep: self.backup_keep, recipients, allows_plaintext }))
     }
 }

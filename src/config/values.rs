@@ -21,10 +21,7 @@ pub fn value<T>(
 where
     T: Clone + Send + Sync + 'static,
 {
-    OsStringValueParser::new().try_map(move |raw| match raw.to_str() {
-        Some(text) => parse(text),
-        None => Err("not valid UTF-8".to_owned()),
-    })
+    OsStringValueParser::new().try_map(move |raw| parse(raw.to_str().ok_or_else(|| "not valid UTF-8".to_owned())?))
 }
 
 /// Accepts an integer within a range.
@@ -141,10 +138,8 @@ pub fn patterns(text: &str) -> Result<Vec<NamePattern>, String> {
 }
 
 pub fn id(text: &str) -> Result<u64, String> {
-    match digits(text) {
-        Some(id) if id != 0 => Ok(id),
-        _ => Err("use an integer from 1, this member's position in --cluster".to_owned()),
-    }
+    let id = digits::<u64>(text).filter(|id| *id != 0);
+    id.ok_or_else(|| "use an integer from 1, this member's position in --cluster".to_owned())
 }
 
 pub fn host_port(text: &str) -> Result<String, String> {

@@ -208,10 +208,7 @@ async fn prepare(
     if is_local != expects_local {
         early = None;
     }
-    let ports = match early {
-        Some(ports) => ports,
-        None => Ports::bind(config, is_local).await?,
-    };
+    let ports = if let Some(ports) = early { ports } else { Ports::bind(config, is_local).await? };
     Ok((prepared, ports))
 }
 

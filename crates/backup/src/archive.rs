@@ -50,16 +50,12 @@ pub fn encode(journal: &Journal, previous: Option<Name>) -> Vec<Bytes> {
 
 /// Verifies a decrypted file, and returns its header and its records. The error says what is wrong.
 pub fn decode<'a>(file_name: &Name, file: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
-    let content = match file.split_last_chunk() {
-        Some((content, checksum)) if xxh3_128(content).to_le_bytes() == *checksum => content,
-        _ => return Err("it is truncated or corrupt: its checksum does not match".to_owned()),
-    };
+    let verified = file.split_last_chunk::<16>().filter(|(content, sum)| xxh3_128(content).to_le_bytes() == **sum);
+    let (content, _) = verified.ok_or("it is truncated or corrupt: its checksum does not match")?;
     let content = content.strip_prefix(MAGIC).ok_or("it is not an archive file")?;
     let newline = content.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
-    let header = match serde_json::from_slice::<Header>(&content[..newline]) {
-        Ok(header) if header.format == FORMAT => header,
-        _ => return Err("it has another format; use the version of raftkv that wrote it".to_owned()),
-    };
+    let header = serde_json::from_slice::<Header>(&content[..newline]).ok().filter(|header| header.format == FORMAT);
+    let header = header.ok_or("it has another format; use the version of raftkv that wrote it")?;
     let mut own = name(file_name.cluster_id, header.start, header.end);
     own.is_encrypted = file_name.is_encrypted;
     if own != *file_name {

@@ -23,10 +23,8 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
     let builder = AmazonS3Builder::from_env();
     check_settings(&builder)?;
     let get = |setting| builder.get_config_value(&setting);
-    let is_plain = match get(Setting::S3Endpoint).or(get(Setting::Endpoint)) {
-        Some(endpoint) => is_plain(&endpoint)?,
-        None => false,
-    };
+    let endpoint = get(Setting::S3Endpoint).or(get(Setting::Endpoint));
+    let is_plain = endpoint.map_or(Ok(false), |endpoint| is_plain(&endpoint))?;
     // Without this, even a plain connection fails on a machine that has no CA certificates.
     let needs_no_ca = is_plain && get(Setting::WebIdentityTokenFile).is_none();
     builder

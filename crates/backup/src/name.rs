@@ -81,14 +81,11 @@ impl Name {
             [hash] => Kind::Scheduled { hash: parse_hash(hash)? },
             [previous, hash, ..] => Kind::Archive { previous: parse_hash(previous)?, hash: parse_hash(hash)? },
         };
-        let name = Name {
-            cluster_id: ClusterId::parse(cluster_id)?,
-            time: parse_time(time)?,
-            index: parse_number(index.strip_prefix('i')?, 10)?,
-            revision: parse_number(revision.strip_prefix('r')?, 10)?,
-            kind,
-            is_encrypted: text.ends_with(".age"),
-        };
+        let cluster_id = ClusterId::parse(cluster_id)?;
+        let time = parse_time(time)?;
+        let index = parse_number(index.strip_prefix('i')?, 10)?;
+        let revision = parse_number(revision.strip_prefix('r')?, 10)?;
+        let name = Name { cluster_id, time, index, revision, kind, is_encrypted: text.ends_with(".age") };
         (name.to_string() == text).then_some(name)
     }
 }

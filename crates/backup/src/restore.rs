@@ -236,10 +236,8 @@ impl Survivor {
     /// Returns the URLs at which former peers may run.
     async fn peer_urls(&self, tls: &Tls) -> Result<BTreeSet<PeerUrl>, Error> {
         let members = self.salvaged.members();
-        let own_urls = match members.iter().find(|member| member.id == self.member()) {
-            Some(own) => own.urls.as_slice(),
-            None => &[],
-        };
+        let own = members.iter().find(|member| member.id == self.member());
+        let own_urls = own.map(|own| own.urls.as_slice()).unwrap_or_default();
         let mut urls = BTreeSet::from_iter(members.iter().flat_map(|member| member.urls.clone()));
         // Any unrelated node may use this member's port on loopback.
         urls.retain(|url| !(url.is_loopback() && own_urls.contains(url)));

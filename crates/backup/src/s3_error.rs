@@ -59,10 +59,8 @@ impl From<object_store::Error> for S3Error {
         if cause.contains("certificate") {
             return S3Error::Certificate { host, cause };
         }
-        match host {
-            Some(host) => S3Error::Unreachable { host, cause },
-            None => S3Error::InvalidSettings(cause),
-        }
+        let Some(host) = host else { return S3Error::InvalidSettings(cause) };
+        S3Error::Unreachable { host, cause }
     }
 }
 

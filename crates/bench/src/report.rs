@@ -173,14 +173,10 @@ fn name(choice: impl clap::ValueEnum) -> String {
 impl Latency {
     fn new(nanos: &Histogram<u64>) -> Self {
         let micros = |quantile| nanos.value_at_quantile(quantile) as f64 / 1e3;
-        Latency {
-            mean_us: nanos.mean() / 1e3,
-            p50_us: micros(0.5),
-            p90_us: micros(0.9),
-            p99_us: micros(0.99),
-            p999_us: micros(0.999),
-            max_us: nanos.max() as f64 / 1e3,
-        }
+        let mean_us = nanos.mean() / 1e3;
+        let max_us = nanos.max() as f64 / 1e3;
+        let [p50_us, p90_us, p99_us, p999_us] = [0.5, 0.9, 0.99, 0.999].map(micros);
+        Latency { mean_us, p50_us, p90_us, p99_us, p999_us, max_us }
     }
 }
 

@@ -65,14 +65,10 @@ impl Client {
 
     fn build(endpoints: Vec<String>, tls: &ClientSettings) -> Result<Self, Error> {
         let tls = is_https(&endpoints[0]).then(|| tls.config()).transpose()?;
-        Ok(Client {
-            pool: Pool::new(tls, false),
-            credentials: None,
-            endpoints: endpoints.into(),
-            current: Arc::default(),
-            timeout: Duration::from_secs(10),
-            on_retry: |_| {},
-        })
+        let pool = Pool::new(tls, false);
+        let endpoints = endpoints.into();
+        let timeout = Duration::from_secs(10);
+        Ok(Client { pool, credentials: None, endpoints, current: Arc::default(), timeout, on_retry: |_| {} })
     }
 
     /// Sends these credentials with each request. `http://` does not encrypt them.

@@ -72,10 +72,8 @@ impl Request {
 
     /// Adds a parameter if it has a value.
     pub fn optional(self, name: &str, value: Option<&str>) -> Self {
-        match value {
-            Some(value) => self.parameter(name, value),
-            None => self,
-        }
+        let Some(value) = value else { return self };
+        self.parameter(name, value)
     }
 
     pub fn range(mut self, range: &Range) -> Self {

@@ -388,10 +388,8 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
     }
     let local_url = local.urls.first()?;
     let remote_url = remote.urls.first()?;
-    Some(format!(
-        "only its own machine reaches member {} at {local_url}, but member {} is at {remote_url}",
-        local.id, remote.id
-    ))
+    let (local, remote) = (local.id, remote.id);
+    Some(format!("only its own machine reaches member {local} at {local_url}, but member {remote} is at {remote_url}"))
 }
 
 /// Returns the hash of a cluster's initial members, which must be sorted by ID.

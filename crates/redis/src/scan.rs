@@ -63,10 +63,8 @@ pub async fn scan(
     };
     let mut page = kv.list(query, Consistency::Linearizable).await?.value.page;
     prefix.strip_all(&mut page.entries);
-    let next = match page.entries.last() {
-        Some(last) if page.more => cursors.keep(kv.account(), &last.key, previous),
-        _ => 0,
-    };
+    let last = page.entries.last().filter(|_| page.more);
+    let next = last.map_or(0, |last| cursors.keep(kv.account(), &last.key, previous));
     Ok(match glob::filter(&pattern, page.entries, kv.account()) {
         Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
         Err(error) => error,

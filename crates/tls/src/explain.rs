@@ -25,10 +25,8 @@ struct Annotated {
 
 /// Gives a TLS failure on a connection to `remote` its explanation. Other errors stay as they are.
 pub fn annotate(source: io::Error, remote: Party) -> io::Error {
-    match find(&source).map(|error| describe(error, remote)) {
-        Some(message) => io::Error::new(source.kind(), Annotated { message, source }),
-        None => source,
-    }
+    let Some(message) = find(&source).map(|error| describe(error, remote)) else { return source };
+    io::Error::new(source.kind(), Annotated { message, source })
 }
 
 /// Explains a TLS failure anywhere in the chain of `error`. Returns `None` for other errors. The

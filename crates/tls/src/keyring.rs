@@ -92,13 +92,11 @@ impl Keyring {
         let identity = |files: KeyFiles| Loaded::new(is_regular(&files), move || Identity::read(&files));
         let authorities = |path: PathBuf| Loaded::new(path.is_file(), move || read_authorities(&path));
         let peer = |files: PeerFiles| Loaded::new(is_regular(&files.own) && files.ca.is_file(), move || files.read());
-        Ok(Keyring {
-            secrets: sources.secret.map(secrets).transpose()?,
-            server: sources.server.map(identity).transpose()?,
-            client_ca: sources.client_ca.map(authorities).transpose()?,
-            peer: sources.peer.map(peer).transpose()?,
-            peer_names,
-        })
+        let secrets = sources.secret.map(secrets).transpose()?;
+        let server = sources.server.map(identity).transpose()?;
+        let client_ca = sources.client_ca.map(authorities).transpose()?;
+        let peer = sources.peer.map(peer).transpose()?;
+        Ok(Keyring { secrets, server, client_ca, peer, peer_names })
     }
 
     /// Returns a keyring whose secrets never change.

@@ -189,14 +189,10 @@ async fn download_named(
     let earlier = target.list().await?;
     let (file, header) = download(client, directory, recipients).await?;
     let cluster_id = header.cluster_id.ok_or_else(|| CommandError::File("the backup has no cluster ID".to_owned()))?;
-    let name = Name {
-        cluster_id,
-        time: Time::now(),
-        index: earlier.next_index(cluster_id, header.index),
-        revision: header.revision,
-        kind: Kind::Manual,
-        is_encrypted: !recipients.is_empty(),
-    };
+    let time = Time::now();
+    let index = earlier.next_index(cluster_id, header.index);
+    let is_encrypted = !recipients.is_empty();
+    let name = Name { cluster_id, time, index, revision: header.revision, kind: Kind::Manual, is_encrypted };
     Ok((file, header, name.to_string()))
 }
 

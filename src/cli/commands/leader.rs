@@ -27,10 +27,7 @@ enum Command {
 impl Request for Leader {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let Command::Transfer { id } = self.command;
-        let id = match id {
-            Some(id) => id,
-            None => most_current_follower(client).await?,
-        };
+        let id = if let Some(id) = id { id } else { most_current_follower(client).await? };
         client.transfer_leadership(id).await?;
         out.result(&json!({ "leader": id }), &format!("member {id} is the leader"))
     }

@@ -149,10 +149,8 @@ impl Lock {
         signals: &mut Signals,
     ) -> Result<()> {
         let mut command = Command::new(&self.command[0]);
-        command
-            .args(&self.command[1..])
-            .env("RAFTKV_LOCK_KEY", &lock.key)
-            .env("RAFTKV_LOCK_TOKEN", lock.token.to_string());
+        command.args(&self.command[1..]);
+        command.env("RAFTKV_LOCK_KEY", &lock.key).env("RAFTKV_LOCK_TOKEN", lock.token.to_string());
         // A background process group cannot read from the terminal.
         if io::stdin().is_terminal() {
             command.stdin(Stdio::null());

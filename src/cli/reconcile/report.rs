@@ -44,12 +44,8 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
 }
 
 fn preview(Entry { value, .. }: &Entry) -> String {
-    let text = match str::from_utf8(value) {
-        Ok(text) if !text.contains('\0') => text,
-        _ => return format!("({} bytes)", value.len()),
-    };
-    match text.char_indices().nth(PREVIEW_CHARS_MAX) {
-        Some((end, _)) => format!("{:?}… ({} bytes)", &text[..end], text.len()),
-        None => format!("{text:?}"),
-    }
+    let text = str::from_utf8(value).ok().filter(|text| !text.contains('\0'));
+    let Some(text) = text else { return format!("({} bytes)", value.len()) };
+    let Some((end, _)) = text.char_indices().nth(PREVIEW_CHARS_MAX) else { return format!("{text:?}") };
+    format!("{:?}… ({} bytes)", &text[..end], text.len())
 }

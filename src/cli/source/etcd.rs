@@ -64,13 +64,9 @@ impl EtcdSource {
     }
 
     async fn read_page(&self, start: Bytes, limit: usize, revision: u64) -> Result<RangeResponse, Error> {
-        let request = RangeRequest {
-            key: start,
-            range_end: self.end.clone(),
-            limit: limit as i64,
-            revision: revision.cast_signed(),
-            ..RangeRequest::default()
-        };
+        let range_end = self.end.clone();
+        let revision = revision.cast_signed();
+        let request = RangeRequest { key: start, range_end, limit: limit as i64, revision, ..RangeRequest::default() };
         match self.etcd.range(&request).await {
             // The limit is based on the previous page. A page with much larger values can time out.
             Err(Error::NotApplied(_)) if limit > 1 => self.etcd.range(&RangeRequest { limit: 1, ..request }).await,

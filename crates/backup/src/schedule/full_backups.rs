@@ -78,10 +78,8 @@ impl FullBackups<'_> {
 
     /// Whether the record lacks a backup from the current interval.
     fn is_due(&self) -> bool {
-        match &self.leader.record.lock().last {
-            Some(last) => self.leader.scheduler.schedule.is_due(last.time, self.leader.now()),
-            None => true,
-        }
+        let record = self.leader.record.lock();
+        record.last.as_ref().is_none_or(|last| self.leader.scheduler.schedule.is_due(last.time, self.leader.now()))
     }
 
     /// Opens a gap if the journal has stopped recording.
@@ -194,14 +192,10 @@ impl FullBackups<'_> {
         leader.scheduler.check_room(target, about_bytes + source.journal().size_bytes()).await?;
 
         let Snapshot { mut parts, time, position, starts_chain } = self.snapshot(target).await?;
-        let name = Name {
-            cluster_id: leader.cluster_id,
-            time,
-            index: listing.next_index(leader.cluster_id, position.index),
-            revision: position.revision,
-            kind: Kind::Scheduled { hash: Hash::of(position) },
-            is_encrypted: leader.scheduler.requires_encryption(),
-        };
+        let index = listing.next_index(leader.cluster_id, position.index);
+        let kind = Kind::Scheduled { hash: Hash::of(position) };
+        let is_encrypted = leader.scheduler.requires_encryption();
+        let name = Name { cluster_id: leader.cluster_id, time, index, revision: position.revision, kind, is_encrypted };
         let content = async_stream::try_stream! {
             while let Some(part) = parts.recv().await {
                 let part = part?;

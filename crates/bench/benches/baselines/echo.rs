@@ -34,10 +34,8 @@ pub async fn serve(address: &str) -> anyhow::Result<()> {
 async fn respond(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let mut response = Response::new(Full::default());
     if request.method() == Method::PUT {
-        *response.status_mut() = match request.into_body().collect().await {
-            Ok(_) => StatusCode::NO_CONTENT,
-            Err(_) => StatusCode::BAD_REQUEST,
-        };
+        let is_complete = request.into_body().collect().await.is_ok();
+        *response.status_mut() = if is_complete { StatusCode::NO_CONTENT } else { StatusCode::BAD_REQUEST };
     } else {
         *response.body_mut() = Full::from(Bytes::from_static(VALUE));
     }

@@ -20,10 +20,8 @@ pub fn measure(directory: &Path) -> anyhow::Result<()> {
     fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))?;
     let latencies = latencies?;
     let micros = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
-    println!(
-        "{}",
-        serde_json::json!({ "p50_us": micros(0.5), "p99_us": micros(0.99), "mean_us": latencies.mean() / 1e3 })
-    );
+    let mean_us = latencies.mean() / 1e3;
+    println!("{}", serde_json::json!({ "p50_us": micros(0.5), "p99_us": micros(0.99), "mean_us": mean_us }));
     Ok(())
 }
 

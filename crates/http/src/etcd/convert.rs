@@ -60,14 +60,10 @@ pub fn consistency(request: &RangeRequest) -> Consistency {
 
 pub fn key_value(KeyEntry { key, found }: KeyEntry) -> KeyValue {
     let kv::KeyValue { value, revisions } = found;
-    KeyValue {
-        key,
-        create_revision: revisions.create.cast_signed(),
-        mod_revision: revisions.modify.cast_signed(),
-        version: revisions.version.cast_signed(),
-        value,
-        lease: revisions.lease.cast_signed(),
-    }
+    let create_revision = revisions.create.cast_signed();
+    let mod_revision = revisions.modify.cast_signed();
+    let version = revisions.version.cast_signed();
+    KeyValue { key, create_revision, mod_revision, version, value, lease: revisions.lease.cast_signed() }
 }
 
 pub fn range_response(header: Option<ResponseHeader>, page: Page) -> RangeResponse {

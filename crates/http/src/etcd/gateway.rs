@@ -110,10 +110,8 @@ fn failure(
 
 /// Waits for the first line, so that an error in its place sets the HTTP status.
 async fn with_first_line(mut lines: Messages<Bytes>) -> Result<Reply, Status> {
-    Ok(match lines.try_next().await? {
-        Some(first) => Reply::Stream(stream::iter([Ok(first)]).chain(lines).boxed()),
-        None => Reply::Response(Bytes::new()),
-    })
+    let Some(first) = lines.try_next().await? else { return Ok(Reply::Response(Bytes::new())) };
+    Ok(Reply::Stream(stream::iter([Ok(first)]).chain(lines).boxed()))
 }
 
 /// Returns the last line of a stream that has failed.

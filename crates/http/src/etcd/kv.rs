@@ -97,10 +97,8 @@ impl Etcd {
 
     pub async fn txn(self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let blocks = txn::blocks(&request, self.api.limits.txn_ops_max)?;
-        let done = match txn::is_serializable(&request) {
-            true => self.kv().read_stale(blocks).await,
-            false => self.kv().transact(blocks, None).await,
-        };
+        let is_stale = txn::is_serializable(&request);
+        let done = if is_stale { self.kv().read_stale(blocks).await } else { self.kv().transact(blocks, None).await };
         let Revisioned { header, value } = done.map_err(error::of)?;
         Ok(TxnResponse { header: self.header(header), ..txn::response(&request, value, header) })
     }

@@ -368,11 +368,9 @@ impl Watch {
     }
 
     fn event(&self, event: kv::Event) -> Option<Event> {
-        let (kind, filter) = if event.after.is_some() {
-            (EventType::Put, FilterType::Noput)
-        } else {
-            (EventType::Delete, FilterType::Nodelete)
-        };
+        let is_put = event.after.is_some();
+        let (kind, filter) =
+            if is_put { (EventType::Put, FilterType::Noput) } else { (EventType::Delete, FilterType::Nodelete) };
         if self.options.filters.contains(&(filter as i32)) {
             return None;
         }

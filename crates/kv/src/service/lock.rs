@@ -189,11 +189,8 @@ impl Waiter {
         let key = queue_key(&name, lease);
         let attach = LeaseOption::Lease(lease);
         let put = |prev| Op::Put { key: key[..].into(), value: Some(value[..].into()), lease: attach, prev };
-        let block = Block {
-            when: vec![equals(&key, Operand::CreateRevision(0))],
-            then: vec![put(false)],
-            or_else: vec![put(true), Op::Get(holder_query(&name))],
-        };
+        let or_else = vec![put(true), Op::Get(holder_query(&name))];
+        let block = Block { when: vec![equals(&key, Operand::CreateRevision(0))], then: vec![put(false)], or_else };
         let Revisioned { header, value: result } = session.transact(vec![block], None).await?;
         let (create_revision, keeps_key) = match &result.results[..] {
             [OpResult::Put { prev: Some(previous) }, OpResult::Got(holder)] => {

@@ -109,10 +109,7 @@ impl<'a> Pipeline<'a> {
     /// Panics if the queue is not empty, because `operation` would overtake the queued ones.
     pub async fn run<T>(&mut self, operation: impl Future<Output = Result<T, Error>>) -> Result<T, PipelineError> {
         assert!(self.queue.is_empty(), "{} operations are still queued", self.queue.len());
-        match self.failure {
-            Some(failure) => Err(failure),
-            None => self.record(operation.await),
-        }
+        if let Some(failure) = self.failure { Err(failure) } else { self.record(operation.await) }
     }
 
     /// Runs the scripts with the numbers `0..count` in order, each atomically. They share commits.

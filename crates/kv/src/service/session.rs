@@ -118,21 +118,16 @@ impl<'a> Session<'a> {
 
     /// Runs a lookup on the local store. Writes wait until it returns.
     pub(super) fn read_local<T>(&self, read: impl FnOnce(Guarded<'_>) -> Result<T, ApplyError>) -> super::Result<T> {
-        self.service
-            .log
-            .read_stale(|state| Revisioned {
-                header: self.service.header(state),
-                value: read(Guarded { state, session: *self }),
-            })
-            .split()
+        let read = self.service.log.read_stale(|state| {
+            let header = self.service.header(state);
+            Revisioned { header, value: read(Guarded { state, session: *self }) }
+        });
+        read.split()
     }
 
     /// Runs a read of any size on the local store.
     pub(super) async fn read<T: Send + 'static>(&self, read: impl Read<T>) -> super::Result<T> {
-        match self.read_short(&read) {
-            Some(result) => result,
-            None => self.read_long(read).await,
-        }
+        if let Some(result) = self.read_short(&read) { result } else { self.read_long(read).await }
     }
 
     /// Runs a read under the store's lock. Returns `None` if it is too long for that, or if its result

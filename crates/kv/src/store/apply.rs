@@ -100,11 +100,8 @@ impl State {
             mark_reached("store: a retry gets its stored result");
             return first;
         }
-        let result = if self.stored_results.is_full() {
-            Err(ApplyError::TooManyResults)
-        } else {
-            self.run_recorded(context, command)
-        };
+        let is_full = self.stored_results.is_full();
+        let result = if is_full { Err(ApplyError::TooManyResults) } else { self.run_recorded(context, command) };
         let result = CommandResult { revision: self.revision, result };
         if !result.result.as_ref().is_err_and(ApplyError::is_temporary) {
             self.stored_results.keep(key, hash, command::to_bytes(&result), self.clock_millis);

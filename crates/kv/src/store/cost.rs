@@ -71,11 +71,8 @@ impl WorkLimit {
     /// Counts visited keys. Once it has failed, all later calls fail.
     pub fn visit(&self, keys: usize) -> Result<(), ApplyError> {
         self.keys.set(self.keys.get() + keys);
-        if self.keys.get() > self.max.keys {
-            Err(ApplyError::TooManyKeys { max: self.max.keys as u64 })
-        } else {
-            Ok(())
-        }
+        let max = self.max.keys;
+        if self.keys.get() > max { Err(ApplyError::TooManyKeys { max: max as u64 }) } else { Ok(()) }
     }
 
     /// Counts work that only the first use of something needs. Later uses of the same `id` count as

@@ -141,13 +141,10 @@ impl State {
                 let bytes = change.key.len() + versions[0] + versions[1];
                 work_limit.copy(bytes)?;
                 page_bytes += bytes;
-                changes.push(PastChange {
-                    revision,
-                    origin: chunk.origin(revision).clone(),
-                    key: Bytes::copy_from_slice(change.key),
-                    before: change.before.read(),
-                    after: change.after.read(),
-                });
+                let origin = chunk.origin(revision).clone();
+                let key = Bytes::copy_from_slice(change.key);
+                let (before, after) = (change.before.read(), change.after.read());
+                changes.push(PastChange { revision, origin, key, before, after });
             }
         }
         Ok(HistoryPage { changes, next: None })

@@ -366,11 +366,8 @@ impl Changes {
     pub fn tick(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
-            let failure = if waiting.is_in_doubt() {
-                ChangeFailure::Unknown
-            } else {
-                ChangeFailure::Rejected(Rejection::NoLeader)
-            };
+            let no_leader = ChangeFailure::Rejected(Rejection::NoLeader);
+            let failure = if waiting.is_in_doubt() { ChangeFailure::Unknown } else { no_leader };
             waiting.requester.reject(failure);
         }
         if core.is_leader() {
@@ -498,10 +495,8 @@ pub(super) fn remember(applied: &mut VecDeque<(RequestId, u64)>, change: &Logged
 
 /// Checks that a quorum of voters would be alive after a change.
 fn check_liveness(liveness_check: &mut LivenessCheck, change: &Change, core: &mut Core, now: u64) -> Liveness {
-    match voters_after(change, core.conf_state()) {
-        Some(voters) => liveness_check.poll(change, &voters, core, now, LIVENESS_TICKS),
-        None => Liveness::Majority,
-    }
+    let Some(voters) = voters_after(change, core.conf_state()) else { return Liveness::Majority };
+    liveness_check.poll(change, &voters, core, now, LIVENESS_TICKS)
 }
 
 impl Requester {

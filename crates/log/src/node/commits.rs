@@ -28,13 +28,8 @@ pub struct Commits<A> {
 impl<A> Commits<A> {
     /// `applied` is the index of the last entry that the service has applied.
     pub fn new(channel: CommitSender<A>, applied: u64) -> Self {
-        Commits {
-            channel,
-            batch: Vec::new(),
-            published: applied,
-            recovered: applied,
-            notifier: CommitNotifier::default(),
-        }
+        let notifier = CommitNotifier::default();
+        Commits { channel, batch: Vec::new(), published: applied, recovered: applied, notifier }
     }
 
     /// Returns the index of the last entry for the service, including the batch that is not sent yet.

@@ -154,13 +154,8 @@ impl Core {
 
     pub fn status(&self) -> CoreStatus {
         let raft = &self.raw.raft;
-        CoreStatus {
-            id: raft.id,
-            term: raft.term,
-            leader: raft.leader_id,
-            commit: raft.raft_log.committed,
-            last: raft.raft_log.last_index(),
-        }
+        let commit = raft.raft_log.committed;
+        CoreStatus { id: raft.id, term: raft.term, leader: raft.leader_id, commit, last: raft.raft_log.last_index() }
     }
 
     pub fn is_leader(&self) -> bool {
@@ -399,12 +394,10 @@ impl Core {
         if !self.is_leader() {
             return false;
         }
-        let next = raft
-            .prs()
-            .iter()
-            .filter(|(id, _)| **id != raft.id && is_up(**id) && raft.prs().conf().voters().contains(**id))
-            .max_by_key(|(id, progress)| (progress.matched, **id < self.last_successor, **id))
-            .map(|(id, _)| *id);
+        let is_candidate = |id: u64| id != raft.id && is_up(id) && raft.prs().conf().voters().contains(id);
+        let candidates = raft.prs().iter().filter(|(id, _)| is_candidate(**id));
+        let best = candidates.max_by_key(|(id, progress)| (progress.matched, **id < self.last_successor, **id));
+        let next = best.map(|(id, _)| *id);
         if let Some(next) = next {
             self.last_successor = next;
             self.raw.transfer_leader(next);

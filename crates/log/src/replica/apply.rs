@@ -86,14 +86,10 @@ impl<S: StateMachine> Applier<S> {
         let (changed, changes) = watch::channel(());
         let clock = Arc::<Clock>::default();
         clock.on_applied(0, state.last_entry_time());
-        let view = Arc::new(SharedState {
-            state: RwLock::new(state),
-            cluster_id: OnceLock::new(),
-            is_joining: AtomicBool::new(false),
-            changes,
-            clock,
-            checks: Arc::default(),
-        });
+        let state = RwLock::new(state);
+        let is_joining = AtomicBool::new(false);
+        let cluster_id = OnceLock::new();
+        let view = Arc::new(SharedState { state, cluster_id, is_joining, changes, clock, checks: Arc::default() });
         Applier { view, seen: Mutex::default(), changed }
     }
 

@@ -205,10 +205,8 @@ impl DataDir {
         };
         // An initial member has its cluster ID only in its log.
         let cluster_id = identity.as_ref().and_then(|identity| identity.cluster_id);
-        Ok((
-            identity.map(|identity| identity.directory_id),
-            cluster_id.or_else(|| self.salvage::<S>().ok()?.cluster_id()),
-        ))
+        let cluster_id = cluster_id.or_else(|| self.salvage::<S>().ok()?.cluster_id());
+        Ok((identity.map(|identity| identity.directory_id), cluster_id))
     }
 
     /// Makes room for [`DataDir::set_aside`]: appends `boot` to the name of an earlier copy.

@@ -36,14 +36,10 @@ pub struct Handle<S: StateMachine> {
 
 impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
-        Handle {
-            id: self.id,
-            requests: self.requests.clone(),
-            leadership: self.leadership.clone(),
-            view: self.view.clone(),
-            own_urls: self.own_urls.clone(),
-            tls: self.tls.clone(),
-        }
+        let requests = self.requests.clone();
+        let leadership = self.leadership.clone();
+        let own_urls = self.own_urls.clone();
+        Handle { id: self.id, requests, leadership, view: self.view.clone(), own_urls, tls: self.tls.clone() }
     }
 }
 

@@ -180,15 +180,8 @@ impl<S: StateMachine> Prepared<S> {
         let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
         let name = format!("member-{}", started.opened.identity.member);
         let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
-        Ok(Prepared {
-            options,
-            lock,
-            data_dir,
-            started,
-            environment,
-            profile,
-            raft_runtime: runtime::Handle::current(),
-        })
+        let raft_runtime = runtime::Handle::current();
+        Ok(Prepared { options, lock, data_dir, started, environment, profile, raft_runtime })
     }
 
     /// Returns the ID of this member, which the cluster may have chosen.

@@ -299,14 +299,10 @@ fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
 }
 
 fn real_dir(path: &Path) -> DataDir {
-    DataDir {
-        _lock: None,
-        disk: Arc::new(RealDisk),
-        path: path.to_owned(),
-        segment_bytes: SEGMENT_BYTES,
-        policy: Policy::default(),
-        metrics: Arc::default(),
-    }
+    let disk = Arc::new(RealDisk);
+    let path = path.to_owned();
+    let policy = Policy::default();
+    DataDir { _lock: None, disk, path, segment_bytes: SEGMENT_BYTES, policy, metrics: Arc::default() }
 }
 
 fn disk_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> wal::Error {

@@ -56,10 +56,7 @@ pub async fn exchange(
     loop {
         let idle = peer.idle.lock().pop();
         let is_new = idle.is_none();
-        let mut sender = match idle {
-            Some(sender) => sender,
-            None => open_connection(shared, peer).await?,
-        };
+        let mut sender = if let Some(sender) = idle { sender } else { open_connection(shared, peer).await? };
         let start = Instant::now();
         let attempt = timeout(IO_TIMEOUT, send(&mut sender, request)).await;
         match attempt.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(ForwardError::Unknown)? {

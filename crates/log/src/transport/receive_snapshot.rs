@@ -115,10 +115,8 @@ async fn read_file(
                 return Ok(());
             }
         }
-        chunk = match read_chunk(&mut body).await? {
-            Some(chunk) => chunk,
-            None => break,
-        };
+        let Some(next) = read_chunk(&mut body).await? else { break };
+        chunk = next;
     }
     send_block(&blocks, block).await?;
     Ok(())

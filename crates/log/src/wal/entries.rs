@@ -69,14 +69,9 @@ impl Entries {
     /// Read them before the log is compacted: a compaction removes the files of old entries.
     pub fn read(&self) -> Reader<'_> {
         let next_index = self.terms.first().unwrap_or(0);
-        Reader {
-            entries: self,
-            remaining: self.len(),
-            next_index,
-            segments: self.segments.clone(),
-            frame_reader: None,
-            buffered: VecDeque::new(),
-        }
+        let remaining = self.len();
+        let segments = self.segments.clone();
+        Reader { entries: self, remaining, next_index, segments, frame_reader: None, buffered: VecDeque::new() }
     }
 }
 
@@ -113,10 +108,7 @@ impl Reader<'_> {
                     return Ok(entry);
                 }
             }
-            let frame = match &mut self.frame_reader {
-                Some(frame_reader) => frame_reader.next()?,
-                None => None,
-            };
+            let frame = if let Some(reader) = &mut self.frame_reader { reader.next()? } else { None };
             if let Some(frame) = frame {
                 for record in record::records(frame.payload) {
                     if let Ok(Record::Entry(entry)) = record {

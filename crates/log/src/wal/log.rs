@@ -208,10 +208,8 @@ impl Wal {
     pub fn append(&mut self, batch: &[Append]) -> Result<(), Error> {
         self.run_or_stop(|wal| {
             wal.append_batch(batch)?;
-            match batch.iter().filter_map(|append| append.snapshot).next_back() {
-                Some(snapshot) => wal.free_segments(snapshot.index),
-                None => Ok(()),
-            }
+            let newest = batch.iter().filter_map(|append| append.snapshot).next_back();
+            newest.map_or(Ok(()), |snapshot| wal.free_segments(snapshot.index))
         })
     }
 

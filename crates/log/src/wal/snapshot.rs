@@ -273,10 +273,8 @@ impl Incoming {
     /// Verifies the file, and only then turns it into a snapshot. It is durable when this returns.
     pub fn finish(self) -> Result<Meta, Error> {
         if self.failed {
-            return Err(Error::IncomingCorrupt {
-                offset: self.unfinished.file.size_bytes(),
-                why: "it could not be written to the disk".to_owned(),
-            });
+            let offset = self.unfinished.file.size_bytes();
+            return Err(Error::IncomingCorrupt { offset, why: "it could not be written to the disk".to_owned() });
         }
         let Unfinished { snapshots, path, .. } = &self.unfinished;
         let file = snapshots.disk.open(path)?;

@@ -130,10 +130,7 @@ pub fn multi(client: &mut Client, _: &[Bytes]) -> Frame {
 }
 
 pub fn discard(client: &mut Client, _: &[Bytes]) -> Frame {
-    match client.take_transaction() {
-        Some(_) => Frame::OK,
-        None => Frame::error("DISCARD without MULTI"),
-    }
+    if client.take_transaction().is_some() { Frame::OK } else { Frame::error("DISCARD without MULTI") }
 }
 
 pub fn unwatch(client: &mut Client, _: &[Bytes]) -> Frame {

@@ -100,12 +100,8 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
     let others: Vec<_> = node.members.iter().filter(|member| member.id != node.id).filter_map(Endpoint::of).collect();
     let describe_master = |master: &Endpoint| {
         let quorum = node.members.iter().filter(|member| member.votes).count() / 2 + 1;
-        let numbers = [
-            ("config-epoch", node.term),
-            ("num-slaves", 0),
-            ("num-other-sentinels", others.len() as u64),
-            ("quorum", quorum as u64),
-        ];
+        let sentinels = ("num-other-sentinels", others.len() as u64);
+        let numbers = [("config-epoch", node.term), ("num-slaves", 0), sentinels, ("quorum", quorum as u64)];
         describe(Frame::Bulk(name.clone()), master, "master", &numbers)
     };
     Ok(match &kind.to_ascii_uppercase()[..] {
@@ -130,13 +126,10 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
 }
 
 fn describe(name: Frame, endpoint: &Endpoint, flags: &str, numbers: &[(&str, u64)]) -> Frame {
-    let facts = [
-        ("name", name),
-        ("ip", Frame::text(&endpoint.host)),
-        ("port", Frame::text(endpoint.port.to_string())),
-        ("runid", run_id(endpoint.id)),
-        ("flags", Frame::text(flags)),
-    ];
+    let ip = Frame::text(&endpoint.host);
+    let port = Frame::text(endpoint.port.to_string());
+    let facts =
+        [("name", name), ("ip", ip), ("port", port), ("runid", run_id(endpoint.id)), ("flags", Frame::text(flags))];
     let numbers = numbers.iter().map(|(name, number)| (*name, Frame::text(number.to_string())));
     Frame::Map(facts.into_iter().chain(numbers).map(|(name, value)| (Frame::text(name), value)).collect())
 }

@@ -93,10 +93,8 @@ pub fn keys(arguments: &[Bytes]) -> Parsed<'_> {
 
 /// Returns the result of a block's only read.
 fn page(result: TxnResult) -> Page {
-    match result.results.into_iter().next() {
-        Some(OpResult::Got(page)) => page,
-        _ => unreachable!("the operation reads"),
-    }
+    let Some(OpResult::Got(page)) = result.results.into_iter().next() else { unreachable!("the operation reads") };
+    page
 }
 
 pub fn dbsize(_: &[Bytes]) -> Parsed<'_> {

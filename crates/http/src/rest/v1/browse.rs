@@ -103,10 +103,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             }
             let name = &entry.key[prefix.len()..];
             let delimiter = name.iter().position(|byte| is_delimiter[usize::from(*byte)]);
-            let is_wanted = match delimiter {
-                Some(_) => wants_prefixes,
-                None => wants_kvs && is_match(&entry.key),
-            };
+            let is_wanted = if delimiter.is_some() { wants_prefixes } else { wants_kvs && is_match(&entry.key) };
             if is_wanted && (groups.len() + entries.len()) as u64 == limit {
                 break 'page (batch.header, true);
             }
@@ -148,13 +145,10 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         entry: fields::entry(&entry.key, &entry.found, wants_preview),
         preview: *preview,
     });
-    let page = Page {
-        count: count(&all)?,
-        remaining: if has_more { count(&from(&start))? } else { 0 },
-        prefixes,
-        kvs: kvs.collect(),
-        cursor: has_more.then(|| cursor::encode([], &start)),
-    };
+    let total = count(&all)?;
+    let remaining = if has_more { count(&from(&start))? } else { 0 };
+    let cursor = has_more.then(|| cursor::encode([], &start));
+    let page = Page { count: total, remaining, prefixes, kvs: kvs.collect(), cursor };
     Success::large_json(header, &page, request.client)
 }
 

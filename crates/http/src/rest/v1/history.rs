@@ -113,15 +113,8 @@ impl<'a> Change<'a> {
         };
         let time = Time(origin.unix_millis);
         let [after, prev] = [after, before].map(|found| found.as_ref().map(version));
-        Change {
-            revision: *revision,
-            time,
-            user: change.user(),
-            r#type: change.kind(),
-            key: fields::key(key),
-            after,
-            prev,
-        }
+        let key = fields::key(key);
+        Change { revision: *revision, time, user: change.user(), r#type: change.kind(), key, after, prev }
     }
 }
 

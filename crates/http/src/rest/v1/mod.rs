@@ -139,10 +139,7 @@ pub async fn respond(
             return at(header).problem(&rejection, !is_read(method), is_idempotent);
         }
     };
-    let builder = match etag {
-        Some(revision) => at(header).revision(revision),
-        None => at(header),
-    };
+    let builder = if let Some(revision) = etag { at(header).revision(revision) } else { at(header) };
     match content {
         Content::None => builder.empty(status),
         Content::Json(json) => builder.content(status, JSON, json),

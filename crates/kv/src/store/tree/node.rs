@@ -123,10 +123,8 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
         let (separator, upper) = match &mut self.slots {
             Slots::Leaf(leaf) => {
                 let leaf = Arc::make_mut(leaf);
-                let i = match is_last && is_after(leaf, key) {
-                    true => leaf.len(),
-                    false => find(leaf, key).expect_err("a key is added once"),
-                };
+                let appends = is_last && is_after(leaf, key);
+                let i = if appends { leaf.len() } else { find(leaf, key).expect_err("a key is added once") };
                 let upper = insert_or_split(leaf, i, entry, is_last)?;
                 let (len, summary) = (upper.len(), self.summary_of(&upper));
                 (upper[0].0.clone(), Node { slots: Slots::Leaf(Arc::new(upper)), len, summary })

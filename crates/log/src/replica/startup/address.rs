@@ -98,13 +98,11 @@ impl Startup {
             (None, Some(entry), _) => entry.urls.clone(),
             (None, None, _) if !self.members.is_empty() => {
                 let (name, list) = (&machine.host_name, format_members(&self.members));
-                return wait(
-                    Address,
-                    format!(
-                        "no entry of {list} matches the host name {name} or an address of this machine; correct the \
-                         list, or set the member ID"
-                    ),
+                let why = format!(
+                    "no entry of {list} matches the host name {name} or an address of this machine; correct the \
+                     list, or set the member ID"
                 );
+                return wait(Address, why);
             }
             (None, None, _) if self.join.is_none() => vec![PeerUrl::default()],
             (None, None, Some(routed)) => vec![routed.clone()],

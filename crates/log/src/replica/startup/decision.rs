@@ -81,14 +81,12 @@ impl Startup {
     pub(super) fn check_restored(&self, own_urls: &[PeerUrl], survey: &Survey) -> Result<(), Blocked> {
         let seeds = self.seeds();
         if let Some((url, _)) = survey.claims(&seeds, own_urls).next() {
-            return wait(
-                OtherCluster,
-                format!(
-                    "this member was restored, but {url} belongs to a working cluster, which may have newer data. To \
-                     join that cluster, move this data directory aside and start again. If that cluster is obsolete, \
-                     stop its members"
-                ),
+            let why = format!(
+                "this member was restored, but {url} belongs to a working cluster, which may have newer data. To \
+                 join that cluster, move this data directory aside and start again. If that cluster is obsolete, \
+                 stop its members"
             );
+            return wait(OtherCluster, why);
         }
         // Without a list, only its inbound peers reveal such a cluster.
         if seeds.iter().all(|url| own_urls.contains(url))
@@ -133,10 +131,8 @@ impl Startup {
         let Some((url, view)) = self.find_cluster(directory, survey)? else {
             return wait(OwnCluster, format!("{marked}. No other member responds. {recover}"));
         };
-        let by_directory = view
-            .members
-            .iter()
-            .find(|member| view.directories.get(&member.id).copied().is_some_and(|id| Some(id) == old.directory_id));
+        let has_old_directory = |id: u64| view.directories.get(&id).is_some_and(|id| Some(*id) == old.directory_id);
+        let by_directory = view.members.iter().find(|member| has_old_directory(member.id));
         let listed = by_directory.or(view.member_at(&own.urls).filter(|_| view.cluster_id == old.cluster_id));
         old.listed_by = listed.and(view.cluster_id).or(old.listed_by);
         let evicted =
@@ -146,13 +142,11 @@ impl Startup {
         // Without automatic rejoining, the operator admits a member by removing its old ID.
         let is_admitted = self.rejoins_manually && old.cluster_id == view.cluster_id;
         if old.listed_by != view.cluster_id && evicted.is_none() && !is_admitted {
-            return wait(
-                OwnCluster,
-                format!(
-                    "{marked}. The cluster of {url} does not list this member; to join it, move the data directory \
-                     aside and start again"
-                ),
+            let why = format!(
+                "{marked}. The cluster of {url} does not list this member; to join it, move the data directory \
+                 aside and start again"
             );
+            return wait(OwnCluster, why);
         }
         if let Some(obstacle) = &old.obstacle {
             return wait(Operator, format!("{marked}. {obstacle}"));
@@ -190,10 +184,8 @@ impl Startup {
         let mut seeds = survey.views().filter(|(url, view)| trusted.contains(url) && view.cluster_id.is_some());
         let Some((url, first)) = seeds.next() else { return Ok(None) };
         if let Some((other, _)) = seeds.find(|(_, other)| other.cluster_id != first.cluster_id) {
-            return wait(
-                OwnCluster,
-                format!("{url} and {other} belong to different clusters; stop the members of the obsolete one"),
-            );
+            let why = format!("{url} and {other} belong to different clusters; stop the members of the obsolete one");
+            return wait(OwnCluster, why);
         }
         Ok(survey.views().filter(|(_, view)| view.cluster_id == first.cluster_id).max_by_key(|(_, view)| rank(view)))
     }
@@ -245,14 +237,12 @@ impl Startup {
         survey: &Survey,
     ) -> Result<Step, Blocked> {
         if !self.belongs_to(own, directory_id, view, survey) {
-            return wait(
-                OwnCluster,
-                format!(
-                    "{url} belongs to a cluster of {}, and the member list does not name a majority of its voters. \
-                     Correct the list, or add --join to join that cluster",
-                    format_members(&view.members)
-                ),
+            let why = format!(
+                "{url} belongs to a cluster of {}, and the member list does not name a majority of its voters. \
+                 Correct the list, or add --join to join that cluster",
+                format_members(&view.members)
             );
+            return wait(OwnCluster, why);
         }
         let views = Vec::from_iter(survey.views().filter(|(_, other)| other.cluster_id == view.cluster_id));
         if format < view.command_format {
@@ -293,31 +283,25 @@ impl Startup {
     /// Checks that this machine may replace member `id`, which the log lists at its address.
     fn check_replacement(&self, own: &Member, id: u64, has_responded: bool) -> Result<(), Blocked> {
         if has_responded {
-            return wait(
-                FreeUrl,
-                format!("member {id} has moved away from this address, but the log does not say so yet"),
-            );
+            let why = format!("member {id} has moved away from this address, but the log does not say so yet");
+            return wait(FreeUrl, why);
         }
         // A port that happened to be free does not show that its member has lost its data.
         if self.join.is_some() && self.members.is_empty() && self.advertise.is_none() && own.urls[0].is_loopback() {
-            return wait(
-                FreeUrl,
-                format!(
-                    "{} belongs to member {id}; to replace that member, pass this URL in --advertise-peer. Otherwise, \
-                     pass one with another port",
-                    own.urls[0]
-                ),
+            let why = format!(
+                "{} belongs to member {id}; to replace that member, pass this URL in --advertise-peer. Otherwise, \
+                 pass one with another port",
+                own.urls[0]
             );
+            return wait(FreeUrl, why);
         }
         if self.rejoins_manually {
-            return wait(
-                Operator,
-                format!(
-                    "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, \
-                     mount it and start again. To admit this machine under a new ID, run `raftkv member remove {id}` \
-                     at another member"
-                ),
+            let why = format!(
+                "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, \
+                 mount it and start again. To admit this machine under a new ID, run `raftkv member remove {id}` \
+                 at another member"
             );
+            return wait(Operator, why);
         }
         Ok(())
     }
@@ -355,21 +339,17 @@ impl Startup {
                 Err(error) => return wait(PeerWithData, format!("a peer may have data: {error}")),
                 Ok(Report::Loading { .. }) => return wait(PeerWithData, format!("{url} is loading its data")),
                 Ok(Report::Member(view)) if view.cluster_id.is_some() => {
-                    return wait(
-                        PeerWithData,
-                        format!(
-                            "{url} belongs to an existing cluster; add it to the member list to join that cluster, or \
-                             stop it and use a new data directory if the cluster is obsolete"
-                        ),
+                    let why = format!(
+                        "{url} belongs to an existing cluster; add it to the member list to join that cluster, or \
+                         stop it and use a new data directory if the cluster is obsolete"
                     );
+                    return wait(PeerWithData, why);
                 }
                 Ok(Report::Member(view))
                     if view.directories.get(&own.id).is_some_and(|id| *id != directory.directory_id) =>
                 {
-                    return wait(
-                        PeerWithData,
-                        format!("{url} knows member {} by another data directory, and has no leader yet", own.id),
-                    );
+                    let why = format!("{url} knows member {} by another data directory, and has no leader yet", own.id);
+                    return wait(PeerWithData, why);
                 }
                 Ok(Report::Member(view)) => &view.initial_members,
                 Ok(Report::Empty(other)) => {
@@ -379,21 +359,17 @@ impl Startup {
             };
             if *their_list != listed && self.seeds().contains(url) {
                 let [theirs, ours] = [their_list, &listed].map(|list| format_members(list));
-                return wait(
-                    InitialMembers,
-                    format!(
-                        "{url} was started with the members [{theirs}], and this member with [{ours}]; give all \
-                         members the same list, in the same order"
-                    ),
+                let why = format!(
+                    "{url} was started with the members [{theirs}], and this member with [{ours}]; give all \
+                     members the same list, in the same order"
                 );
+                return wait(InitialMembers, why);
             }
         }
         let is_up = |url: &PeerUrl| own.urls.contains(url) || survey.responses.get(url).is_some_and(Result::is_ok);
         if let Some(url) = empty.iter().flat_map(|empty| &empty.former_peers).find(|url| !is_up(url)) {
-            return wait(
-                PeerWithData,
-                format!("{url} has data and is unreachable; start it, or restart this member if it is obsolete"),
-            );
+            let why = format!("{url} has data and is unreachable; start it, or restart this member if it is obsolete");
+            return wait(PeerWithData, why);
         }
         if empty.iter().any(|empty| empty.has_seen_cluster) {
             return wait(
@@ -411,10 +387,9 @@ impl Startup {
         let needed = if self.id.is_some() { listed.len() / 2 + 1 } else { listed.len() };
         if listed.iter().filter(|entry| entry.id == own.id || entry.urls.iter().any(is_up)).count() < needed {
             let (count, found) = (listed.len(), survey.describe(&self.seeds()));
-            return wait(
-                InitialMembers,
-                format!("a new cluster needs {needed} of its {count} members to be reachable and empty ({found})"),
-            );
+            let why =
+                format!("a new cluster needs {needed} of its {count} members to be reachable and empty ({found})");
+            return wait(InitialMembers, why);
         }
         if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
             return wait(PeerWithData, "listening for members of an existing cluster before bootstrapping a new one");

@@ -161,10 +161,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             Some(marked) if marked.mark == Mark::UnfinishedSetAside => self.data_dir.set_aside()?,
             _ => {}
         }
-        match self.load().await? {
-            Some(opened) => self.resume(opened).await,
-            None => self.create().await,
-        }
+        if let Some(opened) = self.load().await? { self.resume(opened).await } else { self.create().await }
     }
 
     /// Replays the log, and reports that to the peers meanwhile. Returns `None` if the directory
@@ -258,9 +255,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         let Opener { flags, data_dir, environment, .. } = *self;
         let mut found = None;
         // Nothing is written before the port is bound, so that a port conflict leaves no files.
-        environment
-            .listen(&self.identify(&mut found).await?.urls, Report::Loading { directory_id: 0, boot: 0 })
-            .await?;
+        let loading = Report::Loading { directory_id: 0, boot: 0 };
+        environment.listen(&self.identify(&mut found).await?.urls, loading).await?;
         let mut identity = data_dir.provisional_identity(None)?;
         let mut has_seen_cluster = identity.cluster_id.is_some() || data_dir.has_set_aside()?;
         loop {

@@ -55,10 +55,8 @@ impl Transfers {
     /// Returns the progress of the snapshot that is being sent, or else received.
     pub fn progress(&self) -> Option<SnapshotProgress> {
         if let Some(meter) = self.sending.lock().upgrade() {
-            return Some(SnapshotProgress::Sending {
-                sent_bytes: meter.done_bytes(),
-                total_bytes: meter.total_bytes(),
-            });
+            let sent_bytes = meter.done_bytes();
+            return Some(SnapshotProgress::Sending { sent_bytes, total_bytes: meter.total_bytes() });
         }
         let meter = self.receiving.lock().upgrade()?;
         Some(SnapshotProgress::Receiving { received_bytes: meter.done_bytes(), total_bytes: meter.total_bytes() })

@@ -100,10 +100,8 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     if matches!(ended, Ended::Broken(_)) || matches!(ended, Ended::Rejected(rejection) if rejection.is_from_peer()) {
         return ended;
     }
-    match peer.spare.take() {
-        Some(spare) => open_and_read(shared, peer, spare, Route::Reverse).await,
-        None => ended,
-    }
+    let Some(spare) = peer.spare.take() else { return ended };
+    open_and_read(shared, peer, spare, Route::Reverse).await
 }
 
 async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: Route) -> Ended {

@@ -40,14 +40,9 @@ impl MessageStream {
     /// Cancelling `connection` closes the connection that carries the stream.
     pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Self {
         let generation = peer.outbox.attach(connection);
-        MessageStream {
-            shared,
-            peer,
-            generation,
-            buffer: BytesMut::with_capacity(BLOCK_BYTES),
-            last_write: Instant::now(),
-            keep_alive: Box::pin(sleep(KEEP_ALIVE_INTERVAL)),
-        }
+        let buffer = BytesMut::with_capacity(BLOCK_BYTES);
+        let keep_alive = Box::pin(sleep(KEEP_ALIVE_INTERVAL));
+        MessageStream { shared, peer, generation, buffer, last_write: Instant::now(), keep_alive }
     }
 }
 

@@ -91,10 +91,8 @@ impl LogThread {
             if bytes >= BATCH_BYTES_MAX.get() {
                 return (bytes, None);
             }
-            match self.queue.try_recv() {
-                Ok(queued) => work = queued,
-                Err(_) => return (bytes, None),
-            }
+            let Ok(queued) = self.queue.try_recv() else { return (bytes, None) };
+            work = queued;
         }
     }
 
