@@ -192,7 +192,9 @@ fn signal_ends_each_command() {
                 let process = spawn(&mut command);
                 let _connection = wait_for(line, || silent.accept().ok());
                 let status = terminate(line, process);
-                assert!(status.signal().is_some(), "{line}: {status}");
+                // The benchmark catches the signal to delete its keys, and then fails.
+                let has_cleaned_up = line.starts_with("bench") && status.code() == Some(1);
+                assert!(status.signal().is_some() || has_cleaned_up, "{line}: {status}");
             }
             // These never wait, so they may finish before the signal arrives.
             Nothing => assert_ne!(terminate(line, spawn(&mut command)).code(), Some(101), "{line} panics"),
