@@ -171,10 +171,10 @@ pub async fn check_recovery(world: &Shared, keys: u64) {
             lock(world).oracle.fail(format!("the cluster does not recover after the faults: {last_error}"));
             return;
         }
-        // With a constant pause, each attempt could find one of the leader's ticks in flight.
-        run_until(world, now + 500 + (now - began) / 30_000 * 370).await;
+        run_until(world, now + 500).await;
         let now = lock(world).now();
-        let task = tokio::spawn(try_all_members(world.clone(), keys));
+        let is_late = now - began > RECOVERY_MILLIS_MAX / 2;
+        let task = tokio::spawn(try_all_members(world.clone(), keys, is_late));
         run_while(world, 50, |world| !task.is_finished() && world.now() < now + 2 * RECOVERY_MILLIS_MAX).await;
         if !task.is_finished() {
             lock(world).oracle.fail("a request after the faults gets no response".to_owned());
@@ -190,7 +190,7 @@ pub async fn check_recovery(world: &Shared, keys: u64) {
 
 /// Writes and reads at every member. Then checks that all have applied the same entries, emptied
 /// their queues, and deleted obsolete files.
-async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
+async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), String> {
     let expected: Vec<u64> = faults::expected(&lock(&world)).into_iter().collect();
     // A member whose removal has failed may be down, and still holds back the new format.
     let voters = lock(&world).oracle.voters().clone();
@@ -221,6 +221,11 @@ async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
                 .await
                 .map_err(|error| format!("host {id} rejects a read: {error}"))?;
         }
+    }
+    // The leader writes a tick 5 s after the last write. If the reads take just as long, every
+    // attempt finds that tick in flight. So late attempts look at another moment.
+    if is_late {
+        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     }
     let mut members: Option<Vec<(Member, bool, Profile)>> = None;
     for id in &expected {
