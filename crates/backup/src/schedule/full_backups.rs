@@ -155,8 +155,8 @@ impl FullBackups<'_> {
         }
     }
 
-    /// Returns the `newest` backup if no new one is needed: it is recorded, there is no gap,
-    /// the public keys are the same, and it is from this interval or the store has not changed.
+    /// Returns the `newest` backup if no new one is needed. It must be recorded, have the current
+    /// public keys, and have no gap after it. If the store has changed, it must be from this interval.
     async fn reuse(&self, target: &Target, newest: Option<Name>) -> Result<Option<Success>, Error> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
