@@ -225,7 +225,7 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
     // The leader writes a tick 5 s after the last write. If the reads take just as long, every
     // attempt finds that tick in flight. So late attempts look at another moment.
     if is_late {
-        tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
     }
     let mut members: Option<Vec<(Member, bool, Profile)>> = None;
     for id in &expected {
