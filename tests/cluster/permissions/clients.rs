@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use prost::Message;
@@ -192,7 +193,9 @@ impl Stream {
     /// Reads up to and including `text`.
     pub fn until(&mut self, text: &str) -> String {
         let (mut read, mut byte) = (Vec::new(), [0]);
+        let began = Instant::now();
         while !read.ends_with(text.as_bytes()) {
+            assert!(began.elapsed() < DEADLINE, "no {text:?} in {}", String::from_utf8_lossy(&read));
             let outcome = self.socket.read_exact(&mut byte);
             assert!(outcome.is_ok(), "{outcome:?} before {text:?}: {}", String::from_utf8_lossy(&read));
             read.extend(byte);
