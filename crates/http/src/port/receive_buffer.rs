@@ -12,11 +12,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Buf;
+
 use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 
 // RFC 9113, §3.4 and §4.1.
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
+const STREAM_ID_MASK: u32 = u32::MAX >> 1;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
@@ -47,11 +50,14 @@ pub struct ReceiveBuffer {
     head: Vec<u8>,
     /// The bytes before that head.
     skipped_bytes: usize,
+    /// The highest stream ID that has had headers. Further headers up to it are trailers.
+    last_stream: u32,
 }
 
 impl ReceiveBuffer {
     pub fn new(consumption: Arc<Consumption>) -> Self {
-        ReceiveBuffer { consumption, received_bytes: 0, batch_bytes: 0, head: Vec::new(), skipped_bytes: PREFACE_BYTES }
+        let (head, skipped_bytes) = (Vec::new(), PREFACE_BYTES);
+        ReceiveBuffer { consumption, received_bytes: 0, batch_bytes: 0, head, skipped_bytes, last_stream: 0 }
     }
 
     /// Returns whether the next byte belongs to the next batch.
@@ -72,23 +78,29 @@ impl ReceiveBuffer {
             let (head, payload) = rest.split_at(rest.len().min(FRAME_HEAD_BYTES - self.head.len()));
             self.head.extend_from_slice(head);
             rest = payload;
-            if let [a, b, c, kind, _, _, _, _, _] = self.head[..] {
-                self.begin_frame(kind, u32::from_be_bytes([0, a, b, c]) as usize);
+            if self.head.len() == FRAME_HEAD_BYTES {
+                self.begin_frame();
             }
         }
         self.received_bytes += bytes.len() - rest.len();
         bytes.len() - rest.len()
     }
 
-    fn begin_frame(&mut self, kind: u8, length: usize) {
+    fn begin_frame(&mut self) {
+        let mut head = &self.head[..];
+        let (length, kind, _flags) = (head.get_uint(3) as usize, head.get_u8(), head.get_u8());
+        let stream = head.get_u32() & STREAM_ID_MASK;
         self.head.clear();
         self.skipped_bytes = length;
-        self.received_bytes += if kind == DATA { FRAME_OVERHEAD_BYTES - FRAME_HEAD_BYTES } else { 0 };
-        self.batch_bytes += match kind {
-            // With HPACK, each byte may be a header.
-            HEADERS | CONTINUATION => stream_bytes(length),
-            _ => FRAME_OVERHEAD_BYTES + length,
-        };
+        if matches!(kind, HEADERS | CONTINUATION) {
+            // With HPACK, each byte may be a header. A request has its own charge, but trailers do not.
+            self.batch_bytes += stream_bytes(length);
+            self.received_bytes += if stream <= self.last_stream { stream_bytes(length) } else { 0 };
+            self.last_stream = self.last_stream.max(stream);
+        } else {
+            self.batch_bytes += FRAME_OVERHEAD_BYTES + length;
+            self.received_bytes += if kind == DATA { FRAME_OVERHEAD_BYTES - FRAME_HEAD_BYTES } else { 0 };
+        }
     }
 
     /// Updates the charge. Call it after h2 has handed out the new requests.
@@ -113,6 +125,19 @@ mod tests {
             let input = [vec![0; PREFACE_BYTES], frame.repeat(200)].concat();
             let mut buffer = ReceiveBuffer::new(Consumption::new(&Budget::unlimited().open()));
             assert_eq!(buffer.receive(&input, room_bytes), PREFACE_BYTES + frames * frame.len());
+        }
+    }
+
+    #[test]
+    fn trailers_are_charged_at_their_decoded_size() {
+        let headers = |stream| [vec![0, 0, 200, HEADERS, 4, 0, 0, 0, stream], vec![0xbe; 200]].concat();
+        for (second_stream, decoded_bytes) in [(3, 0), (1, 200 * HEADER_BYTES)] {
+            let input = [vec![0; PREFACE_BYTES], headers(1), headers(second_stream)].concat();
+            let mut buffer = ReceiveBuffer::new(Consumption::new(&Budget::unlimited().open()));
+            buffer.consumption.paused_bodies.store(1, Relaxed);
+            buffer.receive(&input, usize::MAX);
+            buffer.update();
+            assert_eq!(buffer.consumption.charge.lock().bytes(), input.len() + decoded_bytes);
         }
     }
 
