@@ -19,9 +19,9 @@ use hyper::http::request::Parts;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use raftkv_api::{Api, Limits};
-use raftkv_net::{Account, AuthorityFilter, Charge, Connection, ConnectionRejection};
+use raftkv_net::{Account, Charge, Connection, ConnectionRejection};
 use tokio::time::{Instant, interval_at, timeout};
 use tonic::Status;
 use tracing::debug;
@@ -33,7 +33,7 @@ use crate::client::Client;
 use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::error::{ApiError, X_ERROR_CODE};
 use crate::etcd::{self, gateway, grpc};
-use crate::request_body::{Consumption, RequestBody};
+use crate::request_body::RequestBody;
 use crate::response::ResponseBuilder;
 use crate::rest::SharedEvents;
 
@@ -80,7 +80,8 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
     let limits = &client.api.limits;
     // The events for a paused watcher may fill the socket. `Activity` times the other responses.
     connection.set_write_timeout(limits.pause_timeout);
-    let (activity, consumption) = (Arc::<Activity>::default(), Consumption::new(connection.account()));
+    let socket = Socket::new(connection);
+    let (activity, consumption) = (Arc::<Activity>::default(), socket.consumption());
     let service = service_fn(|request: Request<Incoming>| {
         let (client, events) = (client.clone(), events.clone());
         let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));
@@ -106,9 +107,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
             Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
         })
     });
-    let socket = Socket::new(connection, consumption.clone());
-    let filtered = tokio::io::join(AuthorityFilter::new(socket.clone()), socket.clone());
-    let mut served = pin!(builder(limits).serve_connection(TokioIo::new(filtered), service));
+    let mut served = pin!(builder(limits).serve_connection(socket.io(), service));
     let every = |time| interval_at(Instant::now() + time, time);
     let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
     let mut is_closing = false;
@@ -172,7 +171,8 @@ async fn drive(
 /// Rejects all requests on a connection, then closes it.
 pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionRejection) {
     let account = connection.account().clone();
-    let (activity, consumption) = (Arc::<Activity>::default(), Consumption::new(connection.account()));
+    let socket = Socket::new(connection);
+    let (activity, consumption) = (Arc::<Activity>::default(), socket.consumption());
     let service = service_fn(|request: Request<Incoming>| {
         let api = api.clone();
         let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));
@@ -195,9 +195,7 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
         }
     });
     let _charge = account.charge(CONNECTION_BYTES);
-    let socket = Socket::new(connection, consumption.clone());
-    let filtered = tokio::io::join(AuthorityFilter::new(socket.clone()), socket.clone());
-    let served = pin!(builder(&api.limits).serve_connection(TokioIo::new(filtered), service));
+    let served = pin!(builder(&api.limits).serve_connection(socket.io(), service));
     if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, drive(served, &socket, &activity)).await {
         debug!(%error, "rejected client connection failed");
     }

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raftkv_net::{Charge, Connection};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use raftkv_net::{AuthorityFilter, Charge, Connection};
+use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 
 use super::receive_buffer::ReceiveBuffer;
 use crate::request_body::Consumption;
@@ -52,11 +53,21 @@ impl Progress {
 }
 
 impl Socket {
-    pub fn new(connection: Connection, consumption: Arc<Consumption>) -> Self {
-        let received = ReceiveBuffer::new(consumption);
+    pub fn new(connection: Connection) -> Self {
+        let received = ReceiveBuffer::new(connection.account());
         let blocked = connection.account().charge(0);
         let shared = Shared { connection, received, unsent: BytesMut::new(), blocked, progress: Progress::default() };
         Socket(Arc::new(Mutex::new(shared)))
+    }
+
+    /// Returns what the request bodies of this connection must report to.
+    pub fn consumption(&self) -> Arc<Consumption> {
+        self.0.lock().received.consumption.clone()
+    }
+
+    /// Returns the stream for hyper.
+    pub fn io(&self) -> TokioIo<Join<AuthorityFilter<Socket>, Socket>> {
+        TokioIo::new(tokio::io::join(AuthorityFilter::new(self.clone()), self.clone()))
     }
 
     /// Charges what h2 has received, writes the buffered bytes, and starts the next batch.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Buf;
+use raftkv_net::{Account, Charge};
 
 use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 
@@ -41,7 +42,7 @@ pub fn stream_bytes(headers: usize) -> usize {
 
 /// An upper bound on the memory of the frames in h2.
 pub struct ReceiveBuffer {
-    consumption: Arc<Consumption>,
+    pub consumption: Arc<Consumption>,
     /// The memory of what has arrived since the last [`ReceiveBuffer::update`].
     received_bytes: usize,
     /// The most that the frames of the current batch take once they are decoded.
@@ -52,12 +53,24 @@ pub struct ReceiveBuffer {
     skipped_bytes: usize,
     /// The highest stream ID that has had headers. Further headers up to it are trailers.
     last_stream: u32,
+    /// The DATA frames since the last [`ReceiveBuffer::update`].
+    data_frames: usize,
+    /// Covers h2's table of frames. It holds a whole batch at once, and never shrinks.
+    frame_table: Charge,
 }
 
 impl ReceiveBuffer {
-    pub fn new(consumption: Arc<Consumption>) -> Self {
-        let (head, skipped_bytes) = (Vec::new(), PREFACE_BYTES);
-        ReceiveBuffer { consumption, received_bytes: 0, batch_bytes: 0, head, skipped_bytes, last_stream: 0 }
+    pub fn new(account: &Account) -> Self {
+        ReceiveBuffer {
+            consumption: Consumption::new(account),
+            received_bytes: 0,
+            batch_bytes: 0,
+            head: Vec::new(),
+            skipped_bytes: PREFACE_BYTES,
+            last_stream: 0,
+            data_frames: 0,
+            frame_table: account.charge(0),
+        }
     }
 
     /// Returns whether the next byte belongs to the next batch.
@@ -99,14 +112,16 @@ impl ReceiveBuffer {
             self.last_stream = self.last_stream.max(stream);
         } else {
             self.batch_bytes += FRAME_OVERHEAD_BYTES + length;
-            self.received_bytes += if kind == DATA { FRAME_OVERHEAD_BYTES - FRAME_HEAD_BYTES } else { 0 };
+            self.data_frames += usize::from(kind == DATA);
         }
     }
 
     /// Updates the charge. Call it after h2 has handed out the new requests.
     pub fn update(&mut self) {
+        let table_bytes = std::mem::take(&mut self.data_frames) * (FRAME_OVERHEAD_BYTES - FRAME_HEAD_BYTES);
+        self.frame_table.resize(table_bytes.max(self.frame_table.bytes()));
         let mut charge = self.consumption.charge.lock();
-        let bytes = charge.bytes() + std::mem::take(&mut self.received_bytes);
+        let bytes = charge.bytes() + table_bytes + std::mem::take(&mut self.received_bytes);
         let bytes = bytes.saturating_sub(self.consumption.bytes.swap(0, Relaxed));
         charge.resize(if self.consumption.paused_bodies.load(Relaxed) == 0 { 0 } else { bytes });
     }
@@ -123,7 +138,7 @@ mod tests {
         for (length, room_bytes, frames) in [(3, 0, 2), (3, 80 << 10, 10), (3, usize::MAX, 128), (255, 80 << 10, 3)] {
             let frame = [vec![0, 0, length, HEADERS, 5, 0, 0, 0, 1], vec![0xbe; length.into()]].concat();
             let input = [vec![0; PREFACE_BYTES], frame.repeat(200)].concat();
-            let mut buffer = ReceiveBuffer::new(Consumption::new(&Budget::unlimited().open()));
+            let mut buffer = ReceiveBuffer::new(&Budget::unlimited().open());
             assert_eq!(buffer.receive(&input, room_bytes), PREFACE_BYTES + frames * frame.len());
         }
     }
@@ -133,7 +148,7 @@ mod tests {
         let headers = |stream| [vec![0, 0, 200, HEADERS, 4, 0, 0, 0, stream], vec![0xbe; 200]].concat();
         for (second_stream, decoded_bytes) in [(3, 0), (1, 200 * HEADER_BYTES)] {
             let input = [vec![0; PREFACE_BYTES], headers(1), headers(second_stream)].concat();
-            let mut buffer = ReceiveBuffer::new(Consumption::new(&Budget::unlimited().open()));
+            let mut buffer = ReceiveBuffer::new(&Budget::unlimited().open());
             buffer.consumption.paused_bodies.store(1, Relaxed);
             buffer.receive(&input, usize::MAX);
             buffer.update();
@@ -142,11 +157,22 @@ mod tests {
     }
 
     #[test]
+    fn burst_of_tiny_frames_stays_charged() {
+        let account = Budget::unlimited().open();
+        let mut buffer = ReceiveBuffer::new(&account);
+        buffer.receive(&[vec![0; PREFACE_BYTES], b"\0\0\x01\0\0\0\0\0\x01a".repeat(1000)].concat(), usize::MAX);
+        for _ in 0..2 {
+            buffer.update();
+            assert!(account.bytes() > 300_000, "{}", account.bytes());
+        }
+    }
+
+    #[test]
     fn frames_are_counted_however_they_arrive() {
         let (data, ping) = (b"\0\0\x02\0\0\0\0\0\x01ab", b"\0\0\x08\x06\0\0\0\0\0\0\0\0\0\0\0\0\0");
         let input = [&[0; PREFACE_BYTES][..], data, ping, data].concat();
         for size in 1..=input.len() {
-            let mut buffer = ReceiveBuffer::new(Consumption::new(&Budget::unlimited().open()));
+            let mut buffer = ReceiveBuffer::new(&Budget::unlimited().open());
             buffer.consumption.paused_bodies.store(1, Relaxed);
             input.chunks(size).for_each(|chunk| assert_eq!(buffer.receive(chunk, 0), chunk.len()));
             buffer.update();
