@@ -28,7 +28,7 @@ const CLIENT_BYTES_MAX: u64 = 1 << 30;
 const TIGHT_BYTES_MAX: u64 = 2 << 30;
 
 /// Connections are closed once the free memory is less than the limit divided by this.
-const HEADROOM_DIVISOR: u64 = 10;
+pub const HEADROOM_DIVISOR: u64 = 10;
 
 /// Eviction stops at this total weight, so that probes and deletions work while the store or a
 /// snapshot takes all memory.

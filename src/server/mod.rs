@@ -119,6 +119,8 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     let service = Service::new(id, log, config.max_value_bytes as usize)
         .quota(shares.quota_bytes)
         .history(shares.history_bytes)
+        // A hash takes its memory faster than closing connections can free it.
+        .password_hashing(shares.memory_bytes / memory::HEADROOM_DIVISOR)
         // With --allow-plain, the operator is securing a running cluster, and enables authentication later.
         .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
     let background = service.clone();

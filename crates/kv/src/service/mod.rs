@@ -171,7 +171,7 @@ impl Service {
             quota,
             history_bytes_max: HISTORY_BYTES_MIN.get(),
             claims,
-            logins: Logins::new(),
+            logins: Logins::new(u64::MAX),
             may_bootstrap_auth: Arc::default(),
             audit: Arc::default(),
             peer_reports: Arc::default(),
@@ -191,6 +191,11 @@ impl Service {
     /// Proposes this limit for the history while this member leads.
     pub fn history(self, bytes_max: u64) -> Self {
         Service { history_bytes_max: bytes_max, ..self }
+    }
+
+    /// Limits the memory of concurrent password hashes. Each takes 19 MiB, and one can always run.
+    pub fn password_hashing(self, bytes_max: u64) -> Self {
+        Service { logins: Logins::new(bytes_max), ..self }
     }
 
     /// Sets whether a new cluster starts with authentication on, and with `root` without a password.

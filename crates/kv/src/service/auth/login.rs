@@ -59,8 +59,8 @@ impl fmt::Debug for Logins {
 }
 
 impl Logins {
-    pub fn new() -> Arc<Self> {
-        Arc::new(Logins { passwords: Passwords::new(), tokens: Mutex::default(), revoked: Notify::new() })
+    pub fn new(hashing_bytes: u64) -> Arc<Self> {
+        Arc::new(Logins { passwords: Passwords::new(hashing_bytes), tokens: Mutex::default(), revoked: Notify::new() })
     }
 
     /// Wakes the idle streams whose login may have ended. Busy ones check it with each message.

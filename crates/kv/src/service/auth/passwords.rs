@@ -32,7 +32,8 @@ use crate::command::PasswordHash;
 use crate::service::Error;
 use crate::service::{AuditEvent, AuditOutcome, Session};
 
-const CONCURRENT_HASHES_MAX: usize = 2;
+const HASH_BYTES: u64 = argon2::Params::DEFAULT_M_COST as u64 * 1024;
+const CONCURRENT_HASHES_MAX: u64 = 2;
 
 /// Hashes that one address, and all together, may have queued. Further attempts are rejected. Half of
 /// the total is reserved for the first hash of each address, so that a few cannot lock out the others.
@@ -94,14 +95,15 @@ pub(crate) struct Passwords {
 }
 
 impl Passwords {
-    pub fn new() -> Arc<Self> {
+    /// Concurrent hashes take at most `memory_bytes`, but one can always run.
+    pub fn new(memory_bytes: u64) -> Arc<Self> {
         Arc::new(Passwords {
             hmac: Hmac::new_from_slice(&random_bytes()).expect("HMAC accepts any key length"),
             cache: Mutex::default(),
             user_locks: KeyedLocks::default(),
             address_locks: KeyedLocks::default(),
             queued: Semaphore::new(QUEUED_MAX),
-            hashing: Semaphore::new(CONCURRENT_HASHES_MAX),
+            hashing: Semaphore::new((memory_bytes / HASH_BYTES).clamp(1, CONCURRENT_HASHES_MAX) as usize),
         })
     }
 
@@ -231,7 +233,7 @@ mod tests {
     async fn abandoned_guess_delays_only_its_own_address() {
         let member = Member::start();
         let session = member.session();
-        let (passwords, stored) = (Passwords::new(), hash(b"correct"));
+        let (passwords, stored) = (Passwords::new(u64::MAX), hash(b"correct"));
         let [logged_in, attacker, other] = Default::default();
         let verify = |address: u8, password: &'static str, last| {
             let address = IpAddr::from([10, 0, 0, address]);
@@ -252,7 +254,7 @@ mod tests {
     async fn last_password_confirms_no_other_user() {
         let member = Member::start();
         let session = member.session();
-        let (passwords, stored, last) = (Passwords::new(), hash(b"own"), LastPassword::default());
+        let (passwords, stored, last) = (Passwords::new(u64::MAX), hash(b"own"), LastPassword::default());
         let own = Attempt { session, address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
         let forged = format!("{}own", stored.0);
@@ -266,7 +268,7 @@ mod tests {
     async fn full_queues_of_some_addresses_admit_another() {
         let member = Member::start();
         let session = member.session();
-        let (passwords, last) = (Passwords::new(), LastPassword::default());
+        let (passwords, last) = (Passwords::new(u64::MAX), LastPassword::default());
         let busy = passwords.hashing.acquire_many(CONCURRENT_HASHES_MAX as u32).await.unwrap();
         let users: Vec<String> = (0..=QUEUED_PER_ADDRESS_MAX).map(|number| number.to_string()).collect();
         let verify = |address: u8, user| {
@@ -289,7 +291,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_queue_rejects_users_and_other_names_alike() {
         let member = Member::start();
-        let (passwords, stored, last) = (Passwords::new(), hash(b"own"), LastPassword::default());
+        let (passwords, stored, last) = (Passwords::new(u64::MAX), hash(b"own"), LastPassword::default());
         let address = [10, 0, 0, 1].into();
         let own = Attempt { session: member.session(), address, user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
