@@ -71,12 +71,15 @@ impl Logins {
             // These come first, so that the copy of the state is not older than any of them.
             let hashes = Vec::from_iter(self.tokens.lock().keys().copied());
             let auth = log.read_stale(|state| state.auth().clone());
-            let mut has_ended = std::mem::replace(&mut known_version, auth.version()) != auth.version();
+            let mut has_ended = false;
             for hash in hashes.iter().filter(|hash| auth.tokens().get(hash).is_none()) {
                 has_ended |= self.tokens.lock().remove(hash).is_some_and(|login| Arc::strong_count(&login) > 1);
             }
+            // After a change of users, the dispatcher has already woken the watchers.
             if has_ended {
                 watchers.wake_all();
+            }
+            if std::mem::replace(&mut known_version, auth.version()) != auth.version() || has_ended {
                 self.revoked.notify_waiters();
             }
         }
