@@ -453,10 +453,11 @@ async fn long_range_is_one_streamed_message() {
 async fn too_many_watchers_evict_their_connection() {
     let server = Server::with(limits::budget(1 << 20)).await;
     let (other, hostile) = (connect(&server).await, connect(&server).await);
-    let requests = |count| vec![watch(b"k", WatchCreateRequest::default()); count];
-    let mut responses = other.open(WATCH, &requests(1)).await.unwrap();
+    let requests = |key: &[u8], count| vec![watch(key, WatchCreateRequest::default()); count];
+    let mut responses = other.open(WATCH, &requests(b"k", 1)).await.unwrap();
     assert!(responses.must_next::<WatchResponse>().await.created);
-    let flood = hostile.open(WATCH, &requests(1250)).await.unwrap();
+    // The frames of these requests fit into the budget, but their watchers do not.
+    let flood = hostile.open(WATCH, &requests(&[b'k'; 4000], 100)).await.unwrap();
     assert!(matches!(flood.end().await, Err(Error::Connection(_))));
     server.other_client().put(b"k", b"v").await.unwrap();
     assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), 1);
