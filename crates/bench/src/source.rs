@@ -70,18 +70,14 @@ impl Source {
 
     /// Returns a retry if there is one, else a new operation.
     pub fn next(&mut self, now: Instant) -> Next {
-        match self.retries.pop_front() {
-            None => self.next_new(now),
-            // No new operation before the retry is due: it would probably fail for the same reason.
-            Some((due, operation)) if due > now => {
-                self.retries.push_front((due, operation));
-                Next::WaitUntil(due)
-            }
-            Some((_, operation)) => Next::Send(Operation { due: now, ..operation }),
+        if let Some((_, operation)) = self.retries.pop_front_if(|(due, _)| *due <= now) {
+            return Next::Send(Operation { due: now, ..operation });
         }
-    }
+        // No new operation before the retry is due: it would probably fail for the same reason.
+        if let Some((due, _)) = self.retries.front() {
+            return Next::WaitUntil(*due);
+        }
 
-    fn next_new(&mut self, now: Instant) -> Next {
         let due = self.schedule.as_ref().map_or(now, |schedule| schedule.due);
         if self.done || due >= self.timeline.end {
             return Next::Done;
