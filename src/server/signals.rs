@@ -1,9 +1,8 @@
 //! The signals that shut the server down.
 
-use std::future::poll_fn;
 use std::io;
-use std::task::Poll;
 
+use futures_util::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Receives SIGTERM, SIGINT, and any signals that are added.
@@ -21,11 +20,8 @@ impl Signals {
 
     /// Waits for the next signal and returns its number.
     pub async fn next(&mut self) -> i32 {
-        poll_fn(|context| {
-            let received =
-                self.0.iter_mut().find_map(|(kind, signal)| signal.poll_recv(context).is_ready().then_some(kind));
-            received.map_or(Poll::Pending, |kind| Poll::Ready(kind.as_raw_value()))
-        })
-        .await
+        let first = select_all(self.0.iter_mut().map(|(_, signal)| Box::pin(signal.recv())));
+        let index = first.await.1;
+        self.0[index].0.as_raw_value()
     }
 }
