@@ -3,7 +3,7 @@
 //! It is written and read as a stream, so neither side holds more than the state and one key.
 //! The reader bounds every length before using it, and verifies the checksum and the content hash.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -198,11 +198,8 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     read_history(&mut input, state)?;
     read_leases(&mut input, state)?;
     state.stored_results = read_stored_results(&mut input)?;
-    let hash = input.digest();
-    ensure(input.number()? == hash, "its checksum does not match")?;
-    ensure(state.content_hash == content_hash, "its content hash does not match")?;
-    // A file reader detects truncation only at its end.
-    ensure(input.is_at_end()?, "bytes follow its end")
+    input.end()?;
+    ensure(state.content_hash == content_hash, "its content hash does not match")
 }
 
 /// Reports a corruption unless `is_valid`.
@@ -412,61 +409,36 @@ impl<'a> HashedWriter<'a> {
     }
 }
 
-/// A buffered reader that hashes the consumed bytes before each refill.
+/// A buffered reader that hashes the consumed bytes.
 struct HashedReader<R: Read> {
-    input: R,
-    hash: Xxh3,
-    step: Box<[u8]>,
-    /// Ends of the hashed, the consumed and the read part of `step`.
-    hashed: usize,
-    consumed: usize,
-    read: usize,
+    input: BufReader<R>,
+    /// The hash is much faster with large inputs.
+    hash: BufWriter<Xxh3>,
 }
 
 impl<R: Read> HashedReader<R> {
     fn new(input: R) -> Self {
-        let step = vec![0; STEP_BYTES.get()].into_boxed_slice();
-        HashedReader { input, hash: Xxh3::new(), step, hashed: 0, consumed: 0, read: 0 }
+        HashedReader { input: BufReader::with_capacity(STEP_BYTES.get(), input), hash: BufWriter::new(Xxh3::new()) }
     }
 
-    fn fill(&mut self, mut buffer: &mut [u8]) -> Result<(), InvalidSnapshot> {
-        while !buffer.is_empty() {
-            if self.consumed == self.read && !self.refill()? {
-                return Err(InvalidSnapshot::Corrupt("it is cut short"));
+    fn fill(&mut self, buffer: &mut [u8]) -> Result<(), InvalidSnapshot> {
+        match self.input.read_exact(buffer) {
+            Ok(()) => Ok(self.hash.write_all(buffer)?),
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                Err(InvalidSnapshot::Corrupt("it is cut short"))
             }
-            let len = buffer.len().min(self.read - self.consumed);
-            let (part, rest) = buffer.split_at_mut(len);
-            part.copy_from_slice(&self.step[self.consumed..self.consumed + len]);
-            self.consumed += len;
-            buffer = rest;
+            Err(error) => Err(error.into()),
         }
-        Ok(())
     }
 
-    /// Refills the buffer once it is consumed. Returns false at the end of the input.
-    fn refill(&mut self) -> Result<bool, InvalidSnapshot> {
-        self.hash.update(&self.step[self.hashed..self.consumed]);
-        self.hashed = 0;
-        self.consumed = 0;
-        self.read = 0;
-        self.read = loop {
-            match self.input.read(&mut self.step) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                result => break result?,
-            }
-        };
-        Ok(self.read > 0)
-    }
-
-    /// Returns the hash of everything that was consumed.
-    fn digest(&mut self) -> u64 {
-        self.hash.update(&self.step[self.hashed..self.consumed]);
-        self.hashed = self.consumed;
-        self.hash.digest()
-    }
-
-    fn is_at_end(&mut self) -> Result<bool, InvalidSnapshot> {
-        Ok(self.consumed == self.read && !self.refill()?)
+    /// Verifies that the input ends here, with the checksum of all consumed bytes.
+    fn end(mut self) -> Result<(), InvalidSnapshot> {
+        self.hash.flush()?;
+        let hash = self.hash.get_ref().digest();
+        ensure(self.number()? == hash, "its checksum does not match")?;
+        // A file reader detects truncation only at its end.
+        let next = self.input.bytes().next().transpose()?;
+        ensure(next.is_none(), "bytes follow its end")
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], InvalidSnapshot> {
