@@ -338,7 +338,9 @@ fn check_replay(backup: &State, state: &State, model: &Model, times: &BTreeMap<u
     let (journal, records) = (state.journal(), Vec::from_iter(state.journal().blocks()).concat());
     let restore = |until| {
         let mut restored = backup.clone();
-        restored.replay([journal.start(), journal.end()], &records, until).expect("the journal continues the backup");
+        restored
+            .replay([journal.start(), journal.end()], &records, until, &|_| false, &mut Vec::new())
+            .expect("the journal continues the backup");
         restored
     };
     for (revision, _) in times.range(backup.revision()..) {

@@ -112,8 +112,7 @@ impl LocalBackup {
             let (header, records) = archive::decode(name, &content).map_err(unusable)?;
             // The moment is in the last file. Earlier ones may have later times, from a wrong clock.
             let until = self.until.filter(|_| nth + 1 == self.archives.len());
-            let replayed =
-                state.replay_with_changes([header.start, header.end], records, until, is_wanted, &mut changes);
+            let replayed = state.replay([header.start, header.end], records, until, is_wanted, &mut changes);
             replayed.map_err(|why| file.unusable(why))?;
         }
         if !self.archives.is_empty() {

@@ -87,20 +87,11 @@ impl State {
     }
 
     /// Applies the `records` that a journal had between two positions to a backup, and stops at the
-    /// moment `until`. Returns whether it has applied all of them.
+    /// moment `until`. Appends the changes of the wanted keys to `changes`. Returns whether it has
+    /// applied all records.
     ///
     /// The result has no history, and lacks the renewals of leases.
     pub fn replay(
-        &mut self,
-        span: [JournalPosition; 2],
-        records: &[u8],
-        until: Option<Moment>,
-    ) -> Result<bool, ReplayError> {
-        self.replay_with_changes(span, records, until, &|_| false, &mut Vec::new())
-    }
-
-    /// Like [`State::replay`], and appends the changes of the wanted keys to `changes`.
-    pub fn replay_with_changes(
         &mut self,
         [start, end]: [JournalPosition; 2],
         mut records: &[u8],
