@@ -9,7 +9,6 @@ mod context;
 mod etcd;
 mod http1;
 mod keys;
-mod output;
 mod report;
 mod response;
 mod schedule;
@@ -33,8 +32,7 @@ use serde::Serialize;
 
 pub use self::keys::Distribution;
 use self::keys::KeyChooser;
-pub use self::output::{Format, Output};
-pub use self::report::Report;
+pub use self::report::{Report, failures_line};
 pub use self::schedule::Arrivals;
 use self::schedule::Timeline;
 use self::server::Server;
@@ -134,7 +132,7 @@ pub fn run(settings: &Settings) -> Result<Report, Error> {
         let stats = run_load(&preload, "preload", true)?.stats;
         let (written, keys) = (stats.writes.len(), settings.keys);
         if written < keys {
-            return Err(Error::Preload { written, keys, failures: report::failures_line(&stats.failures) });
+            return Err(Error::Preload { written, keys, failures: failures_line(&stats.failures) });
         }
     }
     Ok(Report::new(settings, &run_load(settings, "load", false)?))

@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{process, thread};
+use std::{fs, process, thread};
 
 use clap::Args;
-use raftkv_bench::{Arrivals, Consistency, Distribution, Format, KEY_PREFIX, KEYS_MAX, Output, Protocol, Settings};
+use raftkv_bench::{Arrivals, Consistency, Distribution, KEY_PREFIX, KEYS_MAX, Protocol, Report, Settings};
 use raftkv_client::{Client, Credentials, Error, Range};
 use raftkv_etcd_proto::etcdserverpb::DeleteRangeRequest;
 use raftkv_log::ClientUrl;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
-use crate::cli::error::{CommandError, Result, USAGE, warn};
+use crate::cli::error::{CommandError, Result, USAGE, succeed, warn};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
@@ -162,32 +162,55 @@ pub struct Bench {
     security: Security,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+enum Format {
+    Table,
+    Json,
+}
+
 impl Bench {
     pub fn run(self) -> Result<()> {
-        let keep_keys = self.keep_keys;
         let classify =
             |error: CommandError| if error.exit_code() == USAGE { error } else { CommandError::failed(error) };
-        let (settings, output, client) = self.settings().map_err(classify)?;
+        let (settings, client) = self.settings().map_err(classify)?;
         crate::server::raise_open_files_limit();
         interrupt_on_signal(settings.interrupted.clone());
         let report = raftkv_bench::run(&settings);
         // A failed run has written nothing, unless it has failed during the preload.
         let has_written = settings.preload || (report.is_ok() && settings.reads_percent < 100);
         let outcome = if settings.interrupted.load(Ordering::Relaxed) {
-            Err(anyhow::anyhow!("the load was interrupted"))
+            Err(CommandError::failed("the load was interrupted"))
         } else {
-            report.map_err(anyhow::Error::from).and_then(|report| output.write(&report))
+            report.map_err(CommandError::failed).and_then(|report| self.print(&report))
         };
         if has_written
-            && !keep_keys
+            && !self.keep_keys
             && let Err(error) = block_on(delete_keys(client, settings.protocol))
         {
             warn(format_args!("cannot delete the keys of the load: {error}. Run: raftkv del {KEY_PREFIX} --prefix"));
         }
-        outcome.map_err(|error| CommandError::Failed(format!("{error:#}")))
+        outcome
     }
 
-    fn settings(self) -> Result<(Settings, Output, Client)> {
+    /// Writes the results to stdout and to the file of `--json`. Fails if no operation succeeded.
+    fn print(&self, report: &Report) -> Result<()> {
+        let json = serde_json::to_string_pretty(report).expect("a report is serializable");
+        match self.output {
+            Format::Table => succeed(report.to_string().trim_end())?,
+            Format::Json => succeed(&json)?,
+        }
+        if let Some(path) = &self.json {
+            let failed = |error| CommandError::Failed(format!("write {}: {error}", path.display()));
+            fs::write(path, json + "\n").map_err(failed)?;
+        }
+        if report.operations == 0 {
+            let failures = raftkv_bench::failures_line(&report.failures);
+            return Err(CommandError::Failed(format!("no operation succeeded: {failures}")));
+        }
+        Ok(())
+    }
+
+    fn settings(&self) -> Result<(Settings, Client)> {
         let connections = self.connections;
         let servers = self.endpoints.len();
         if connections < servers {
@@ -223,7 +246,7 @@ impl Bench {
             seed: self.seed,
             interrupted: Arc::default(),
         };
-        Ok((settings, Output { format: self.output, json: self.json }, client))
+        Ok((settings, client))
     }
 }
 
@@ -282,19 +305,20 @@ mod tests {
         bench: Bench,
     }
 
-    fn try_parse(line: &str) -> Result<(Settings, Output), String> {
+    fn try_parse(line: &str) -> Result<(Settings, Bench), String> {
         let args = crate::cli::arguments::normalize(format!("raftkv bench {line}").split_whitespace().map(Into::into));
         let cli: Cli = clap::Parser::try_parse_from(&args[1..]).map_err(|error| error.to_string())?;
-        cli.bench.settings().map(|(settings, output, _)| (settings, output)).map_err(|failure| failure.to_string())
+        let (settings, _) = cli.bench.settings().map_err(|failure| failure.to_string())?;
+        Ok((settings, cli.bench))
     }
 
     #[test]
     fn no_flags_load_the_default_node() {
-        let (settings, output) = try_parse("").unwrap();
+        let (settings, flags) = try_parse("").unwrap();
         assert_eq!((&settings.endpoints[..], settings.protocol), (&["127.0.0.1:9121".to_owned()][..], Protocol::Http));
         assert_eq!((settings.connections, settings.pipeline, settings.rate, settings.reads_percent), (64, 1, None, 0));
         assert_eq!((settings.value_bytes, settings.keys, settings.duration), (128, 100_000, Some(DURATION_DEFAULT)));
-        assert_eq!((output.format, output.json), (Format::Table, None));
+        assert_eq!((flags.output, flags.json), (Format::Table, None));
         assert_eq!(try_parse("--stop-after 5").unwrap().0.duration, None);
     }
 
@@ -304,7 +328,7 @@ mod tests {
                     --warm-up 0s --stop-after 7 --timeout 5s --reads 90 --consistency stale --value-bytes 1KiB --keys \
                     9 --distribution zipf --preload --seed 0 --output json --json a http://a:1/ http://[::1]:2";
         for line in [line.to_owned(), line.replace("--", "-")] {
-            let (settings, output) = try_parse(&line).unwrap();
+            let (settings, flags) = try_parse(&line).unwrap();
             assert_eq!(settings.endpoints, ["a:1", "[::1]:2"]);
             assert_eq!(
                 (settings.protocol, settings.connections, settings.pipeline, settings.threads),
@@ -318,7 +342,7 @@ mod tests {
             assert_eq!((settings.timeout, settings.reads_percent), (Duration::from_secs(5), 90));
             assert_eq!((settings.consistency, settings.value_bytes, settings.keys), (Consistency::Stale, 1024, 9));
             assert_eq!((settings.distribution, settings.preload, settings.seed), (Distribution::Zipf, true, 0));
-            assert_eq!((output.format, output.json), (Format::Json, Some("a".into())));
+            assert_eq!((flags.output, flags.json), (Format::Json, Some("a".into())));
         }
     }
 
