@@ -80,9 +80,9 @@ async fn wake_when_due(mut timer: SystemTimer, queue: Rc<AlarmQueue>) {
 mod linux {
     use std::io;
     use std::os::fd::OwnedFd;
-    use std::time::Instant;
+    use std::time::{Duration, Instant};
 
-    use rustix::io::{Errno, read};
+    use rustix::io::read;
     use rustix::time::{
         Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
     };
@@ -114,18 +114,11 @@ mod linux {
         async fn wait_for_timerfd(&mut self, instant: Instant) -> io::Result<()> {
             let left = instant.saturating_duration_since(Instant::now());
             // Zero would disarm the timer.
-            let tv_nsec = i64::from(left.subsec_nanos().max(u32::from(left.as_secs() == 0)));
-            let it_value = Timespec { tv_sec: left.as_secs() as i64, tv_nsec };
-            let it_interval = Timespec { tv_sec: 0, tv_nsec: 0 };
+            let it_value = Timespec::try_from(left.max(Duration::from_nanos(1))).map_err(io::Error::other)?;
+            let it_interval = Timespec::default();
             timerfd_settime(self.0.get_ref(), TimerfdTimerFlags::empty(), &Itimerspec { it_interval, it_value })?;
-            loop {
-                let mut ready = self.0.readable().await?;
-                match read(self.0.get_ref(), &mut [0; 8]) {
-                    Ok(_) => return Ok(()),
-                    Err(Errno::AGAIN) => ready.clear_ready(),
-                    Err(error) => return Err(error.into()),
-                }
-            }
+            self.0.async_io(Interest::READABLE, |timer| read(timer, &mut [0_u8; 8]).map_err(io::Error::from)).await?;
+            Ok(())
         }
     }
 }
