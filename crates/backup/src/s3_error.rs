@@ -20,9 +20,6 @@ pub enum S3Error {
     Certificate { host: Option<String>, cause: String },
     #[error("{host}: {cause}; check the S3 server, AWS_ENDPOINT_URL and AWS_REGION")]
     Unreachable { host: String, cause: String },
-    /// The server has no space, or the bucket exceeds its quota.
-    #[error("the server responded with {code:.64}; {}", advice(code))]
-    Full { code: String },
     /// `code` is S3's error code, or else the HTTP status.
     #[error("the server responded with {code:.64}; {}", advice(code))]
     Rejected { code: String },
@@ -43,11 +40,6 @@ impl From<object_store::Error> for S3Error {
 
         let status = between(&text, "status code: ", ":");
         if let Some(code) = between(&text, "<Code>", "</Code>").or(status) {
-            // S3 has no standard code for a lack of space.
-            let has_full_code = code.ends_with("QuotaExceeded") || code.ends_with("StorageFull");
-            if has_full_code || status == Some("507 Insufficient Storage") {
-                return S3Error::Full { code: code.to_owned() };
-            }
             return S3Error::Rejected { code: code.to_owned() };
         }
 
@@ -95,19 +87,6 @@ mod tests {
 
     fn convert(text: &str) -> S3Error {
         object_store::Error::Generic { store: "S3", source: text.into() }.into()
-    }
-
-    #[test]
-    fn quota_errors_mean_a_full_bucket() {
-        for (response, expected) in [
-            ("507 Insufficient Storage: <Code>XMinioStorageFull</Code>", true),
-            ("507 Insufficient Storage: ", true),
-            ("403 Forbidden: <Code>QuotaExceeded</Code>", true),
-            ("403 Forbidden: <Code>AccessDenied</Code>", false),
-        ] {
-            let error = convert(&format!("Server returned non-2xx status code: {response}"));
-            assert_eq!(matches!(error, S3Error::Full { .. }), expected, "{response}");
-        }
     }
 
     #[test]
