@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tracing::warn;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
-use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
+use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
@@ -42,7 +42,7 @@ pub enum LogFormat {
 }
 
 /// Starts logging. Must be called at most once.
-pub fn init(format: LogFormat) -> Result<(), InvalidFilter> {
+pub fn init(format: LogFormat) -> Result<(), String> {
     let registry = tracing_subscriber::registry().with(filter()?.with_target("audit", LevelFilter::INFO));
     let (queue, worker) = Queue::new(Stderr { reported_drops: 0 });
     *WORKER.lock() = Some(worker);
@@ -139,15 +139,13 @@ impl Write for Stderr {
     }
 }
 
-fn filter() -> Result<Targets, InvalidFilter> {
-    let invalid = |filter, why| Err(InvalidFilter { filter, why });
+fn filter() -> Result<Targets, String> {
+    let advice = "use a level (error, warn, info, debug, trace) or a list like info,raftkv_log=debug";
+    let invalid = |text: &str, why: &str| format!("RUST_LOG {text:?}: {why}; {advice}");
     match env::var("RUST_LOG") {
-        Ok(text) if !text.trim().is_empty() => match text.parse() {
-            Ok(filter) => Ok(filter),
-            Err(error) => invalid(text, ParseError::to_string(&error)),
-        },
+        Ok(text) if !text.trim().is_empty() => text.parse::<Targets>().map_err(|why| invalid(&text, &why.to_string())),
         Ok(_) | Err(VarError::NotPresent) => Ok(Targets::new().with_default(LevelFilter::INFO)),
-        Err(VarError::NotUnicode(raw)) => invalid(raw.to_string_lossy().into_owned(), "not valid UTF-8".to_owned()),
+        Err(VarError::NotUnicode(raw)) => Err(invalid(&raw.to_string_lossy(), "not valid UTF-8")),
     }
 }
 
@@ -155,16 +153,6 @@ fn filter() -> Result<Targets, InvalidFilter> {
 /// (no-color.org).
 fn use_color() -> bool {
     io::stderr().is_terminal() && env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
-}
-
-/// `RUST_LOG` is invalid. The program exits with 2.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "RUST_LOG {filter:?}: {why}; use a level (error, warn, info, debug, trace) or a list like info,raftkv_log=debug"
-)]
-pub struct InvalidFilter {
-    filter: String,
-    why: String,
 }
 
 #[cfg(test)]
