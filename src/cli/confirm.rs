@@ -25,7 +25,7 @@ impl Confirmation {
         }
         let answer =
             read_answer(action).map_err(|error| CommandError::File(format!("ask for confirmation: {error}")))?;
-        if answer.trim() == "yes" { Ok(()) } else { Err(CommandError::Declined) }
+        if answer.trim() == "yes" { Ok(()) } else { Err(CommandError::failed("nothing was changed")) }
     }
 }
 

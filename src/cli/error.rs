@@ -31,23 +31,17 @@ pub enum CommandError {
     Source(Error),
     #[error("{0}")]
     Usage(String),
-    /// A command has failed that does not use the exit codes of the clients.
+    /// Any other failure with the exit code 1.
     #[error("{0}")]
     Failed(String),
     /// The command failed after some of its writes were applied.
     #[error("{done} before this error: {error}. Run the command again")]
     Partial { done: String, error: Error },
-    /// The cluster is not equal to the source after a revert or an import.
-    #[error("{keys} keys still differ from the source; {advice}")]
-    Differs { keys: usize, advice: &'static str },
     /// The failure is already printed, for example by a child process. This is its exit code.
     #[error("the command has exited with {0}")]
     Reported(u8),
     #[error("the lock was lost while the command ran: {0}")]
     LockLost(Error),
-    /// The user has not confirmed a step.
-    #[error("nothing was changed")]
-    Declined,
     #[error("the cluster is unhealthy: {}", .0.join("; "))]
     Unhealthy(Vec<String>),
     /// A file or an S3 object cannot be accessed. Nothing was changed in the cluster.
@@ -88,9 +82,7 @@ impl CommandError {
             CommandError::LockLost(_) => LOCK_LOST,
             CommandError::Client(Error::NotFound(_) | Error::Condition(_))
             | CommandError::Unhealthy(_)
-            | CommandError::Differs { .. }
-            | CommandError::Failed(_)
-            | CommandError::Declined => FAILED,
+            | CommandError::Failed(_) => FAILED,
             CommandError::Usage(_) | CommandError::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
             CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(..))
             | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_) | Error::Compacted(_))

@@ -290,8 +290,9 @@ fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Differen
     Some(&sorted[position])
 }
 
-fn check_equal(differing: usize, advice: &'static str) -> Result<()> {
-    if differing == 0 { Ok(()) } else { Err(CommandError::Differs { keys: differing, advice }) }
+fn check_equal(differing: usize, advice: &str) -> Result<()> {
+    let why = format!("{differing} keys still differ from the source; {advice}");
+    if differing == 0 { Ok(()) } else { Err(CommandError::Failed(why)) }
 }
 
 fn summarize(out: &mut Printer, label: &str, counts: Counts, plan: &Plan<'_>) -> Result<()> {
