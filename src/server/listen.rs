@@ -1,9 +1,9 @@
 //! Binds, serves and closes the client ports.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{io, iter};
 
 use raftkv_api::Api;
 use raftkv_net::Tls;
@@ -116,20 +116,14 @@ async fn loopback(port: u16) -> Result<Vec<TcpListener>, Error> {
     loop {
         let ipv4 = bind_loopback(&format!("127.0.0.1:{port}")).await?;
         let bound = ipv4.local_addr().map_err(Error::Runtime)?.port();
-        match if_supported(bind_loopback(&format!("[::1]:{bound}")).await) {
-            Ok(ipv6) => return Ok(iter::once(ipv4).chain(ipv6).collect()),
+        match bind_loopback(&format!("[::1]:{bound}")).await {
+            Ok(ipv6) => return Ok(vec![ipv4, ipv6]),
+            // The machine has no IPv6.
+            Err(Error::Bind { source, .. }) if source.kind() != io::ErrorKind::AddrInUse => return Ok(vec![ipv4]),
             // The port that the kernel chose for IPv4 is in use for IPv6: try another.
             Err(_) if port == 0 => {}
             Err(error) => return Err(error),
         }
-    }
-}
-
-/// Turns a bind error into `None` if the machine has no IPv6.
-fn if_supported(bound: Result<TcpListener, Error>) -> Result<Option<TcpListener>, Error> {
-    match bound {
-        Err(Error::Bind { source, .. }) if source.kind() != io::ErrorKind::AddrInUse => Ok(None),
-        bound => bound.map(Some),
     }
 }
 
