@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raftkv_client::{Client, Credentials, is_loopback};
-use raftkv_tls::{ClientSettings, KeyFiles, SecretSource, Secrets, permission_warning};
+use raftkv_tls::{ClientSettings, KeyFiles, SecretSource, Secrets};
 
 use super::error::{CommandError, Result, warn};
 use super::password::{PasswordSource, variable};
@@ -141,8 +141,9 @@ pub fn read_secrets(file: Option<&Path>, name: &str) -> Result<Option<Secrets>> 
         // An empty variable is an error, so that a failed `$(cat secret)` never turns TLS off.
         return Ok(env::var_os(name).map(|text| Secrets::parse(&text.to_string_lossy(), name)).transpose()?);
     };
-    let secrets = SecretSource::File(file.to_owned()).read()?;
-    if let Some(warning) = permission_warning(file) {
+    let source = SecretSource::File(file.to_owned());
+    let secrets = source.read()?;
+    if let Some(warning) = source.warning() {
         warn(warning);
     }
     Ok(Some(secrets))

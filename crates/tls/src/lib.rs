@@ -33,4 +33,4 @@ pub use self::explain::{HandshakeFailure, Party, annotate, explain, is_plain_ser
 pub use self::keyring::{Keyring, PeerFiles, Reload, Sources, Trigger};
 pub use self::peer::{NamePattern, PeerNames};
 pub use self::provider::provider;
-pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets, permission_warning};
+pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets};

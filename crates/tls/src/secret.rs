@@ -139,15 +139,8 @@ impl SecretSource {
 
     /// Returns a warning if every user of the machine can read the secrets.
     pub fn warning(&self) -> Option<String> {
-        match self {
-            SecretSource::File(path) => permission_warning(path),
-            SecretSource::Environment => None,
-        }
+        let SecretSource::File(path) = self else { return None };
+        let is_public = fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
+        is_public.then(|| format!("{0} is readable by everyone on this machine; run `chmod 600 {0}`", path.display()))
     }
-}
-
-/// Returns a warning if every user of the machine can read the file.
-pub fn permission_warning(path: &Path) -> Option<String> {
-    let is_public = fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
-    is_public.then(|| format!("{0} is readable by everyone on this machine; run `chmod 600 {0}`", path.display()))
 }
