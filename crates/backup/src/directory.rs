@@ -168,8 +168,7 @@ async fn step<T: Send + 'static>(
         })
         .await
     };
-    match timeout(STEP_TIMEOUT, run).await {
-        Ok(result) => result.map_err(|error| Error::file(operation, path, error)),
-        Err(_) => Err(Error::Hung { operation, path: path.to_owned(), timeout: STEP_TIMEOUT }),
-    }
+    let hung = |_| Err(io::Error::other(format!("the disk did not respond within {STEP_TIMEOUT:?}")));
+    let result = timeout(STEP_TIMEOUT, run).await.unwrap_or_else(hung);
+    result.map_err(|error| Error::file(operation, path, error))
 }

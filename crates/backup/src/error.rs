@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bytesize::ByteSize;
 use raftkv_kv::backup::ServiceError;
@@ -16,8 +15,6 @@ use super::s3_error::S3Error;
 pub enum Error {
     #[error("cannot {operation} {}: {source}", path.display())]
     File { operation: &'static str, path: PathBuf, source: io::Error },
-    #[error("cannot {operation} {}: the disk did not respond within {timeout:?}", path.display())]
-    Hung { operation: &'static str, path: PathBuf, timeout: Duration },
     #[error("cannot {operation} {url}: {source}")]
     S3 { operation: &'static str, url: String, source: S3Error },
 
