@@ -21,7 +21,6 @@ use super::key::Key;
 use super::leases::{Lease, Leases};
 use super::state::State;
 use super::stored_results::{StoredResult, StoredResults};
-use super::tree::Tree;
 use super::value::{Revisions, Value, hash, try_unpack};
 use crate::command;
 
@@ -275,7 +274,6 @@ fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Res
 /// Reads the history, and rebuilds the index of deleted keys from it.
 fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
-    let mut deleted = Tree::default();
     for _ in 0..input.number()? {
         let mut chunk = Chunk::default();
         chunk.first = input.number()?;
@@ -301,18 +299,17 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
         }
     }
     for change in state.history.since(0, 0) {
-        deleted.remove(change.key);
+        state.deleted.remove(change.key);
         if !change.after.exists() {
-            deleted.insert(change.key.into(), change.revision);
+            state.deleted.insert(change.key.into(), change.revision);
         }
     }
-    state.deleted = deleted;
     Ok(())
 }
 
 /// Reads the leases, and attaches their keys.
 fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
-    let mut leases = Leases::default();
+    let leases = &mut state.leases;
     let mut last = 0;
     leases.chosen = input.number()?;
     for _ in 0..input.number()? {
@@ -335,7 +332,6 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
             leases.attach(lease, key);
         }
     }
-    state.leases = leases;
     Ok(())
 }
 
