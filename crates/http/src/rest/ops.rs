@@ -97,17 +97,13 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
         let node = api.service.status().await?.node;
         Ok(node.members.iter().any(|member| member.id == node.id && (member.votes || member.stays_learner)))
     };
-    match timeout(api.limits.probe_timeout, checks).await {
-        Ok(Ok(true)) => Ok(()),
-        Ok(Ok(false)) => {
-            Err(unavailable("not ready: this member is a learner, and waits for its promotion".to_owned()))
-        }
-        Ok(Err(error)) => Err(unavailable(format!("not ready: {}", ApiError::read_failed(error).reason))),
-        Err(_) => Err(unavailable(format!(
-            "not ready: no leader, or this member has not caught up, within {:?}",
-            api.limits.probe_timeout
-        ))),
-    }
+    let why = match timeout(api.limits.probe_timeout, checks).await {
+        Ok(Ok(true)) => return Ok(()),
+        Ok(Ok(false)) => "this member is a learner, and waits for its promotion".to_owned(),
+        Ok(Err(error)) => ApiError::read_failed(error).reason.into(),
+        Err(_) => format!("no leader, or this member has not caught up, within {:?}", api.limits.probe_timeout),
+    };
+    Err(unavailable(format!("not ready: {why}")))
 }
 
 /// The body of `/status`.
@@ -119,17 +115,13 @@ struct StatusBody<M> {
 }
 
 async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
-    let api = &client.api;
-    match timeout(api.limits.probe_timeout, kv.status()).await {
-        Ok(Ok(member)) => {
-            let status = StatusBody { member, backup: (client.options.backup_status)() };
-            serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
-                ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
-            })
-        }
-        Ok(Err(error)) => Err(ApiError::read_failed(error)),
-        Err(_) => Err(unavailable(format!("the node did not respond within {:?}", api.limits.probe_timeout))),
-    }
+    let limit = client.api.limits.probe_timeout;
+    let timed_out = |_| unavailable(format!("the node did not respond within {limit:?}"));
+    let member = timeout(limit, kv.status()).await.map_err(timed_out)?.map_err(ApiError::read_failed)?;
+    let status = StatusBody { member, backup: (client.options.backup_status)() };
+    serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
+    })
 }
 
 fn unavailable(reason: String) -> ApiError {
