@@ -42,7 +42,6 @@ impl Session<'_> {
 
     /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not exist.
     pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
-        let _renewal = self.service.renewals.join_batch().await;
         let done = self.write(Command::Renew { leases }, idempotency_key).await?;
         Ok(done.map(|done| match done {
             Output::Renewed(renewed) => renewed,

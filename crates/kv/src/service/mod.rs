@@ -8,10 +8,10 @@
 //! pipeline.rs  many operations, in order      members.rs     cluster membership
 //! leases.rs    keys that expire               backup.rs      a copy of the store
 //! lock.rs      locks and elections            caller.rs      the client of a request
-//! audit.rs     who did what                   renewals.rs    batches of lease renewals
+//! audit.rs     who did what                   history.rs     who changed what, and when
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
-//! history.rs   who changed what, and when     backup_source.rs  serves scheduled backups
+//! backup_source.rs  serves scheduled backups
 //! ```
 
 mod audit;
@@ -28,7 +28,6 @@ mod members;
 mod pipeline;
 mod quota;
 mod reads;
-mod renewals;
 mod revisioned;
 mod script;
 mod session;
@@ -45,7 +44,6 @@ use raftkv_net::FairSemaphore;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use self::renewals::Renewals;
 use crate::state_machine::{Claims, Store};
 use crate::store::{HISTORY_BYTES_MIN, State};
 use raftkv_log::Handle;
@@ -140,7 +138,6 @@ pub struct Service {
     log: Handle<Store>,
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
-    renewals: Arc<Renewals>,
     quota: Arc<Quota>,
     history_bytes_max: u64,
     claims: Arc<Claims>,
@@ -167,7 +164,6 @@ impl Service {
             log,
             value_bytes_max,
             watchers: Arc::default(),
-            renewals: Arc::default(),
             quota,
             history_bytes_max: HISTORY_BYTES_MIN.get(),
             claims,
