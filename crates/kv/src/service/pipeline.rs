@@ -1,19 +1,24 @@
 //! Pipelines: operations that a client sends without waiting for their results.
 //!
-//! Each operation is linearizable, and they take effect in the order in which they were sent.
-//! Consecutive writes share one envelope. Only one envelope is in flight, so a retry after a
-//! leader change cannot reorder them. A batch that is too much work for one log entry is split. All
-//! reads share one read barrier.
+//! Each operation is linearizable, and they take effect in the order in which they were sent. All
+//! operations up to the last write share one envelope, so the store evaluates each read between
+//! its neighbors. The other reads are local, and share one read barrier.
+//!
+//! For example, `GET a, SET b, GET b, SET c, GET c` takes one commit. The envelope has the first
+//! four commands, and its commit is the barrier for the fifth.
+//!
+//! Only one envelope is in flight, so a retry after a leader change cannot reorder the writes.
 
 use std::collections::VecDeque;
 
+use raftkv_log::{Rejection, Space};
 use raftkv_net::rare_paths::Threshold;
 
 use super::quota::Reservation;
 use super::writes::{is_read_only, txn_command, txn_result};
 use super::{Consistency, Error, Session, TxnContext};
 use crate::command::{Block, Command, Envelope, size_bytes};
-use crate::store::{ApplyError, Requirement, TxnResult};
+use crate::store::{Requirement, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 150 };
@@ -21,6 +26,9 @@ const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 150 }
 /// Commands in a batch that exceeded its work limit. A few of them may use up a long one, too, and
 /// the rest is then sent again.
 const LONG_BATCH_COMMANDS_MAX: Threshold = Threshold { normal: 64, tiny: 1 };
+
+/// Unlike the other rejections, this one leaves reads and deletions working.
+const DISK_FULL: Error = Error::NotApplied(Rejection::DiskFull);
 
 /// Why an operation in a pipeline failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -33,15 +41,24 @@ pub enum PipelineError {
     Skipped,
 }
 
+/// An operation whose result the caller has not taken yet.
+#[derive(Debug)]
+enum Operation<'a> {
+    Read(Vec<Block<'a>>),
+    Write(Command<'a>),
+    Done(Result<TxnResult, PipelineError>),
+}
+
 /// Runs operations in order: [`push`](Self::push) queues one, and [`next`](Self::next) returns the
 /// result of the oldest.
 #[derive(Debug)]
 pub struct Pipeline<'a> {
     session: Session<'a>,
-    /// Operations that have not started.
-    queue: VecDeque<Vec<Block<'a>>>,
-    /// The remaining results of the last batch.
-    results: VecDeque<Result<TxnResult, PipelineError>>,
+    queue: VecDeque<Operation<'a>>,
+    /// Whether a batch has exceeded its work limit, so that the rest need long envelopes.
+    is_long: bool,
+    /// Whether a full disk has rejected a write.
+    is_disk_full: bool,
     /// Whether this member has applied every write that was acknowledged before the pipeline began.
     /// Only a read barrier or a command that went through the log proves that.
     is_caught_up: bool,
@@ -59,7 +76,8 @@ impl<'a> Session<'a> {
         Pipeline {
             session: self,
             queue: VecDeque::new(),
-            results: VecDeque::new(),
+            is_long: false,
+            is_disk_full: false,
             is_caught_up: false,
             has_current_permissions: false,
             failure: None,
@@ -73,7 +91,11 @@ impl<'a> Pipeline<'a> {
 
     /// Queues an operation, which is a transaction.
     pub fn push(&mut self, operation: Vec<Block<'a>>) {
-        self.queue.push_back(operation);
+        self.queue.push_back(match self.session.service.check_txn(&operation) {
+            Err(error) => Operation::Done(Err(error.into())),
+            Ok(()) if is_read_only(&operation) => Operation::Read(operation),
+            Ok(()) => Operation::Write(txn_command(operation)),
+        });
     }
 
     /// Returns whether no operation is queued.
@@ -83,26 +105,31 @@ impl<'a> Pipeline<'a> {
 
     /// Returns the result of the oldest operation, or `None` if none is left.
     pub async fn next(&mut self) -> Option<Result<TxnResult, PipelineError>> {
-        if self.results.is_empty() {
-            let first = self.queue.pop_front()?;
-            if let Some(failure) = self.failure {
-                return Some(Err(failure));
-            }
-            if is_read_only(&first) {
-                let result = self.read(first).await;
-                return Some(self.record(result));
-            }
-            self.write_batch(first).await;
+        while self.will_write() {
+            self.run_batch().await;
         }
-        self.results.pop_front()
+        Some(match (self.queue.pop_front()?, self.failure) {
+            (Operation::Done(result), _) => result,
+            (_, Some(failure)) => Err(failure),
+            (Operation::Read(txn), None) => {
+                let result = self.read(txn).await;
+                self.record(result)
+            }
+            (Operation::Write(command), None) => unreachable!("no batch has run {command:?}"),
+        })
     }
 
     /// Returns whether [`next`](Self::next) may wait for a write to commit.
     pub fn will_write(&self) -> bool {
-        self.results.is_empty() && self.queue.front().is_some_and(|operation| !is_read_only(operation))
+        match self.queue.front().filter(|_| self.failure.is_none()) {
+            Some(Operation::Write(_)) => true,
+            // Joining a later write saves the round trip of a barrier.
+            Some(Operation::Read(_)) => !self.is_caught_up && self.batch_len() > 0,
+            Some(Operation::Done(_)) | None => false,
+        }
     }
 
-    /// Runs an operation that cannot be queued, such as a scan, unless the pipeline has failed.
+    /// Runs an operation that cannot be queued, such as a login, unless the pipeline has failed.
     ///
     /// # Panics
     ///
@@ -110,6 +137,13 @@ impl<'a> Pipeline<'a> {
     pub async fn run<T>(&mut self, operation: impl Future<Output = Result<T, Error>>) -> Result<T, PipelineError> {
         assert!(self.queue.is_empty(), "{} operations are still queued", self.queue.len());
         if let Some(failure) = self.failure { Err(failure) } else { self.record(operation.await) }
+    }
+
+    /// Like [`run`](Self::run), after the pipeline's read barrier. So a stale read is linearizable.
+    pub async fn run_read<T>(&mut self, read: impl Future<Output = Result<T, Error>>) -> Result<T, PipelineError> {
+        let caught_up = if self.failure.is_none() { self.catch_up().await } else { Ok(()) };
+        self.record(caught_up)?;
+        self.run(read).await
     }
 
     /// Runs the scripts with the numbers `0..count` in order, each atomically. They share commits.
@@ -131,7 +165,8 @@ impl<'a> Pipeline<'a> {
             return vec![Err(failure)];
         }
         let results = match self.catch_up().await {
-            Ok(()) => self.session.run_scripts(count, script).await,
+            // After each rejected script, all later ones would run again.
+            Ok(()) => self.session.run_scripts(if self.is_disk_full { 1 } else { count }, script).await,
             Err(error) => vec![Err(error)],
         };
         results.into_iter().map(|result| self.record(result)).collect()
@@ -144,7 +179,7 @@ impl<'a> Pipeline<'a> {
             return Err(failure);
         }
         if self.has_current_permissions {
-            return Err(Error::Apply(denial.into()).into());
+            return Err(Error::Apply(self.session.deny(denial, requirement)).into());
         }
         self.has_current_permissions = true;
         let authorized = self.session.authorize(requirement).await.map_err(Error::from);
@@ -160,6 +195,7 @@ impl<'a> Pipeline<'a> {
     fn record<T>(&mut self, result: Result<T, Error>) -> Result<T, PipelineError> {
         match result {
             Err(Error::Unknown) => self.failure = Some(PipelineError::Skipped),
+            Err(DISK_FULL) => self.is_disk_full = true,
             Err(error @ Error::NotApplied(_)) => self.failure = Some(error.into()),
             _ => {}
         }
@@ -179,81 +215,87 @@ impl<'a> Pipeline<'a> {
         Ok(self.session.read_stale(operation).await?.value)
     }
 
-    /// Runs `first` together with the writes that follow it, and stores their results.
-    async fn write_batch(&mut self, first: Vec<Block<'a>>) {
-        let mut batch_bytes = size_bytes(&first);
-        let mut fits = |operation: &mut Vec<Block<'_>>| {
-            batch_bytes += size_bytes(operation);
-            !is_read_only(operation) && batch_bytes <= BATCH_BYTES_MAX.get()
-        };
-        let mut next = Some(first);
-        let mut commands = Vec::new();
-        let mut admissions = Vec::new();
-        while let Some(operation) = next {
-            admissions.push(self.admit(operation).await.map(|(command, reservation)| {
-                commands.push(command);
-                reservation
-            }));
-            next = self.queue.pop_front_if(&mut fits);
-        }
-        let mut results = self.run_commands(&commands).await.into_iter();
-        self.results.extend(admissions.into_iter().map(|admission| {
-            admission?;
-            results.next().expect("each command has a result")
-        }));
-    }
-
-    /// Checks each write separately, so that a full store still accepts the deletions in a batch.
-    async fn admit(&mut self, txn: Vec<Block<'a>>) -> Result<(Command<'a>, Reservation<'a>), PipelineError> {
-        let service = self.session.service;
-        service.check_txn(&txn)?;
-        if self.session.checks_writes_early() {
-            self.authorize(Requirement::Txn(&txn)).await?;
-        }
-        let command = txn_command(txn);
-        let reservation = service.admit(&command)?;
-        Ok((command, reservation))
-    }
-
-    /// Runs commands in order, in as few log entries as their work limit permits.
-    async fn run_commands(&mut self, commands: &[Command<'_>]) -> Vec<Result<TxnResult, PipelineError>> {
-        let (mut results, mut is_long) = (Vec::with_capacity(commands.len()), false);
-        while let rest @ [_, ..] = &commands[results.len()..] {
-            let batch = if is_long { &rest[..rest.len().min(LONG_BATCH_COMMANDS_MAX.get())] } else { rest };
-            let outcome = match self.failure {
-                Some(failure) => Err(failure),
-                None => {
-                    let outcome = self.propose(batch, is_long).await;
-                    self.record(outcome)
+    /// Returns the number of operations up to the last write that fits into a batch.
+    fn batch_len(&self) -> usize {
+        let len_max = if self.is_long { LONG_BATCH_COMMANDS_MAX.get() } else { usize::MAX };
+        let (mut len, mut bytes) = (0, 0);
+        for (position, operation) in self.queue.iter().enumerate().take(len_max) {
+            match operation {
+                Operation::Read(txn) => bytes += size_bytes(txn),
+                Operation::Write(command) => {
+                    bytes += size_bytes(command);
+                    if position > 0 && bytes > BATCH_BYTES_MAX.get() {
+                        break;
+                    }
+                    len = position + 1;
                 }
-            };
-            match outcome {
-                Ok(applied) => results.extend(applied.into_iter().map(|result| Ok(result.map_err(Error::Apply)?))),
-                Err(error) => results.extend(batch.iter().map(|_| Err(error))),
+                Operation::Done(_) => {}
             }
-            is_long = true;
         }
-        results
+        len
     }
 
-    /// Proposes commands in one envelope, and returns the results of those that were not deferred.
-    /// Each succeeds or fails separately, at its own revision.
-    async fn propose(
-        &mut self,
-        commands: &[Command<'_>],
-        is_long: bool,
-    ) -> Result<Vec<Result<TxnResult, ApplyError>>, Error> {
-        let envelope = Envelope { is_long, ..self.session.envelope(commands.into()) };
-        let applied = self.session.propose(&envelope).await?.output;
-        self.is_caught_up = true;
-        Ok(applied.into_iter().map(|done| done.result.map(txn_result)).collect())
+    /// Proposes a batch, and stores the results. Each operation succeeds or fails separately, at
+    /// its own revision. Those that the store defers stay in the queue.
+    async fn run_batch(&mut self) {
+        let (mut commands, mut admitted) = (Vec::new(), Vec::new());
+        for position in 0..self.batch_len() {
+            let command = match &self.queue[position] {
+                Operation::Read(txn) => Command::Txn(txn.clone()),
+                Operation::Write(command) => command.clone(),
+                Operation::Done(_) => continue,
+            };
+            match self.admit(&command).await {
+                Ok(reservation) => {
+                    commands.push(command);
+                    admitted.push((position, reservation));
+                }
+                Err(error) => self.queue[position] = Operation::Done(Err(error)),
+            }
+        }
+        let session = self.session;
+        let envelope = Envelope { is_long: self.is_long, ..session.envelope(commands.into()) };
+        let space = envelope.space();
+        // Without a write, the reads need no log entry.
+        if space == Space::Keeps || self.failure.is_some() {
+            return;
+        }
+        let proposed = session.propose(&envelope).await;
+        match self.record(proposed) {
+            Ok(applied) => {
+                self.is_caught_up = true;
+                self.is_long |= applied.output.len() < admitted.len();
+                for ((position, _), done) in admitted.iter().zip(applied.output) {
+                    let result = done.result.map(txn_result).map_err(|error| Error::Apply(error).into());
+                    self.queue[*position] = Operation::Done(result);
+                }
+            }
+            Err(error) => {
+                for (position, _) in &admitted {
+                    // The reads try again, and so do the deletions next to a write that needs space.
+                    if let Operation::Write(command) = &self.queue[*position]
+                        && (error != DISK_FULL.into() || command.space() == space)
+                    {
+                        self.queue[*position] = Operation::Done(Err(error));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Checks each command separately, so that a full store still accepts the deletions in a batch.
+    async fn admit(&mut self, command: &Command<'_>) -> Result<Reservation<'a>, PipelineError> {
+        if self.session.checks_writes_early() {
+            self.authorize(Requirement::Command(command)).await?;
+        }
+        Ok(self.session.service.admit(command)?)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use raftkv_log::Failure;
     use raftkv_log::internal::channel::Request;
-    use raftkv_log::{Failure, Rejection};
 
     use super::*;
     use crate::testing::{Member, caller};
@@ -290,7 +332,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_share_a_command_and_keep_their_order() {
+    async fn reads_and_writes_share_an_entry_in_order() {
         let (mut member, mut requests) = (Member::start(), 0);
         let ops = vec![get(), get(), put(b"a"), put(b"too large"), put(b"b"), get(), put(b"c"), get()];
         let values = run(&mut member, ops, |member, request| {
@@ -300,7 +342,35 @@ mod tests {
         let too_large = Err(Error::ValueTooLarge { max: 1 }.into());
         let expected = [Ok(None), Ok(None), Ok(None), too_large, Ok(None), Ok(Some(b'b')), Ok(None), Ok(Some(b'c'))];
         assert_eq!(values.await, expected);
-        assert_eq!(requests, 3, "one barrier and two batches");
+        assert_eq!(requests, 1);
+    }
+
+    #[tokio::test]
+    async fn full_disk_serves_reads_and_deletions() {
+        let mut member = Member::start();
+        member.apply(2, Command::Put { key: b"k", value: b"old" });
+        let delete = Op::Delete { keys: KeyRange::One(b"k".into()), prev: false };
+        let ops = vec![get(), put(b"a"), get(), delete, get(), put(b"b"), get()];
+        let values = run(&mut member, ops, |member, request| match request {
+            Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() == Space::Takes => {
+                reply.send(Err(Failure::Rejected(Rejection::DiskFull))).unwrap();
+            }
+            other => member.commit(other),
+        });
+        let (old, full) = (Ok(Some(b'o')), Err(DISK_FULL.into()));
+        assert_eq!(values.await, [old, full, old, Ok(None), Ok(None), full, Ok(None)]);
+    }
+
+    /// Each list exceeds even the work limit of a long envelope.
+    #[tokio::test]
+    async fn long_reads_between_writes_succeed() {
+        let mut member = Member::start();
+        for key in 0..11 {
+            member.apply(2 + u64::from(key), Command::Put { key: &[b'l', key], value: &vec![b'v'; 3 << 20] });
+        }
+        let list = || Op::Get(Query::new(KeyRange::ALL));
+        let values = run(&mut member, vec![put(b"a"), list(), put(b"b"), list(), put(b"c")], Member::commit);
+        assert_eq!(values.await, [Ok(None), Ok(Some(b'a')), Ok(None), Ok(Some(b'b')), Ok(None)]);
     }
 
     /// Each append copies the value, so one entry with all of them would take 300 MiB.
@@ -338,9 +408,8 @@ mod tests {
         let member = Member::start();
         let mut pipeline = member.session().pipeline();
         pipeline.run(async { Err::<(), _>(Error::Unknown) }).await.unwrap_err();
-        let command = txn_command(vec![Block { then: vec![put(b"a")], ..Block::default() }]);
-        let results = pipeline.run_commands(&[command]).await;
-        assert!(matches!(results[..], [Err(PipelineError::Skipped)]));
+        pipeline.push(vec![Block { then: vec![put(b"a")], ..Block::default() }]);
+        assert_eq!(pipeline.next().await, Some(Err(PipelineError::Skipped)));
     }
 
     #[tokio::test]
@@ -351,6 +420,6 @@ mod tests {
             other => panic!("{other:?}"),
         });
         let (unknown, skipped) = (Err(Error::Unknown.into()), Err(PipelineError::Skipped));
-        assert_eq!(values.await, [unknown, unknown, skipped, skipped]);
+        assert_eq!(values.await, [unknown, unknown, skipped, unknown]);
     }
 }

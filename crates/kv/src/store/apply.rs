@@ -55,7 +55,7 @@ impl State {
         self.expire_named(envelope);
         let mut results = Results::new();
         for command in commands {
-            let has_largest_limit = is_long && work_limit.spent() == Cost::default();
+            let has_largest_limit = is_long && results.is_empty();
             match self.apply_command(context, command) {
                 CommandResult { result: Err(error), .. } if error.exceeds_work_limit() && !has_largest_limit => break,
                 result if matches!(command, Command::Script(_)) && !result.has_succeeded() => {

@@ -250,6 +250,8 @@ impl Queue {
                 }
                 self.finish(owners, results.into_iter().map(|done| Ok(done.result.map(drop)?)));
             }
+            // The later scripts run again, because they may only read or delete.
+            Err(error @ Error::NotApplied(Rejection::DiskFull)) => self.finish(owners, [Err(error)]),
             Err(error) => self.finish(owners, vec![Err(error); reservations.len()]),
         }
     }
