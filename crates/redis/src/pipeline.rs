@@ -17,7 +17,7 @@ use super::errors::{error_reply, outcome};
 use super::outbox::Outbox;
 use super::resp::{ErrorCode, Frame, Replies};
 use super::script::Call;
-use super::step::{ReplyContext, ToReply, is};
+use super::step::{Parsed, ReplyContext, ToReply, is};
 use super::{RedisPort, scan, script, transaction};
 
 /// Replies are sent when they reach this size, or when all commands have run.
@@ -166,6 +166,10 @@ impl<'a> Runner<'a> {
                     return self.queue_command(command, arguments).await;
                 }
                 Run::Exec => return self.queue_transaction().await,
+                Run::Scan => {
+                    return self.queue_step(scan::scan(&self.port.cursors, self.client.database, arguments)).await;
+                }
+                Run::Wait => return self.queue_step(server::wait(&self.port.api).await).await,
                 Run::Stateless(run) => Ok(run(arguments)),
                 Run::Client(run) => {
                     if !command.has(Flag::Pipelined) {
@@ -202,14 +206,18 @@ impl<'a> Runner<'a> {
             self.drain().await?;
         }
         if command.optimistic(arguments).is_some()
-            || !self.calls.is_empty() && script::may_join(self.kv, database, command, arguments)
+            || !self.calls.is_empty() && script::may_join(self.kv, [(database, command, arguments)])
         {
             return self.queue_call(script::command_call(database, command, arguments)).await;
         }
-        if !self.calls.is_empty() {
+        self.queue_step(command.step(arguments, database)).await
+    }
+
+    async fn queue_step(&mut self, step: Parsed<'a>) -> io::Result<PendingReply<'a>> {
+        if !self.calls.is_empty() && step.is_ok() {
             self.drain().await?;
         }
-        Ok(command.step(arguments, database).map_or_else(PendingReply::Ready, |step| {
+        Ok(step.map_or_else(PendingReply::Ready, |step| {
             self.pipeline.push(vec![step.block]);
             PendingReply::Queued(step.reply)
         }))
@@ -222,7 +230,11 @@ impl<'a> Runner<'a> {
         let selected = transaction.queue.selected;
         let reply = if let Some(rejection) = transaction.rejection() {
             PendingReply::Ready(rejection)
-        } else if transaction.is_optimistic() || !self.calls.is_empty() && transaction.may_join(self.kv) {
+        } else if transaction.is_optimistic()
+            || !self.calls.is_empty()
+                && transaction.watched.keys.is_empty()
+                && script::may_join(self.kv, transaction.commands())
+        {
             self.queue_call(transaction.into_call(self.client.database)).await?
         } else {
             if !self.calls.is_empty() {
@@ -247,21 +259,21 @@ impl<'a> Runner<'a> {
     }
 
     async fn run_standalone(&mut self, kind: Standalone, arguments: &[Bytes]) -> Frame {
-        let RedisPort { api, cursors, .. } = self.port;
+        let api = &self.port.api;
         let command = async {
             match kind {
                 Standalone::Auth => connection::auth(api, self.client, arguments).await,
                 Standalone::Hello => connection::hello(api, self.client, arguments).await,
                 Standalone::Watch => transaction::watch(&self.kv, self.client, &arguments[1..]).await,
-                Standalone::Scan => scan::scan(&self.kv, cursors, self.client.database, arguments).await,
                 Standalone::RandomKey => scan::random_key(&self.kv, self.client.database).await,
                 Standalone::Info => server::info(api, self.client, &arguments[1..]).await,
                 Standalone::Role => Ok(failover::role(api)),
                 Standalone::Sentinel => failover::sentinel(api, self.client, arguments).await,
-                Standalone::Wait => server::wait(api).await,
             }
         };
-        let reply = self.pipeline.run(command).await.unwrap_or_else(error_reply);
+        let reads = matches!(kind, Standalone::Watch | Standalone::RandomKey);
+        let reply = if reads { self.pipeline.run_read(command).await } else { self.pipeline.run(command).await };
+        let reply = reply.unwrap_or_else(error_reply);
         if kind == Standalone::Watch && self.client.queue.is_none() {
             self.client.watched.has_failed |= reply != Frame::OK;
         }

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftkv_kv::{Consistency, Error, KeyRange, Query, Session};
+use raftkv_kv::{Consistency, Error, KeyRange, Op, Query, Session};
 use raftkv_net::{Account, Budget, Cache};
 
 use super::database::{Database, Prefix};
 use super::glob;
 use super::resp::Frame;
-use super::step::{integer, is, names, syntax_error};
+use super::step::{Parsed, Step, integer, is, names, page, syntax_error};
 
 /// Keys that one `SCAN` looks at.
 const COUNT_DEFAULT: u64 = 10;
@@ -50,33 +50,28 @@ impl Cursors {
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-pub async fn scan(
-    kv: &Session<'_>,
-    cursors: &Cursors,
-    database: Database,
-    arguments: &[Bytes],
-) -> Result<Frame, Error> {
-    let parsed = database.prefix().and_then(|prefix| Ok((prefix, parse(cursors, prefix, arguments)?)));
-    let (prefix, (query, pattern, previous)) = match parsed {
-        Ok(parsed) => parsed,
-        Err(error) => return Ok(error),
-    };
-    let mut page = kv.list(query, Consistency::Linearizable).await?.value.page;
-    prefix.strip_all(&mut page.entries);
-    let last = page.entries.last().filter(|_| page.more);
-    let next = last.map_or(0, |last| cursors.keep(kv.account(), &last.key, previous));
-    Ok(match glob::filter(&pattern, page.entries, kv.account()) {
-        Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
-        Err(error) => error,
-    })
+pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -> Parsed<'a> {
+    let prefix = database.prefix()?;
+    let (query, pattern, previous) = parse(cursors, prefix, arguments)?;
+    Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
+        let (mut page, account) = (page(result), context.kv.account());
+        prefix.strip_all(&mut page.entries);
+        let last = page.entries.last().filter(|_| page.more);
+        let next = last.map_or(0, |last| cursors.keep(account, &last.key, previous));
+        match glob::filter(&pattern, page.entries, account) {
+            Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
+            Err(error) => error,
+        }
+    }))
 }
 
+/// `RANDOMKEY`. The member must have passed a read barrier.
 pub async fn random_key(kv: &Session<'_>, database: Database) -> Result<Frame, Error> {
     let prefix = match database.prefix() {
         Ok(prefix) => prefix,
         Err(error) => return Ok(error),
     };
-    let key = kv.random_key(KeyRange::Prefix(prefix.key(b"").into())).await?.value;
+    let key = kv.random_key(KeyRange::Prefix(prefix.key(b"").into()), Consistency::Stale).await?.value;
     Ok(key.map_or(Frame::Nil, |key| Frame::Bulk(prefix.strip(&key))))
 }
 

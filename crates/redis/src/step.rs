@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftkv_kv::{
-    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Query, Relation, Session, Timestamp,
+    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, Session, Timestamp,
     TxnResult,
 };
 
@@ -89,6 +89,12 @@ pub fn found(result: TxnResult) -> impl Iterator<Item = Option<KeyValue>> {
         OpResult::Deleted { prev, .. } => prev.into_iter().next().map(|entry| entry.found),
         _ => None,
     })
+}
+
+/// Returns the result of a block's only read.
+pub fn page(result: TxnResult) -> Page {
+    let Some(OpResult::Got(page)) = result.results.into_iter().next() else { unreachable!("the operation reads") };
+    page
 }
 
 pub fn value(found: Option<KeyValue>) -> Frame {

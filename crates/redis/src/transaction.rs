@@ -11,10 +11,11 @@ use super::commands::{self, Command, Flag};
 use super::database::Database;
 use super::errors::error_reply;
 use super::resp::{ErrorCode, Frame};
-use super::script::{Call, Context, may_join};
+use super::script::{Call, Context};
 use super::step::{ReplyContext, ToReply, found, names};
 
-/// Remembers the revisions of keys. `EXEC` does nothing if one has changed.
+/// Remembers the revisions of keys. `EXEC` does nothing if one has changed. The member must have
+/// passed a read barrier.
 pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Result<Frame, Error> {
     if client.queue.is_some() {
         return Ok(Frame::error("WATCH inside MULTI is not allowed"));
@@ -31,15 +32,12 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
     }
     keys.iter().try_for_each(|key| check_key(key))?;
     let then = keys.iter().map(|key| Op::Get(names(KeyRange::One(key[..].into())))).collect();
-    let result = kv.transact(vec![Block { then, ..Block::default() }], None).await?.value;
+    let result = kv.read_stale(vec![Block { then, ..Block::default() }]).await?.value;
     let revisions = found(result).map(|found| found.map_or(0, |found| found.revisions.modify));
     watched.keys.extend(keys.into_iter().zip(revisions));
     watched.bytes += bytes;
     Ok(Frame::OK)
 }
-
-/// A transaction with more commands does not join the scripts around it.
-const JOINING_COMMANDS_MAX: usize = 16;
 
 impl Transaction {
     /// Returns the reply of `EXEC` if the transaction must not run.
@@ -53,12 +51,6 @@ impl Transaction {
     /// Returns whether the transaction can only run as a script.
     pub fn is_optimistic(&self) -> bool {
         self.commands().any(|(_, command, arguments)| command.optimistic(arguments).is_some())
-    }
-
-    /// Like [`may_join`], for all commands.
-    pub fn may_join(&self, kv: Session<'_>) -> bool {
-        self.queue.commands.len() + self.watched.keys.len() <= JOINING_COMMANDS_MAX
-            && self.commands().all(|(database, command, arguments)| may_join(kv, database, command, arguments))
     }
 
     /// Returns the call that runs the transaction as a script.
@@ -96,7 +88,7 @@ impl Transaction {
         Block { when: when.collect(), ..Block::default() }
     }
 
-    fn commands(&self) -> impl Iterator<Item = (Database, &'static Command, &[Bytes])> {
+    pub fn commands(&self) -> impl Iterator<Item = (Database, &'static Command, &[Bytes])> {
         let queued = self.queue.commands.iter();
         queued.filter_map(|(database, arguments)| Some((*database, commands::find(arguments).ok()?, &arguments[..])))
     }

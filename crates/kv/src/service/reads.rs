@@ -67,8 +67,8 @@ impl Session<'_> {
     }
 
     /// Returns a uniformly random key of a range, or `None` if the range is empty.
-    pub async fn random_key(&self, keys: KeyRange<'static>) -> Result<Option<Bytes>> {
-        self.wait_for(Consistency::Linearizable).await?;
+    pub async fn random_key(&self, keys: KeyRange<'static>, consistency: Consistency) -> Result<Option<Bytes>> {
+        self.wait_for(consistency).await?;
         let random = getrandom::u64().expect("the system provides random numbers");
         self.read_local(|state| {
             let state = state.require(Requirement::Read(&keys))?;

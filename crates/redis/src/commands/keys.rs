@@ -1,11 +1,11 @@
 //! Commands on keys and their expiry.
 
 use bytes::Bytes;
-use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, Timestamp, TxnResult};
+use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, Timestamp, TxnResult};
 
 use crate::glob;
 use crate::resp::Frame;
-use crate::step::{Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, put, syntax_error};
+use crate::step::{Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, page, put, syntax_error};
 
 fn one(key: &Bytes) -> KeyRange<'_> {
     KeyRange::One((&key[..]).into())
@@ -89,12 +89,6 @@ pub fn keys(arguments: &[Bytes]) -> Parsed<'_> {
     Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
         glob::filter(pattern, page(result).entries, context.kv.account()).unwrap_or_else(|error| error)
     }))
-}
-
-/// Returns the result of a block's only read.
-fn page(result: TxnResult) -> Page {
-    let Some(OpResult::Got(page)) = result.results.into_iter().next() else { unreachable!("the operation reads") };
-    page
 }
 
 pub fn dbsize(_: &[Bytes]) -> Parsed<'_> {

@@ -71,7 +71,7 @@ pub enum Optimistic {
 /// How a command runs.
 #[derive(Debug, Clone, Copy)]
 pub enum Run {
-    /// As a step of a transaction. Consecutive writes in a pipeline share a log entry.
+    /// As a step of a transaction. The steps in a pipeline share a log entry.
     Keys(Parse),
     /// Like `Keys`, or like `Optimistic` with the option `GT` or `LT`.
     Expire(TimeUnit),
@@ -84,6 +84,9 @@ pub enum Run {
     Client(fn(&mut Client, &[Bytes]) -> Frame),
     /// As one transaction, or as a script if it has an optimistic command.
     Exec,
+    /// These two are steps in a pipeline, but need more than their arguments.
+    Scan,
+    Wait,
     Standalone(Standalone),
 }
 
@@ -95,9 +98,7 @@ pub enum Standalone {
     Info,
     RandomKey,
     Role,
-    Scan,
     Sentinel,
-    Wait,
     Watch,
 }
 
@@ -164,7 +165,7 @@ pub const COMMANDS: &[Command] = &[
     other("AUTH", -2, Run::Standalone(Standalone::Auth), "Logs in")
         .counts_as(Operation::Auth)
         .with(&[Public, WithoutLeader]),
-    other("CLIENT", -2, Run::Client(connection::client), "Names the connection").with(&[WithoutLeader]),
+    other("CLIENT", -2, Run::Client(connection::client), "Names the connection").with(&[WithoutLeader, Pipelined]),
     // Its reply is large, so it must not accumulate in a pipeline or a transaction.
     other("COMMAND", -1, Run::Client(|_, arguments| command(arguments)), "Lists the commands"),
     other("CONFIG", -2, Run::Stateless(server::config), "Shows settings"),
@@ -172,7 +173,7 @@ pub const COMMANDS: &[Command] = &[
     write("DECR", 2, KeySpec::First, |args| strings::add(&args[1], -1), "Subtracts 1 from a number"),
     write("DECRBY", 3, KeySpec::First, strings::decrby, "Subtracts from a number"),
     write("DEL", -2, KeySpec::All, keys::del, "Deletes keys").counts_as(Operation::Delete),
-    other("DISCARD", 1, Run::Client(connection::discard), "Discards the queued commands").with(&[Unqueued]),
+    other("DISCARD", 1, Run::Client(connection::discard), "Discards the queued commands").with(&[Unqueued, Pipelined]),
     other("ECHO", 2, Run::Stateless(server::echo), "Returns the text"),
     eval("EVAL", Optimistic::Eval, true, "Runs a Lua script atomically"),
     eval("EVALSHA", Optimistic::EvalSha, true, "Runs a cached script"),
@@ -230,9 +231,9 @@ pub const COMMANDS: &[Command] = &[
     other("RESET", 1, Run::Client(connection::reset), "Resets the connection").with(ALWAYS_ALLOWED),
     other("ROLE", 1, Run::Standalone(Standalone::Role), "Returns master if the member has a leader")
         .counts_as(Operation::Status),
-    other("SCAN", -2, Run::Standalone(Standalone::Scan), "Iterates over the keys").counts_as(Operation::List),
+    other("SCAN", -2, Run::Scan, "Iterates over the keys").counts_as(Operation::List),
     other("SCRIPT", -2, Run::Script(Optimistic::Script), "Manages the script cache of this member"),
-    other("SELECT", 2, Run::Client(connection::select), "Selects a database, 0 to 15").with(&[Selects]),
+    other("SELECT", 2, Run::Client(connection::select), "Selects a database, 0 to 15").with(&[Selects, Pipelined]),
     other("SENTINEL", -2, Run::Standalone(Standalone::Sentinel), "Names the leader and the other members")
         .counts_as(Operation::Status)
         .with(&[WithoutLeader]),
@@ -246,8 +247,8 @@ pub const COMMANDS: &[Command] = &[
     read("TYPE", 2, KeySpec::First, keys::kind, "Returns string, the only type, or none"),
     write("UNLINK", -2, KeySpec::All, keys::del, "Deletes keys").counts_as(Operation::Delete),
     other("UNSUBSCRIBE", -1, Run::Client(failover::unsubscribe), "Unsubscribes from channels").with(&[Subscriber]),
-    other("UNWATCH", 1, Run::Client(connection::unwatch), "Forgets the watched keys"),
-    other("WAIT", 3, Run::Standalone(Standalone::Wait), "Returns how many other members have the last write, at least"),
+    other("UNWATCH", 1, Run::Client(connection::unwatch), "Forgets the watched keys").with(&[Pipelined]),
+    other("WAIT", 3, Run::Wait, "Returns how many other members have the last write, at least"),
     other("WATCH", -2, Run::Standalone(Standalone::Watch), "Aborts the next EXEC if one of these keys changes")
         .with_keys(KeySpec::All)
         .with(&[Unqueued]),
@@ -365,9 +366,7 @@ impl Command {
                 error @ Frame::Error(..) => Err(error),
                 reply => Ok(Step::new(Vec::new(), |_| reply)),
             },
-            Run::Client(_) | Run::Exec | Run::Standalone(_) | Run::Optimistic(_) | Run::Script(_) => {
-                Err(Frame::error(format!("{} is not allowed in a transaction", self.name)))
-            }
+            _ => Err(Frame::error(format!("{} is not allowed in a transaction", self.name))),
         }
     }
 

@@ -6,9 +6,10 @@ use raftkv_kv::{Error, KeyCount};
 
 use super::{failover, info};
 use crate::client::Client;
+use crate::errors::error_reply;
 use crate::glob;
 use crate::resp::Frame;
-use crate::step::{is, unknown_subcommand, wrong_number};
+use crate::step::{Parsed, Step, is, unknown_subcommand, wrong_number};
 
 /// Settings that clients ask for, as they are in effect here.
 const CONFIG: [(&str, &str); 6] = [
@@ -72,10 +73,10 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
 }
 
 /// `WAIT replicas timeout`. It never waits, because a majority has every acknowledged write.
-pub async fn wait(api: &Api) -> Result<Frame, Error> {
-    let members = api.service.status().await?.node.members;
+pub async fn wait(api: &Api) -> Parsed<'static> {
+    let members = api.service.status().await.map_err(|error| error_reply(error.into()))?.node.members;
     let others = members.iter().filter(|member| member.votes).count() / 2;
-    Ok(Frame::Integer(others as i64))
+    Ok(Step::new(Vec::new(), move |_| Frame::Integer(others as i64)))
 }
 
 /// `CONFIG GET pattern …`

@@ -22,9 +22,9 @@ use super::errors::error_reply;
 use super::resp::Frame;
 use super::step::ReplyContext;
 
-/// The limits of [`may_join`].
-const JOINING_ARGUMENTS_MAX: usize = 8;
-const JOINING_BYTES_MAX: usize = 4 << 10;
+/// The limits of [`may_join`]. More would not fit into a batch of scripts.
+const JOINING_ARGUMENTS_MAX: usize = 512;
+const JOINING_BYTES_MAX: usize = 60 << 10;
 
 /// A command or a transaction that runs as a script, with its database. The function returns the
 /// reply.
@@ -41,14 +41,24 @@ pub fn command_call(database: Database, command: &'static Command, arguments: &[
     (database, Box::new(run))
 }
 
-/// Returns whether a plain command may share the commit of the scripts before it. It must be small,
-/// and its user must be able to read its keys, because it then runs as a script.
-pub fn may_join(kv: Session<'_>, database: Database, command: &Command, arguments: &[Bytes]) -> bool {
+/// Returns whether a plain command or transaction may share the commit of the scripts before it. It
+/// then runs as a script, so it must be small, and its user must be able to read its keys.
+pub fn may_join<'c>(
+    kv: Session<'_>,
+    commands: impl IntoIterator<Item = (Database, &'static Command, &'c [Bytes])>,
+) -> bool {
     let is_readable =
         |keys: KeyRange<'_>| matches!(keys, KeyRange::One(_)) && kv.is_permitted(Requirement::Read(&keys));
-    arguments.len() <= JOINING_ARGUMENTS_MAX
-        && arguments.iter().map(Bytes::len).sum::<usize>() <= JOINING_BYTES_MAX
-        && command.step(arguments, database).is_ok_and(|step| step.block.ops().filter_map(Op::keys).all(is_readable))
+    let (mut count, mut bytes) = (0, 0);
+    commands.into_iter().all(|(database, command, arguments)| {
+        count += arguments.len();
+        bytes += arguments.iter().map(Bytes::len).sum::<usize>();
+        count <= JOINING_ARGUMENTS_MAX
+            && bytes <= JOINING_BYTES_MAX
+            && command
+                .step(arguments, database)
+                .is_ok_and(|step| step.block.ops().filter_map(Op::keys).all(is_readable))
+    })
 }
 
 /// Runs the calls from `first` on, in order. Returns the replies of at least one of them.
