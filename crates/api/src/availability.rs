@@ -7,10 +7,10 @@
 //! | Clients | While the member is unavailable |
 //! |---|---|
 //! | Redis | Connections end, and new ones get no data. |
-//! | `/v1` watches, etcd streams that require a leader | They end, and new ones are rejected. |
+//! | `/v1` watches, requests that require a leader | They end, and new ones are rejected. |
 //! | gRPC | The HTTP/2 handshake waits, from the start until the member has first caught up. |
 //!
-//! Single HTTP/1.1 requests are always served. They wait for a leader if they need one.
+//! Other requests are always served. They wait for a leader if they need one.
 
 use std::sync::Arc;
 use std::time::Duration;

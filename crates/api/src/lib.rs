@@ -61,6 +61,17 @@ impl Api {
         self.service.session(caller)
     }
 
+    /// Waits for an election in progress. Returns `false` if this member knows no leader, and has
+    /// become unavailable.
+    pub async fn wait_for_leader(&self) -> bool {
+        let (mut leadership, period) = (self.service.watch_leadership(), self.availability.period());
+        tokio::select! {
+            biased;
+            elected = leadership.wait_for(|now| now.leader != 0) => elected.is_ok(),
+            () = period.until_unavailable() => false,
+        }
+    }
+
     /// Starts to measure a request.
     pub fn measure(&self, protocol: Protocol, operation: Operation) -> Measurement<'_> {
         self.metrics.requests.measure(protocol, operation, Instant::now())

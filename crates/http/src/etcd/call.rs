@@ -99,7 +99,7 @@ impl Call<'_> {
         mut self,
         handler: impl FnOnce(Etcd, Messages<Q>) -> Messages<A>,
     ) -> Result<Reply, Status> {
-        self.check_leader()?;
+        self.check_leader().await?;
         let Input::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
         let requests = std::mem::replace(requests, empty().boxed());
         let (encoding, account) = (self.encoding, self.etcd.caller.account.clone());
@@ -114,7 +114,7 @@ impl Call<'_> {
 
     /// Decodes the only request. The body's charge covers its memory.
     async fn request<Q: Message>(&mut self) -> Result<Q, Status> {
-        self.check_leader()?;
+        self.check_leader().await?;
         let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
         let request = std::mem::take(&mut body.bytes);
         let request = self.encoding.decompress(&mut body.charge, request, self.request_bytes_max).await?;
@@ -122,9 +122,9 @@ impl Call<'_> {
         self.encoding.decode(request)
     }
 
-    fn check_leader(&self) -> Result<(), Status> {
-        let has_leader = || self.etcd.api.service.leadership().leader != 0;
-        if self.needs_leader && !has_leader() { Err(error::no_leader()) } else { Ok(()) }
+    /// Clients do not retry this error, so a call waits for an election in progress.
+    async fn check_leader(&mut self) -> Result<(), Status> {
+        if self.needs_leader && !self.etcd.api.wait_for_leader().await { Err(error::no_leader()) } else { Ok(()) }
     }
 
     /// Encodes responses until they end, the server stops, or a required leader is missing.
