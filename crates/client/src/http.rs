@@ -24,9 +24,12 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Pause after each member was tried once.
 const PAUSE: Duration = Duration::from_millis(100);
+/// No attempt starts with less time left, unless the whole timeout is short.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 /// How long to wait for a connection before trying the next member.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
+static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout");
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// A client for one cluster. Clones share their connections.
@@ -119,12 +122,16 @@ impl Client {
         // A hung member must not use up the whole timeout.
         let share = self.timeout / self.endpoints.len() as u32;
         let mut last = request.not_sent("request timed out");
-        let mut unknown = None;
+        let (mut unknown, mut rejection) = (None, None);
         let mut failures = Failures::default();
         for nth in 0.. {
             let at = (first + nth) % self.endpoints.len();
-            let attempt_deadline = deadline.min(Instant::now() + share);
-            let outcome = self.attempt(at, &request, self.connect_timeout(nth), attempt_deadline).await;
+            let time = share.min(deadline - Instant::now());
+            if request.needs_leader {
+                // The member must report a missing leader before the attempt times out.
+                request = request.header(X_LEADER_TIMEOUT.clone(), &format!("{}ms", time.as_millis() / 2));
+            }
+            let outcome = self.attempt(at, &request, self.connect_timeout(nth), Instant::now() + time).await;
             if !outcome.as_ref().is_err_and(Error::allows_failover) {
                 self.current.store(at, Ordering::Relaxed);
             }
@@ -147,17 +154,22 @@ impl Client {
             }
             match error {
                 Error::Unknown(why) => unknown = Some(why),
+                // A connection error names its endpoint. A member's response explains more.
+                Error::NotApplied(why) if !why.contains(&self.endpoints[at]) => {
+                    rejection = Some(Error::NotApplied(why))
+                }
                 error => last = error,
             }
             if (nth + 1) % self.endpoints.len() == 0 {
                 sleep(PAUSE).await;
             }
-            if Instant::now() >= deadline {
+            // An attempt without time for a response would make the outcome unknown.
+            if Instant::now() + ATTEMPT_TIME_MIN.min(share / 2) >= deadline {
                 break;
             }
         }
         // If one attempt may have been applied, the others do not matter.
-        Err(unknown.map_or(last, Error::Unknown))
+        Err(unknown.map(Error::Unknown).or(rejection).unwrap_or(last))
     }
 
     /// Sends a request once, to one member.

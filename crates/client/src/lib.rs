@@ -155,7 +155,7 @@ impl Client {
 
     /// Returns one member's local value, which may be stale.
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
-        self.read(Request::key(Method::GET, key.as_ref()).parameter("consistency", "stale")).await
+        self.read(Request::key(Method::GET, key.as_ref()).consistency("stale")).await
     }
 
     async fn read(&self, request: Request) -> Result<Option<Found>, Error> {
@@ -296,7 +296,7 @@ impl Client {
     }
 
     async fn read_members(&self, consistency: &str) -> Result<Vec<Member>, Error> {
-        let request = Request::new(Method::GET, "/v1/members").parameter("consistency", consistency);
+        let request = Request::new(Method::GET, "/v1/members").consistency(consistency);
         self.field(request, "members").await
     }
 

@@ -23,6 +23,8 @@ pub(crate) struct Request {
     writes: bool,
     /// Whether the server recognizes a retry by its `Idempotency-Key`.
     pub has_idempotency_key: bool,
+    /// Whether a member without a leader may reject the request early.
+    pub needs_leader: bool,
 }
 
 /// A successful response.
@@ -57,7 +59,15 @@ impl Request {
     pub fn new(method: Method, path: &str) -> Self {
         let writes = method != Method::GET;
         let (headers, body) = (HeaderMap::new(), Bytes::new());
-        Request { method, target: path.to_owned(), headers, body, writes, has_idempotency_key: writes }
+        Request {
+            method,
+            target: path.to_owned(),
+            headers,
+            body,
+            writes,
+            has_idempotency_key: writes,
+            needs_leader: true,
+        }
     }
 
     pub fn key(method: Method, key: &[u8]) -> Self {
@@ -74,6 +84,10 @@ impl Request {
     pub fn optional(self, name: &str, value: Option<&str>) -> Self {
         let Some(value) = value else { return self };
         self.parameter(name, value)
+    }
+
+    pub fn consistency(self, consistency: &str) -> Self {
+        Request { needs_leader: consistency != "stale", ..self.parameter("consistency", consistency) }
     }
 
     pub fn range(mut self, range: &Range) -> Self {

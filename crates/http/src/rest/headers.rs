@@ -13,6 +13,7 @@ use crate::error::ApiError;
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout");
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// The headers that handlers use. The header map itself is reused for the response.
@@ -20,6 +21,7 @@ static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 pub struct Headers {
     pub accept: Option<HeaderValue>,
     pub last_event_id: Option<HeaderValue>,
+    pub leader_timeout: Option<HeaderValue>,
     /// A read's `If-None-Match`: the ETags that the client has cached.
     known: Option<HeaderValue>,
     conditions: Vec<(HeaderName, HeaderValue)>,
@@ -49,6 +51,7 @@ impl Headers {
             known: headers.remove(IF_NONE_MATCH).filter(|_| is_read),
             accept: headers.remove(ACCEPT),
             last_event_id: headers.remove(&LAST_EVENT_ID),
+            leader_timeout: headers.remove(&X_LEADER_TIMEOUT),
             is_read,
         }
     }

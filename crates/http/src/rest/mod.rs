@@ -21,8 +21,10 @@ mod v1;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use hyper::header::HeaderValue;
 use hyper::{Method, Uri};
-use raftkv_kv::Requirement;
+use raftkv_kv::{Error, Rejection, Requirement, duration};
+use tokio::time::timeout;
 
 pub(super) use self::headers::Headers;
 use self::headers::is_read;
@@ -53,6 +55,13 @@ fn is_public(method: &Method, path: &str) -> bool {
     }
 }
 
+/// Waits for an election for as long as `X-Leader-Timeout` allows.
+async fn has_leader_within(client: &Client, header: &HeaderValue) -> Result<bool, ApiError> {
+    let invalid = || ApiError::bad_request(format!("X-Leader-Timeout is {header:?}; use a duration such as 500ms"));
+    let time = header.to_str().ok().and_then(duration::parse).ok_or_else(invalid)?;
+    Ok(timeout(time, client.api.wait_for_leader()).await.unwrap_or(false))
+}
+
 /// Admits the client, and calls the handler for the request's path.
 pub(super) async fn respond(
     request: HttpRequest<'_>,
@@ -61,12 +70,21 @@ pub(super) async fn respond(
     builder: ResponseBuilder,
 ) -> HttpResponse {
     let HttpRequest { client, method, uri, .. } = request;
-    let caller = match is_public(method, uri.path()) {
-        true => Ok(Cow::Borrowed(&client.caller)),
-        false => client.admit(authorization, Requirement::User).await,
-    };
     let failed = if is_read(method) { ApiError::read_failed } else { ApiError::write_failed };
-    let kv = caller.as_ref().map(|caller| client.api.session(caller)).map_err(|error| failed(*error));
+    let admitted = async {
+        if let Some(leader_timeout) = &request.headers.leader_timeout
+            // Boxed, so that this branch does not enlarge every request's future.
+            && !Box::pin(has_leader_within(client, leader_timeout)).await?
+        {
+            return Err(failed(Error::NotApplied(Rejection::NoLeader)));
+        }
+        match is_public(method, uri.path()) {
+            true => Ok(Cow::Borrowed(&client.caller)),
+            false => client.admit(authorization, Requirement::User).await.map_err(failed),
+        }
+    };
+    let mut caller = None;
+    let kv = admitted.await.map(|admitted| client.api.session(caller.insert(admitted)));
     // Matched before decoding, so that escapes in a key cannot change the route.
     if uri.path().starts_with(v1::PREFIX) {
         return v1::respond(request, kv, events, builder).await;
