@@ -30,6 +30,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between two searches for such watchers.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// From this many watchers on, a stream's read barrier also serves its new watchers for this long.
+/// clientv3 waits for each `created` before its next request, so they cannot wait together.
+const SHARED_BARRIER_WATCHERS_MIN: usize = 4;
+const SHARED_BARRIER_TIME: Duration = Duration::from_secs(1);
+
 /// A response ends at this size if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
 
@@ -48,6 +53,7 @@ impl Etcd {
             watches: HashMap::new(),
             ended: HashSet::new(),
             next_id: 0,
+            last_barrier: None,
             ready_sender,
             ready,
             fragmented: None,
@@ -69,6 +75,7 @@ struct WatchStream {
     /// Watchers that ended because of a compaction or a denial. A client may still cancel them.
     ended: HashSet<i64>,
     next_id: i64,
+    last_barrier: Option<Instant>,
     /// The IDs of the watchers that may have events. Each is in the queue at most once.
     ready_sender: UnboundedSender<i64>,
     ready: UnboundedReceiver<i64>,
@@ -173,8 +180,11 @@ impl WatchStream {
     }
 
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<WatchResponse, Status> {
+        let shares_barrier = self.watches.len() >= SHARED_BARRIER_WATCHERS_MIN
+            && self.last_barrier.is_some_and(|last| last.elapsed() < SHARED_BARRIER_TIME);
         // A member that is behind would report old changes as new.
-        if request.start_revision == 0 {
+        if request.start_revision == 0 && !shares_barrier {
+            self.last_barrier = Some(Instant::now());
             self.etcd.api.service.caught_up().await.map_err(|_| error::behind())?;
         }
         let at = self.etcd.api.service.position();
