@@ -36,6 +36,7 @@ mod reached;
 mod redis_model;
 mod reference;
 #[cfg(test)]
+mod request_pairs;
 mod round_trips;
 mod run;
 mod script;

@@ -18,8 +18,8 @@ use crate::host::member;
 use crate::settings::Settings;
 use crate::world::{Millis, Shared, World, lock, run_until};
 
-const ROUND_TRIP: Millis = 14;
-const FSYNC: Millis = 3;
+pub const ROUND_TRIP: Millis = 14;
+pub const FSYNC: Millis = 3;
 
 /// A request starts at up to this many offsets from a tick, 5 ms apart.
 const OFFSETS: u64 = 20;
@@ -147,14 +147,13 @@ impl Request {
 
 const LEASE: u64 = 1;
 
-fn service(world: &Shared, id: u64) -> Service {
+pub fn service(world: &Shared, id: u64) -> Service {
     lock(world).service(id).expect("the member runs")
 }
 
 /// Returns the requests that have exceeded their bounds. Tries only every `stride`th offset.
 async fn measure(world: &Shared, members: u64, stride: usize) -> Vec<String> {
     use Request::*;
-    service(world, 1).session(&caller()).grant(LEASE, 3_600_000, None).await.unwrap();
     let (mut failures, mut number) = (Vec::new(), 100);
     let reads = [StaleRead, Read, ReadBesideWrite, MemberList];
     let writes = [Write, Compaction, Grant, Renewal, Event, Script, Lock, Handover];
@@ -189,6 +188,11 @@ async fn measure(world: &Shared, members: u64, stride: usize) -> Vec<String> {
 }
 
 async fn check_bounds(members: u64, stride: usize) {
+    check_cluster(members, async |world| measure(world, members, stride).await).await;
+}
+
+/// Starts a cluster with fixed delays and the lease 1. `check` returns its failures.
+pub async fn check_cluster(members: u64, check: impl AsyncFnOnce(&Shared) -> Vec<String>) {
     raftkv_net::blocking::in_place();
     let settings = Settings { snapshot_count: u64::MAX, segment_bytes: 1 << 20, ..Settings::default() };
     let world = World::new(1, settings);
@@ -203,9 +207,13 @@ async fn check_bounds(members: u64, stride: usize) {
         (1..=members).for_each(|id| world.start(id));
     }
     run_until(&world, 5000).await;
+    let checked = async {
+        service(&world, 1).session(&caller()).grant(LEASE, 3_600_000, None).await.unwrap();
+        check(&world).await
+    };
     tokio::select! {
         biased;
-        failures = measure(&world, members, stride) => assert!(failures.is_empty(), "{members} members: {failures:#?}"),
+        failures = checked => assert!(failures.is_empty(), "{members} members: {failures:#?}"),
         () = run_until(&world, 3_600_000) => panic!("{:?}", lock(&world).oracle.failure()),
     }
 }

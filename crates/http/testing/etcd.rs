@@ -4,22 +4,72 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use raftkv_api::{Api, Limits};
 use raftkv_kv::command::Command;
 use raftkv_kv::testing::{Member, caller};
+use raftkv_kv::{Caller, Service};
 use raftkv_log::internal::channel::Request;
 use tokio::task::yield_now;
 
 use super::Etcd;
 use super::call::{Call, Input, Reply};
 use super::encoding::{Encoding, Splitter, grpc_prefix};
-use super::methods::METHODS;
+use super::methods::{METHODS, Method};
 use crate::body::BufferedBody;
 use crate::client::Client;
 
 /// Turns of the scheduler after which a call counts as waiting, like a watch or a lock.
 const TURNS_MAX: usize = 200;
+
+/// A client connection without a socket.
+pub struct Connection(Etcd);
+
+impl Connection {
+    pub fn new(service: Service, caller: Caller) -> Self {
+        let api = Api::new(service, raftkv_api::Availability::always(), Arc::default(), Limits::default());
+        let (closing, is_waiting, last_password) = Default::default();
+        let client = Arc::new(Client {
+            api,
+            options: Arc::default(),
+            caller,
+            last_password,
+            is_local: true,
+            is_http2: true,
+            is_tls: false,
+            closing,
+            is_waiting,
+        });
+        Connection(Etcd::new(&client, client.caller.clone()))
+    }
+
+    /// Sends JSON requests to a gateway path, and returns a response for each. They share a stream
+    /// if the method has one, and are concurrent calls otherwise.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a call fails.
+    pub async fn send(&self, path: &str, requests: Vec<Bytes>) -> Vec<Bytes> {
+        let method = Method::of_gateway(path).expect("the path exists");
+        let run = async |input: Input<'_>, count: usize| {
+            let (etcd, encoding, request_bytes_max) = (self.0.clone(), Encoding::Json, method.request_bytes_max());
+            let call = Call { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: true };
+            match (method.run)(call, &mut { method.operation }).await.expect(path) {
+                Reply::Response(response) => vec![response],
+                Reply::Stream(responses) => responses.take(count).map(|response| response.expect(path)).collect().await,
+            }
+        };
+        if method.is_client_streaming {
+            let count = requests.len();
+            return run(Input::Stream(stream::iter(requests).map(Ok).boxed()), count).await;
+        }
+        let call = async |bytes| {
+            run(Input::Request(&mut BufferedBody { bytes, charge: self.0.caller.account.charge_request() }), 1).await
+        };
+        join_all(requests.into_iter().map(call)).await.concat()
+    }
+}
 
 /// Sends a request to a store with a few keys and a lease. The first byte selects the method and the
 /// encoding. Nothing may panic, and the call must release all its memory.
@@ -47,21 +97,7 @@ pub fn call(bytes: &[u8]) {
         member.apply(2, Command::Put { key: b"a", value: b"1" });
         member.apply(3, Command::Put { key: b"b", value: b"2" });
         member.apply(4, Command::Grant { lease: 1, ttl_millis: 60_000 });
-        let api =
-            Api::new(member.service.clone(), raftkv_api::Availability::always(), Arc::default(), Limits::default());
-        let (closing, is_waiting, last_password) = Default::default();
-        let client = Arc::new(Client {
-            api,
-            options: Arc::default(),
-            caller,
-            last_password,
-            is_local: true,
-            is_http2: true,
-            is_tls: false,
-            closing,
-            is_waiting,
-        });
-        let etcd = Etcd::new(&client, client.caller.clone());
+        let Connection(etcd) = Connection::new(member.service.clone(), caller);
         let served = async {
             let request_bytes_max = method.request_bytes_max();
             let call = Call { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: false };

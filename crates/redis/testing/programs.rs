@@ -1,10 +1,13 @@
-//! Runs programs of Redis commands as scripts, for the simulation.
+//! Runs pipelines of Redis commands, and programs of them as scripts, for the simulation.
 //!
 //! The programs are Rust functions. Lua's time limit reads the real clock, so a seed would not
 //! reproduce a run with it.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use raftkv_kv::{Pipeline, PipelineError};
+use raftkv_api::{Api, Availability, Limits};
+use raftkv_kv::{Caller, Pipeline, PipelineError, Service};
 pub use raftkv_lua::Reply;
 use raftkv_net::Budget;
 
@@ -12,7 +15,9 @@ use super::eval::to_lua;
 use super::{Context, Scripts};
 use crate::commands::COMMANDS;
 use crate::database::Database;
+use crate::outbox::{self, Outbox};
 use crate::resp::Frame;
+use crate::{Client, Cursors, Endpoint, RedisPort, Sentinel, pipeline};
 
 /// Returns the names of the commands that a script may call.
 pub fn callable_commands() -> impl Iterator<Item = &'static str> {
@@ -32,10 +37,8 @@ pub async fn run_programs<T: Send + 'static>(
     let results = pipeline.run_scripts(count, move |txn, nth| {
         let mut output = None;
         let run = |context: &mut Context<'_, '_>| {
-            let (done, keeps_writes) = program(nth, &mut |line| {
-                let arguments = Vec::from_iter(line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())));
-                to_lua(context.dispatch(&arguments, true).unwrap_or_else(|error| error))
-            });
+            let (done, keeps_writes) =
+                program(nth, &mut |line| to_lua(context.dispatch(&words(line), true).unwrap_or_else(|error| error)));
             output = Some(done);
             if keeps_writes { Ok(()) } else { Err(Frame::Nil) }
         };
@@ -43,4 +46,29 @@ pub async fn run_programs<T: Send + 'static>(
         output.expect("the program has run")
     });
     results.await
+}
+
+/// Runs commands that have arrived together on a new connection, and returns the encoded replies.
+pub async fn run_pipeline(service: Service, caller: Caller, commands: &[&str]) -> String {
+    let own = Endpoint::parse(service.id(), "localhost:6379").expect("the address is valid");
+    let port = RedisPort {
+        api: Api::new(service, Availability::always(), Arc::default(), Limits::default()),
+        sentinel: Arc::new(Sentinel::new(own)),
+        cursors: Arc::new(Cursors::new(Budget::unlimited())),
+        scripts: Arc::new(Scripts::new(true, Budget::unlimited())),
+        last_client_id: Arc::default(),
+    };
+    let (outbox, unread) = Outbox::new(caller.account.clone());
+    let mut client =
+        Client::new(1, caller, Database::new(false), port.sentinel.clone(), port.api.availability.period());
+    let commands = Vec::from_iter(commands.iter().map(|line| words(line)));
+    pipeline::run(&port, &mut client, &outbox, &commands).await.expect("the outbox is open");
+    drop(outbox);
+    let mut replies = Vec::new();
+    outbox::write(unread, &mut replies).await.expect("writing to memory succeeds");
+    String::from_utf8_lossy(&replies).into_owned()
+}
+
+fn words(line: &str) -> Vec<Bytes> {
+    line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
