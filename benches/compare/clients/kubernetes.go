@@ -177,6 +177,13 @@ func list(s store) results {
 	return results{"seconds": seconds, "p99": (<-updates)["p99"]}
 }
 
+// put sends plain writes at the rate of `renew`, for comparison.
+func put(s store) results {
+	return load{clients: steadyClients, rate: steadyRate}.run(func(client int) {
+		must(s.of(client).Put(ctx, fmt.Sprintf("plain/%d", client), "value"))
+	})
+}
+
 func grant(s store) results {
 	return load{clients: saturatingClients, continues: times(leases)}.run(func(client int) { must(s.of(client).Grant(ctx, 3600)) })
 }

@@ -1,6 +1,7 @@
-// Sends loads with etcd's own client, and prints the results as JSON. `scripts/bench` runs it.
+// Sends loads to etcd's and Redis's APIs, and prints the results as JSON. `scripts/bench` runs it.
 //
-//	clients [FLAGS] LOAD ENDPOINT...        see `loads`; each endpoint gets one connection
+//	clients [FLAGS] LOAD ENDPOINT...        see `loads`; each endpoint gets one etcd client
+//	clients [FLAGS] redis ADDRESS KIND...   see `redisRequest`
 //	clients [FLAGS] links LISTEN=TARGET...  delays the traffic between members
 package main
 
@@ -26,6 +27,9 @@ const (
 	workers   = 64
 	rangeKeys = 1000
 	allKeys   = 100_000
+	// The clients that open watches at the same time.
+	watchOpeners   = 30
+	openWatchesMax = 20_000
 )
 
 var (
@@ -37,8 +41,9 @@ var (
 type results map[string]float64
 
 var loads = map[string]func(store) results{
-	"watch": watch,
-	"range": ranges,
+	"watch":        watch,
+	"range":        ranges,
+	"open-watches": openWatches,
 	// Kubernetes' requests. `create` comes first, and `grant` before `renew`.
 	"create":    create,
 	"get":       get,
@@ -49,6 +54,7 @@ var loads = map[string]func(store) results{
 	"update":    load{clients: 1}.update,
 	"steady":    load{clients: steadyClients, rate: steadyRate}.watched,
 	"saturated": load{clients: saturatingClients}.watched,
+	"put":       put,
 	"grant":     grant,
 	"renew":     renew,
 }
@@ -58,6 +64,10 @@ func main() {
 	flag.Parse()
 	if flag.Arg(0) == "links" {
 		serveLinks(flag.Args()[1:])
+	}
+	if flag.Arg(0) == "redis" && flag.NArg() > 2 {
+		check(json.NewEncoder(os.Stdout).Encode(redisMix(flag.Arg(1), flag.Args()[2:])))
+		return
 	}
 	measure, isKnown := loads[flag.Arg(0)]
 	if !isKnown || flag.NArg() < 2 {
@@ -132,6 +142,21 @@ func watch(s store) results {
 		"p99":  millis[len(millis)*99/100],
 		"lost": float64(writes - len(millis)),
 	}
+}
+
+// openWatches measures how many watches are created per second. They stay open, and those of one
+// connection share a stream.
+func openWatches(s store) results {
+	begin, isBelowMax := time.Now(), times(openWatchesMax)
+	continues := func() bool { return time.Since(begin) < *duration && isBelowMax() }
+	return load{clients: watchOpeners, continues: continues}.run(func(client int) {
+		prefix := objectKey(rand.IntN(*keys))
+		response := <-s.of(client).Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+		check(response.Err())
+		if !response.Created {
+			log.Fatalf("the watch of %s ended before it was created", prefix)
+		}
+	})
 }
 
 // ranges measures how many ranges of 1000 keys are read per second. `raftkv bench` has written them.
