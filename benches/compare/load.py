@@ -8,6 +8,8 @@ import subprocess
 from .servers import Failed
 
 TIMEOUT_SECONDS = 3600
+# The most requests in flight in an open loop. Further requests wait, which counts as latency.
+OPEN_LOOP_CLIENTS = 1000
 
 
 class Generator:
@@ -31,8 +33,8 @@ class Generator:
 
     def measure(self, cluster, seconds, *flags, clients=64):
         """Runs a load after a separate warm-up, so that the costs cover only its own operations.
-        Returns {metric: value} and the report."""
-        self.run(cluster, "--warm-up", "0s", "--duration", "1s", *flags, clients=clients)
+        Returns {metric: value}."""
+        self.run(cluster, "--warm-up", "0s", "--duration", "500ms", *flags, clients=clients)
         before = cluster.cost()
         report = self.run(cluster, "--warm-up", "0s", "--duration", f"{seconds}s", *flags, clients=clients)
         after = cluster.cost()
@@ -46,6 +48,7 @@ class Generator:
             "p50": kind["latency"]["p50_us"] / 1000,
             "p99": kind["latency"]["p99_us"] / 1000,
             "corrected_p99": kind["corrected"]["p99_us"] / 1000,
+            "failed": report["failed"],
             "cpu": 1e5 * cost["cpu"] / operations,
             "generator": 1e5 * report["generator"]["cpu_seconds"] / operations,
             "syncs": cost["syncs"] / operations,
@@ -54,7 +57,19 @@ class Generator:
         }
         if "written" in cost:
             values["written"] = cost["written"] / operations
-        return values, report
+        return values
+
+    def offer(self, cluster, seconds, rate):
+        """Sends writes at a rate, however slow the responses are. Returns {metric: value}."""
+        timing = ["--warm-up", "200ms", "--duration", f"{seconds}s", "--rate", str(rate)]
+        report = self.run(cluster, *timing, clients=OPEN_LOOP_CLIENTS)
+        latency = report["writes"]["latency"]
+        return {
+            "rate": report["operations_per_second"],
+            "p50": latency["p50_us"] / 1000,
+            "p99": latency["p99_us"] / 1000,
+            "failed": report["failed"],
+        }
 
     def fill(self, cluster, keys, value_bytes):
         """Writes each key once."""

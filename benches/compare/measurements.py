@@ -1,6 +1,6 @@
-"""The measurements of `scripts/bench`. Each one alternates between the systems (A B A B …), on new
-clusters unless its docstring says otherwise. It returns the markdown for its page in
-docs/performance/."""
+"""The measurements of `scripts/bench`. Each one alternates between the systems (A B A B …).
+It returns its markdown, and its numbers as {system: {key: [value]}}. The caller stops the remaining
+clusters."""
 
 import functools
 import itertools
@@ -18,15 +18,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 from . import pages, redis
 from .load import Generator
-from .secure import SecureEtcd, SecureRaftkv, SecureRaftkvGrpc
-from .servers import HOME, ApiServer, Echo, Etcd, EtcdJson, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, wait_for
+from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
+from .servers import HOME, ApiServer, Echo, Etcd, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, run, wait_for
 
 KEYS = 100_000
 VALUE_BYTES = 128
 # For the measurements with `--keys` and more keys.
 SMALL_VALUE_BYTES = 100
-# The length of the keys of `raftkv bench`.
-KEY_BYTES = 18
 # While a cluster starts or elects a leader, a write without a response is retried after this timeout.
 RETRY_SECONDS = 0.05
 # A cluster runs undisturbed for this long before its leader fails.
@@ -35,6 +33,11 @@ OVERLOAD_SECONDS = 600
 # The number of Kubernetes objects in a small store.
 OBJECTS = 10_000
 SLOW_SYNC_MILLIS = 4
+# Writes per second. A system is saturated when it completes less than this share of them in all runs.
+OFFERED_RATES = [1000 * rate for rate in (1, 2, 4, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512)]
+SUSTAINED_SHARE = 0.9
+# The time that a Go client may take. etcd needs ten minutes to list a million objects.
+CLIENT_SECONDS_MAX = 1200
 
 # Title, key and unit of each metric.
 LATENCIES = [
@@ -42,21 +45,24 @@ LATENCIES = [
     ("p50", "p50", "ms"),
     ("p99", "p99", "ms"),
     ("p99, corrected", "corrected_p99", "ms"),
+    ("failed operations", "failed", ""),
 ]
 COSTS = [
     ("CPU of all servers, 100,000 operations", "cpu", "s"),
     ("CPU of the load generator, 100,000 operations", "generator", "s"),
     ("fsyncs per operation", "syncs", ""),
     ("written to disk per operation", "written", "bytes"),
-    ("peak memory of a node", "memory", "MB"),
+    ("peak memory of a node, since its start", "memory", "MB"),
 ]
 READ_COSTS = [metric for metric in COSTS if metric[1] in ("cpu", "generator", "memory")]
 READS_OF_OBJECTS = [
     ("read of one object", "get-p50", "ms"),
     ("count of all objects", "count-p50", "ms"),
     ("page of 500, with the count", "page-p50", "ms"),
-    ("the same at a revision 40,000 writes ago", "old-page-p50", "ms"),
 ]
+WRITES_AND_READS = {"writes": (64, []), "reads": (64, ["--reads", "100"])}
+# A single client's median settles quickly, so these loads run for half the time.
+LONE_LOADS = {"get", "count", "page", "old-page", "update"}
 
 
 class Bench:
@@ -65,6 +71,8 @@ class Bench:
     def __init__(self, programs, pairs, seconds, trials, many_keys, requests):
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
         self.trials, self.many_keys, self.requests = trials, many_keys, requests
+        # For the measurements whose runs take much longer than `seconds`.
+        self.long_pairs = (pairs + 1) // 2
         self.generator = Generator(programs["raftkv"])
         self.systems = [system for system in (Raftkv, Previous, Etcd) if programs.get(system.program)]
         self.grpc_systems = [system for system in (RaftkvGrpc, PreviousGrpc, Etcd) if programs.get(system.program)]
@@ -82,15 +90,24 @@ class Bench:
         """Returns a cluster that serves requests."""
         return self.create(system, *args).start_ready()
 
-    def start_filled(self, system):
-        """Returns an idle cluster of three nodes with KEYS keys.
+    def start_filled(self, system, keys=KEYS):
+        """Returns an idle cluster of three nodes that has keys.
 
         If the clusters of all systems stay up, the runs of a pair are only seconds apart. The speed
         of a shared machine drifts within minutes."""
         cluster = self.start(system, 3)
-        self.generator.fill(cluster, KEYS, VALUE_BYTES)
+        self.generator.fill(cluster, keys, VALUE_BYTES)
         cluster.wait_idle()
         return cluster
+
+    def start_apart(self, system, round_trip_millis, sync_millis=0):
+        """Returns a cluster of three nodes with time added to each round trip and to each sync."""
+        cluster = self.create(system, 3)
+        if sync_millis:
+            cluster.slow_down(sync_millis)
+        if round_trip_millis:
+            cluster.separate([build_go("clients"), f"-round-trip={round_trip_millis}ms", "links"])
+        return cluster.start_ready()
 
     def stop(self):
         """Stops all clusters."""
@@ -102,22 +119,23 @@ class Bench:
         """Runs a load of benches/compare/clients. Each of `nodes` gets a connection. By default, the
         leader gets four, as in etcd's benchmark."""
         endpoints = [f"http://127.0.0.1:{node.port}" for node in nodes or [cluster.leader()] * 4]
+        seconds = self.seconds / 2 if load in LONE_LOADS else self.seconds
         before = cluster.cost()["cpu"]
-        values = run_go("clients", f"-duration={self.seconds}s", f"-keys={keys}", load, *endpoints)
+        values = run_go("clients", f"-duration={seconds}s", f"-keys={keys}", load, *endpoints)
         if "requests" in values:
             values["cpu"] = 1e6 * (cluster.cost()["cpu"] - before) / values["requests"]
         return values
 
-    def run_loads(self, results, cluster, loads, keys=OBJECTS):
+    def run_loads(self, results, cluster, loads, keys=OBJECTS, prefix=""):
         """Runs Kubernetes' loads against all members, the leader first. Collects each metric as
-        `LOAD-METRIC`."""
+        `LOAD-METRIC`, after the prefix."""
         leader = cluster.leader()
         members = sorted(cluster.nodes, key=lambda node: node is not leader)
         for name in loads:
             load, at_follower, _ = name.partition(" at a follower")
             values = self.client(load, cluster, members[1:] if at_follower else members, keys)
             values["memory"] = cluster.peak_bytes() / 1e6
-            collect(results, cluster.name, {f"{name}-{metric}": value for metric, value in values.items()})
+            collect(results, cluster.name, values, prefix + name)
 
     def fdatasync_baseline(self, processes=1):
         """Returns the median milliseconds of one fdatasync after a write of 512 bytes, in
@@ -139,26 +157,17 @@ class Bench:
         result = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
         return result["dependent"], result["independent"]
 
-    def round_trip_baseline(self):
-        """Returns the median milliseconds of a request to echo, from a single client."""
-        values, _ = self.generator.measure(self.start(Echo), self.seconds, clients=1)
-        self.stop()
-        return values["p50"]
-
-    def compare(self, systems, count, flags, clients):
-        """Puts the same load on each system, `pairs` times. Returns {clients: {system: {metric:
-        [values]}}}, and the last report as {clients: {system: report}}."""
-        results, reports = {}, {}
+    def compare(self, clusters, loads, keys=KEYS):
+        """Puts each load of {load: (clients, flags)} on each cluster, `pairs` times. Collects each
+        metric as `LOAD-METRIC`."""
+        results, state = {}, ["--keys", str(keys), "--value-bytes", str(VALUE_BYTES)]
         for pair in range(self.pairs):
-            for system in systems:
-                cluster = self.start(system, count)
-                for number in clients:
-                    print(f"pair {pair + 1}: {count} × {system.name}, {number} clients", flush=True)
-                    values, report = self.generator.measure(cluster, self.seconds, *flags, clients=number)
-                    collect(results.setdefault(number, {}), system.name, values)
-                    reports.setdefault(number, {})[system.name] = report
-                self.stop()
-        return results, reports
+            print(f"pair {pair + 1}", flush=True)
+            for load, (clients, flags) in loads.items():
+                for cluster in clusters:
+                    values = self.generator.measure(cluster, self.seconds, *state, *flags, clients=clients)
+                    collect(results, cluster.name, values, load)
+        return results
 
 
 @functools.cache
@@ -171,144 +180,138 @@ def build_go(name):
 
 def run_go(name, *arguments):
     """Runs a program of benches/compare. Returns the JSON that it prints."""
-    return json.loads(subprocess.run([build_go(name), *arguments], check=True, stdout=subprocess.PIPE).stdout)
+    done = subprocess.run([build_go(name), *arguments], check=True, stdout=subprocess.PIPE, timeout=CLIENT_SECONDS_MAX)
+    return json.loads(done.stdout)
 
 
-def collect(results, system, values):
-    """Appends {metric: value} to {system: {metric: [values]}}."""
+def collect(results, system, values, load=None):
+    """Appends {metric: value} to {system: {key: [values]}}. The key is the metric, or `LOAD-METRIC`."""
     for metric, value in values.items():
-        results.setdefault(system, {}).setdefault(metric, []).append(value)
+        key = metric if load is None else f"{load}-{metric}"
+        results.setdefault(system, {}).setdefault(key, []).append(round(value, 6))
 
 
 def writes(bench):
     """Throughput, latency and costs of writes."""
-    flags = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
-    systems = [*bench.systems, *([EtcdJson] if Etcd in bench.systems else []), Echo]
-    text, groups = "", {}
-    for count in (3, 1):
-        results, reports = bench.compare(systems, count, flags, (64, 256))
-        for clients, by_system in results.items():
-            text += f"\n{nodes(count)}, {clients} clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, "
-            text += "sent to the leader:\n\n" + pages.compare(LATENCIES + COSTS, by_system, "echo")
-            rates = {system: values["rate"] for system, values in by_system.items() if system != "echo"}
-            groups[f"{count} × {clients} clients"] = rates
-        if count == 3:
-            curves = {system: report["writes"]["curve"] for system, report in reports[64].items() if system != "echo"}
-            pages.curves("writes-latency.svg", "Latency of writes, three nodes, 64 clients", curves)
-    pages.bars("writes.svg", "Writes per second, nodes × clients", groups)
-    return text + "\n![Writes per second](writes.svg)\n![Latency](writes-latency.svg)\n"
+    loads = {clients: (clients, []) for clients in (64, 1000)}
+    results = bench.compare([bench.start_filled(system) for system in bench.systems], loads)
+    text = ""
+    for clients in loads:
+        text += f"\nThree nodes, {clients:,} clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, "
+        text += "sent to the leader:\n\n" + pages.compare(LATENCIES + COSTS, results, clients)
+    return text, results
+
+
+def latency(bench):
+    """Latency of writes in an open loop, at rising rates until each system is saturated."""
+    clusters = [bench.start(system, 3) for system in bench.grpc_systems]
+    results, curves, offered = {}, {}, []
+    for rate in itertools.takewhile(lambda _: clusters, OFFERED_RATES):
+        print(f"{rate:,} writes per second", flush=True)
+        offered.append(rate)
+        for _, cluster in itertools.product(range(bench.pairs), clusters):
+            collect(results, cluster.name, bench.generator.offer(cluster, bench.seconds, rate), rate)
+        for cluster in list(clusters):
+            values = results[cluster.name]
+            p50, p99 = (statistics.median(values[f"{rate}-{metric}"]) for metric in ("p50", "p99"))
+            curves.setdefault(cluster.name, []).append((rate, p50, p99))
+            if max(values[f"{rate}-rate"]) < SUSTAINED_SHARE * rate:
+                cluster.stop()
+                clusters.remove(cluster)
+    pages.latency_chart("latency.svg", "Write latency with three nodes: p99 (solid) and median (dashed)", curves)
+    text = f"\nThree nodes, gRPC clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
+    text += "![Write latency against offered load](latency.svg)\n"
+    for title, key, unit in [*LATENCIES[:3], LATENCIES[4]]:
+        metrics = [(f"{title} at {rate:,} per second", f"{rate}-{key}", unit) for rate in offered]
+        text += "\n" + pages.compare(metrics, results)
+    return text, results
 
 
 def reads(bench):
-    """Throughput, latency and costs of linearizable and of stale reads. All clusters stay up."""
-    flags = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES), "--reads", "100"]
-    # echo runs next to raftkv, because their results are close.
-    systems = [Raftkv, Echo, *bench.systems[1:], *([EtcdJson] if Etcd in bench.systems else [])]
-    clusters = [bench.start_filled(system) for system in systems]
-    text, groups = "", {}
-    for consistency in ("linearizable", "stale"):
-        results = {}
-        for pair in range(bench.pairs):
-            print(f"pair {pair + 1}: {consistency} reads", flush=True)
-            for cluster in clusters:
-                values, _ = bench.generator.measure(cluster, bench.seconds, *flags, "--consistency", consistency)
-                collect(results, cluster.name, values)
+    """Throughput, latency and costs of linearizable and of stale reads."""
+    loads = {name: (64, ["--reads", "100", "--consistency", name]) for name in ("linearizable", "stale")}
+    results = bench.compare([bench.start_filled(system) for system in bench.systems], loads)
+    text = ""
+    for consistency in loads:
         text += f"\nThree nodes, 64 clients, {consistency} reads of {VALUE_BYTES} bytes from the leader"
         text += " (serializable in etcd)" if consistency == "stale" else ""
-        text += ":\n\n" + pages.compare(LATENCIES + READ_COSTS, results, "echo")
-        groups[consistency] = {system: values["rate"] for system, values in results.items()}
-    bench.stop()
-    pages.bars("reads.svg", "Reads per second, three nodes, 64 clients", groups)
-    return text + "\n![Reads per second](reads.svg)\n"
+        text += ":\n\n" + pages.compare(LATENCIES + READ_COSTS, results, consistency)
+    return text, results
 
 
 def secure(bench):
-    """What TLS and authentication cost, and the same load on an equally secured etcd. All
-    clusters stay up."""
-    load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
-    systems = [SecureRaftkv, Raftkv, SecureRaftkvGrpc, *([SecureEtcd] if Etcd in bench.systems else [])]
-    clusters = {"raftkv, plain" if system is Raftkv else system.name: bench.start_filled(system) for system in systems}
-    results = {}
-    for kind, reads_percent in (("writes", "0"), ("linearizable reads", "100")):
-        for pair in range(bench.pairs):
-            print(f"pair {pair + 1}: {kind}", flush=True)
-            for name, cluster in clusters.items():
-                values, _ = bench.generator.measure(cluster, bench.seconds, *load, "--reads", reads_percent)
-                collect(results.setdefault(kind, {}), name, values)
-    bench.stop()
-    text = "\nUnless a system is marked as plain, its clients use TLS and are a user with a password and a role for "
-    text += "a prefix, and its members use mutual TLS.\n"
-    for kind, by_system in results.items():
-        text += f"\nThree nodes, 64 clients, {kind} of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
-        text += pages.compare(LATENCIES + READ_COSTS, by_system)
-    return text
+    """What TLS and authentication cost, and the same load on an equally secured etcd."""
+    keys = 10_000
+    systems = [SecureRaftkv, PlainRaftkv, *([SecureEtcd] if Etcd in bench.systems else [])]
+    results = bench.compare([bench.start_filled(system, keys) for system in systems], WRITES_AND_READS, keys)
+    text = "\nClients use TLS and are a user with a password and a role for a prefix, and members use mutual TLS. "
+    text += "`plain` is raftkv without any of these. Reads are linearizable.\n"
+    for kind in WRITES_AND_READS:
+        text += f"\nThree nodes, 64 clients, {kind} of {VALUE_BYTES} bytes, {keys:,} keys, sent to the leader:\n\n"
+        text += pages.compare(LATENCIES + READ_COSTS, results, kind)
+    return text, results
 
 
 def api(bench):
-    """The same etcd clients on both systems: writes, linearizable reads, ranges and watches. All
-    clusters stay up."""
-    load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
-    clusters, results = [bench.start_filled(system) for system in bench.grpc_systems], {}
-    for pair in range(bench.pairs):
-        print(f"pair {pair + 1}: etcd API", flush=True)
-        for kind, flags in (("writes", load), ("reads", [*load, "--reads", "100"])):
-            for clients in (64, 256):
-                for cluster in clusters:
-                    values, _ = bench.generator.measure(cluster, bench.seconds, *flags, clients=clients)
-                    of_load = {f"{kind}-{clients}-{metric}": values[metric] for metric in ("rate", "cpu")}
-                    collect(results, cluster.name, of_load)
-        for cluster in clusters:
-            collect(results, cluster.name, {"ranges": bench.client("range", cluster)["rate"]})
-            delays = bench.client("watch", cluster)
-            collect(results, cluster.name, {f"event-{metric}": value for metric, value in delays.items()})
-    bench.stop()
+    """The same etcd clients on both systems: writes, linearizable reads, ranges and watches."""
+    clusters = [bench.start_filled(system) for system in bench.grpc_systems]
+    results = bench.compare(clusters, WRITES_AND_READS)
+    for load, _, cluster in itertools.product(("watch", "range"), range(bench.pairs), clusters):
+        collect(results, cluster.name, bench.client(load, cluster), load)
     metrics = []
-    for kind in ("writes", "reads"):
-        for clients in (64, 256):
-            metrics.append((f"{kind}, {clients} clients", f"{kind}-{clients}-rate", "1/s"))
-            metrics.append((f"CPU of all servers, 100,000 {kind}, {clients} clients", f"{kind}-{clients}-cpu", "s"))
-    metrics.append(("ranges of 1000 keys, 64 clients", "ranges", "1/s"))
-    metrics += [(f"{p} from a write to its event, 1000 watchers", f"event-{p}", "ms") for p in ("p50", "p99")]
+    for kind in WRITES_AND_READS:
+        metrics.append((f"{kind}, 64 clients", f"{kind}-rate", "1/s"))
+        metrics.append((f"CPU of all servers, 100,000 {kind}", f"{kind}-cpu", "s"))
+    metrics.append(("ranges of 1000 keys, 64 clients", "range-rate", "1/s"))
+    metrics += [(f"{p} from a write to its event, 1000 watchers", f"watch-{p}", "ms") for p in ("p50", "p99")]
+    metrics.append(("events that did not arrive", "watch-lost", ""))
     text = f"\nThree nodes, values of {VALUE_BYTES} bytes, {KEYS:,} keys, linearizable reads. Clients use gRPC and share "
-    return text + "four connections to the leader:\n\n" + pages.compare(metrics, results)
+    return text + "four connections to the leader:\n\n" + pages.compare(metrics, results), results
 
 
 def large_values(bench):
-    """Writes of 1 to 256 KiB from etcd clients."""
-    text = ""
+    """Writes of 1 to 256 KiB from etcd clients. Each run has a new cluster, so that no snapshot
+    of an earlier run competes for the disk."""
+    text, results = "", {}
     for kib, keys in ((1, 100_000), (16, 10_000), (256, 1000)):
-        results, _ = bench.compare(bench.grpc_systems, 3, ["--keys", str(keys), "--value-bytes", f"{kib << 10}"], (64,))
-        for values in results[64].values():
-            values["amplification"] = [written / 3 / (kib << 10) for written in values.get("written", [])]
-        metrics = [*LATENCIES[:3], COSTS[0], ("disk bytes per stored byte and member", "amplification", "")]
+        flags = ["--keys", str(keys), "--value-bytes", str(kib << 10)]
+        for pair, system in itertools.product(range(bench.pairs), bench.grpc_systems):
+            print(f"pair {pair + 1}: {system.name}, {kib} KiB", flush=True)
+            values = bench.generator.measure(bench.start(system, 3), bench.seconds, *flags)
+            bench.stop()
+            if "written" in values:
+                values["amplification"] = values["written"] / 3 / (kib << 10)
+            collect(results, system.name, values, kib)
+        metrics = [*LATENCIES, COSTS[0], ("disk bytes per stored byte and member", "amplification", "")]
         text += f"\nThree nodes, 64 gRPC clients, values of {kib} KiB, {keys:,} keys:\n\n"
-        text += pages.compare(metrics, results[64])
-    return text
+        text += pages.compare(metrics, results, kib)
+    return text, results
 
 
 def kubernetes(bench):
     """A Kubernetes API server whose objects are created, updated, watched, listed and deleted."""
     binary = os.environ.get("KUBE_APISERVER_BIN") or build_api_server()
+    build_go("kubernetes")
     results = {}
-    for pair in range(bench.pairs):
-        for system in bench.systems:
-            print(f"pair {pair + 1}: {system.name}, Kubernetes", flush=True)
-            cluster = bench.start(system, 3)
-            server = ApiServer(binary, cluster)
-            try:
-                server.start_ready()
-                before = cluster.cost()["cpu"]
-                load = run_go("kubernetes", server.url, server.TOKEN)
-                cpu = cluster.cost()["cpu"] - before
-            finally:
-                server.stop()
-            bench.stop()
-            collect(results, system.name, {"rate": load["rate"], "cpu": 1e4 * cpu / load["requests"]})
+    for pair, system in itertools.product(range(bench.long_pairs), bench.systems):
+        print(f"pair {pair + 1}: {system.name}, Kubernetes", flush=True)
+        cluster = bench.start(system, 3)
+        server = ApiServer(binary, cluster)
+        try:
+            server.start_ready()
+            before = cluster.cost()["cpu"]
+            load = run_go("kubernetes", server.url, server.TOKEN)
+            cpu = cluster.cost()["cpu"] - before
+        finally:
+            server.stop()
+        bench.stop()
+        collect(results, system.name, {"rate": load["rate"], "cpu": 1e4 * cpu / load["requests"]})
     metrics = [
         ("requests to Kubernetes", "rate", "1/s"),
         ("CPU of all store members, 10,000 requests", "cpu", "s"),
     ]
-    return "\nThree members, and one Kubernetes API server:\n\n" + pages.compare(metrics, results)
+    text = f"\nThree members, and one API server of {run(binary, '--version').strip()}; "
+    return text + f"runs of each system: {bench.long_pairs}.\n\n" + pages.compare(metrics, results), results
 
 
 def objects(bench):
@@ -317,7 +320,7 @@ def objects(bench):
     for pair in range(bench.pairs):
         for system in bench.systems:
             print(f"pair {pair + 1}: {system.name}, {OBJECTS:,} objects", flush=True)
-            loads = ["create", "steady", "get", "page", "count", "old-page", "saturated", "grant", "renew"]
+            loads = ["create", "steady", "get", "page", "count", "saturated", "grant", "put", "renew"]
             bench.run_loads(results, bench.start(system, 3), loads)
             bench.stop()
     metrics = [
@@ -325,18 +328,20 @@ def objects(bench):
         ("CPU of all servers for each", "saturated-cpu", "µs"),
         ("p50 of 1,000 updates per second", "steady-p50", "ms"),
         ("CPU of all servers for each", "steady-cpu", "µs"),
+        ("p50 of 1,000 plain writes per second", "put-p50", "ms"),
+        ("CPU of all servers for each", "put-cpu", "µs"),
         ("p50 of 1,000 lease renewals per second", "renew-p50", "ms"),
         ("CPU of all servers for each", "renew-cpu", "µs"),
         *READS_OF_OBJECTS,
         ("peak memory of a node, after the updates", "saturated-memory", "MB"),
     ]
-    return f"\nThree nodes, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results)
+    return f"\nThree nodes, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results), results
 
 
 def lists(bench):
     """Pages, counts and a whole list in a large store."""
     results = {}
-    for pair in range(bench.pairs):
+    for pair in range(bench.long_pairs):
         for system in bench.systems:
             print(f"pair {pair + 1}: {system.name}, {bench.many_keys:,} objects", flush=True)
             cluster = bench.start(system, 3)
@@ -346,40 +351,39 @@ def lists(bench):
             bench.stop()
     metrics = [
         *READS_OF_OBJECTS,
+        ("the same at a revision 40,000 writes ago", "old-page-p50", "ms"),
         ("whole list in pages of 500, beside 1,000 updates per second", "list-seconds", "s"),
         ("p99 of those updates", "list-p99", "ms"),
         ("peak memory of a node", "list-memory", "MB"),
     ]
-    return f"\nThree nodes, {bench.many_keys:,} objects:\n\n" + pages.compare(metrics, results)
+    text = f"\nThree nodes, {bench.many_keys:,} objects; runs of each system: {bench.long_pairs}.\n\n"
+    return text + pages.compare(metrics, results), results
 
 
 def distance(bench):
     """Kubernetes' requests with slow links between the members, and slow disks."""
-    text = ""
+    text, results = "", {}
+    loads = ["update", "update at a follower", "get", "get at a follower", "steady", "saturated"]
     for round_trip_millis in (2, 30):
-        results = {}
-        for pair in range(bench.pairs):
-            for system in bench.systems:
-                print(f"pair {pair + 1}: {system.name}, {round_trip_millis} ms apart", flush=True)
-                cluster = bench.create(system, 3)
-                cluster.slow_down(SLOW_SYNC_MILLIS)
-                cluster.separate([build_go("clients"), f"-round-trip={round_trip_millis}ms", "links"])
-                lone = ["update", "update at a follower", "get", "get at a follower"]
-                bench.run_loads(results, cluster.start_ready(), ["create", *lone, "steady", "saturated"])
-                bench.stop()
+        clusters = [bench.start_apart(system, round_trip_millis, SLOW_SYNC_MILLIS) for system in bench.systems]
+        for cluster in clusters:
+            bench.client("create", cluster)
+        for pair, cluster in itertools.product(range(bench.pairs), clusters):
+            print(f"pair {pair + 1}: {cluster.name}, {round_trip_millis} ms apart", flush=True)
+            bench.run_loads(results, cluster, loads, prefix=f"{round_trip_millis}-")
+        bench.stop()
         metrics = [
             ("p50 of one client's updates at the leader", "update-p50", "ms"),
             ("the same at a follower", "update at a follower-p50", "ms"),
             ("p50 of one client's reads at the leader", "get-p50", "ms"),
             ("the same at a follower", "get at a follower-p50", "ms"),
-            ("p99 of those", "get at a follower-p99", "ms"),
             ("p50 of 1,000 updates per second", "steady-p50", "ms"),
             ("p99 of those", "steady-p99", "ms"),
             ("updates, 256 in flight", "saturated-rate", "1/s"),
         ]
         text += f"\nThree nodes, a round trip of {round_trip_millis} ms between them, {SLOW_SYNC_MILLIS} ms more "
-        text += f"for each sync, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results)
-    return text
+        text += f"for each sync, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results, round_trip_millis)
+    return text, results
 
 
 def build_api_server():
@@ -402,30 +406,20 @@ def build_api_server():
 
 def lone(bench):
     """Latency of a single client that sends one write at a time."""
-    flags = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
-    text = ""
-    for count in (1, 3):
-        results, syncs, baselines = {}, [], []
-        for pair in range(bench.pairs):
-            syncs.append(bench.fdatasync_baseline())
-            # One round trip from the client to the leader, and one from the leader to a follower if
-            # there is one.
-            round_trips = bench.round_trip_baseline() * min(count, 2)
-            baselines.append(bench.fdatasync_baseline(processes=count) + round_trips)
-            for system in bench.systems:
-                print(f"pair {pair + 1}: {count} × {system.name}, one client", flush=True)
-                values, _ = bench.generator.measure(bench.start(system, count), bench.seconds, *flags, clients=1)
-                bench.stop()
-                collect(results, system.name, values)
-        metrics = [*LATENCIES[:3], COSTS[0], ("context switches of all servers per operation", "switches", "")]
-        text += f"\n{nodes(count)}, one client:\n\n" + pages.compare(metrics, results)
-        text += f"\nOne fdatasync: {pages.spread(syncs)} ms. Baseline (round trips and fdatasync): "
-        text += f"{pages.spread(baselines)} ms.\n"
-        for system, values in results.items():
-            target = [sync + 0.1 for sync in syncs]
-            text += f"p50 of {system}: {pages.spread(pages.ratios(values['p50'], target))} × (one fdatasync + 100 µs), "
-            text += f"{pages.spread(pages.ratios(values['p50'], baselines))} × the baseline.\n"
-    return text
+    results = bench.compare([bench.start(system, 3) for system in bench.systems], {"writes": (1, [])})
+    metrics = [*LATENCIES[:3], COSTS[0], ("context switches of all servers per operation", "switches", "")]
+    return "\nThree nodes, one client:\n\n" + pages.compare(metrics, results, "writes"), results
+
+
+def baselines(bench):
+    """One node beside an HTTP server that stores nothing, and the latency of fdatasync."""
+    loads = {clients: (clients, []) for clients in (1, 64)}
+    results = bench.compare([bench.start(system, 1) for system in [*bench.systems, Echo]], loads)
+    text = f"\nOne fdatasync takes {pages.number(bench.fdatasync_baseline())} ms alone, and "
+    text += f"{pages.number(bench.fdatasync_baseline(processes=3))} ms in three processes at once.\n"
+    for clients in loads:
+        text += f"\nWrites to one node, clients: {clients}.\n\n" + pages.compare(LATENCIES + COSTS, results, clients)
+    return text, results
 
 
 def memory(bench):
@@ -437,7 +431,6 @@ def memory(bench):
             print(f"pair {pair + 1}: {system.name}, {bench.many_keys:,} keys", flush=True)
             collect(results, system.name, large_state(bench, bench.create(system, 3)))
             bench.stop()
-        collect(results, "baseline", large_state_baseline(bench))
     metrics = [
         ("time to write all keys", "fill", "s"),
         ("memory of the leader after that", "resident", "MB"),
@@ -448,7 +441,7 @@ def memory(bench):
         ("peak memory during the restart", "restart_peak", "MB"),
     ]
     text = f"\nThree nodes, of which the third starts later; {bench.many_keys:,} keys with values of "
-    return text + f"{SMALL_VALUE_BYTES} bytes, each written once:\n\n" + pages.compare(metrics, results)
+    return text + f"{SMALL_VALUE_BYTES} bytes, each written once:\n\n" + pages.compare(metrics, results), results
 
 
 def large_state(bench, cluster):
@@ -479,27 +472,6 @@ def large_state(bench, cluster):
     return values
 
 
-def large_state_baseline(bench):
-    """Sends the same writes to echo, and writes the bytes of all keys and values to a file and
-    reads them back."""
-    data = os.urandom(KEY_BYTES + SMALL_VALUE_BYTES) * bench.many_keys
-    echo, path = bench.start(Echo), HOME / "baseline"
-    begin = time.monotonic()
-    bench.generator.fill(echo, bench.many_keys, SMALL_VALUE_BYTES)
-    values = {"fill": time.monotonic() - begin}
-    bench.stop()
-    begin = time.monotonic()
-    with open(path, "wb") as file:
-        file.write(data)
-        os.fsync(file.fileno())
-    values["catch_up"] = time.monotonic() - begin
-    begin = time.monotonic()
-    path.read_bytes()
-    values["restart"] = time.monotonic() - begin
-    path.unlink()
-    return values | dict.fromkeys(["resident", "peak", "disk", "restart_peak"], len(data) / 1e6)
-
-
 def failover(bench):
     """Time from the failure of the leader until another node acknowledges a write. SIGSTOP stands
     for a machine that vanishes: its connections stay open and silent. The clusters of all systems
@@ -527,7 +499,7 @@ def failover(bench):
         ("kill -9 of the leader to the next write", "SIGKILL", "ms"),
         ("kill -STOP of the leader to the next write", "SIGSTOP", "ms"),
     ]
-    return text + pages.compare(metrics, results)
+    return text + pages.compare(metrics, results), results
 
 
 def overload(bench):
@@ -537,7 +509,7 @@ def overload(bench):
     loads = [(1024, small), (256, ["--keys", "1000", "--value-bytes", "65536"]), (1024, [*small, "--reads", "50"])]
     clusters = [bench.start(system, 3) for system in bench.systems if system is not Etcd]
 
-    def run(cluster):
+    def count_elections(cluster):
         term = lambda: cluster.status(cluster.leader())["term"]
         first_term, operations, end = term(), 0, time.monotonic() + OVERLOAD_SECONDS
         for clients, flags in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(loads)):
@@ -548,7 +520,7 @@ def overload(bench):
     busy = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(os.cpu_count())]
     try:
         with ThreadPoolExecutor() as pool:
-            rows = list(pool.map(run, clusters))
+            rows = list(pool.map(count_elections, clusters))
     finally:
         for process in busy:
             process.kill()
@@ -556,14 +528,14 @@ def overload(bench):
     bench.stop()
     text = f"\nThree nodes for {OVERLOAD_SECONDS // 60} minutes, beside a busy loop for each CPU. The load changes "
     text += "every 20 s: 1024 writers of a million small values, 256 writers of 64 KiB, and 1024 clients that read "
-    return text + "and write:\n\n" + pages.table(["", "elections", "operations"], rows)
+    return text + "and write:\n\n" + pages.table(["", "elections", "operations"], rows), {}
 
 
 def start(bench):
-    """Time from the start of three new nodes to the first acknowledged write. echo has one node."""
+    """Time from the start of three new nodes to the first acknowledged write."""
     results = {}
     for trial in range(bench.trials):
-        for system in [*bench.systems, Echo]:
+        for system in bench.systems:
             cluster = bench.create(system, 3)
             begin = time.monotonic()
             cluster.start()
@@ -572,7 +544,7 @@ def start(bench):
             bench.stop()
     text = f"\nTrials: {bench.trials}. A write without a response is retried after {RETRY_SECONDS * 1000:.0f} ms:"
     metrics = [("start of three new nodes to the first write", "time", "ms")]
-    return text + "\n\n" + pages.compare(metrics, results, "echo")
+    return text + "\n\n" + pages.compare(metrics, results), results
 
 
 def wait_for_write(cluster, node, key):
@@ -604,7 +576,7 @@ def snapshot(bench):
         ("intervals with a snapshot, of 12", "snapshots", ""),
     ]
     text = f"\nThree nodes, {bench.many_keys:,} keys, 64 clients, 12 intervals of 5 s:\n\n"
-    return text + pages.compare(metrics, results)
+    return text + pages.compare(metrics, results), results
 
 
 def intervals(bench, cluster):
@@ -637,7 +609,7 @@ def growth(bench):
             for keys, cluster in clusters.items():
                 print(f"pair {pair + 1}: {system.name}, {keys:,} keys", flush=True)
                 flags = ["--keys", str(keys), "--value-bytes", str(SMALL_VALUE_BYTES)]
-                measured, _ = bench.generator.measure(cluster, bench.seconds, *flags)
+                measured = bench.generator.measure(cluster, bench.seconds, *flags)
                 collect(results, system.name, {f"{key}-{keys}": value for key, value in measured.items()})
         values = results[system.name]
         values["rate-ratio"] = pages.ratios(values["rate-10000000"], values["rate-10000"])
@@ -655,20 +627,22 @@ def growth(bench):
     text = "\nThree nodes, 64 clients:\n\n" + pages.compare(metrics, results)
     (small, _), (large, independent) = bench.memory_baseline(10), bench.memory_baseline(2000)
     text += f"\nBaseline: a read at a random address takes {small:.0f} ns in 10 MB and {large:.0f} ns in 2 GB if its "
-    return text + f"address depends on the read before it. Independent reads take {independent:.0f} ns each in 2 GB.\n"
+    return text + f"address depends on the read before it. Independent reads take {independent:.0f} ns each in 2 GB.\n", results
 
 
 def watches(bench):
-    """Time from sending a write to receiving its event."""
-    results = {}
-    for pair in range(bench.pairs):
-        for system in bench.systems:
-            print(f"pair {pair + 1}: {system.name}, watches", flush=True)
-            collect(results, system.name, bench.client("watch", bench.start(system, 3)))
+    """The rate at which etcd's client opens watches. Each run has a new cluster, so that no
+    system is still closing the watches of an earlier run."""
+    text, results = "", {}
+    for millis in (0, 10):
+        for pair, system in itertools.product(range(bench.pairs), bench.systems):
+            print(f"pair {pair + 1}: {system.name}, {millis} ms apart", flush=True)
+            bench.run_loads(results, bench.start_apart(system, millis), ["open-watches"], prefix=f"{millis}-")
             bench.stop()
-    metrics = [("p50", "p50", "ms"), ("p99", "p99", "ms"), ("events that did not arrive", "lost", "")]
-    text = "\nThree nodes, 1000 watchers of 1000 prefixes at the leader, 2000 writes per second. "
-    return text + "Time from sending a write to receiving its event:\n\n" + pages.compare(metrics, results)
+        metrics = [("watches opened", "rate", "1/s"), *LATENCIES[1:3]]
+        network = f"with a round trip of {millis} ms between them" if millis else "on loopback"
+        text += f"\nThree nodes {network}:\n\n" + pages.compare(metrics, results, f"{millis}-open-watches")
+    return text, results
 
 
 def undo(bench):
@@ -681,7 +655,7 @@ def undo(bench):
             cluster = bench.create(Raftkv, 3)
             for node in cluster.nodes:
                 node.command += flags
-            values, _ = bench.generator.measure(cluster.start_ready(), bench.seconds)
+            values = bench.generator.measure(cluster.start_ready(), bench.seconds)
             collect(writes, name, values | ({"lost": seconds_lost(bench, cluster, target)} if flags else {}))
             bench.stop()
         source = bench.start_filled(Raftkv)
@@ -696,7 +670,7 @@ def undo(bench):
     metrics = [*LATENCIES[:3], COSTS[0], COSTS[4], ("writes lost with all nodes", "lost", "s")]
     return ("Three nodes, 64 clients, with backups to a directory on the same disk:\n\n" + pages.compare(metrics, writes)
             + f"\nA revert of {KEYS:,} deleted keys, beside their import from another cluster:\n\n"
-            + pages.compare([("time", "time", "s")], {"raftkv": copies.pop("raftkv"), **copies}))
+            + pages.compare([("time", "time", "s")], {"raftkv": copies.pop("raftkv"), **copies})), writes
 
 
 def seconds_lost(bench, cluster, target):
@@ -722,10 +696,30 @@ def url_of(cluster):
     return f"http://127.0.0.1:{cluster.leader().port}"
 
 
+def redis_mixes(bench):
+    """Mixed requests on one shared connection, in raftkv and in Redis."""
+    text, results = "", {}
+    for sync_millis in redis.SYNC_MILLIS:
+        clusters = []
+        for arguments in ((redis.RaftkvRedis, 3), (redis.Redis,)):
+            cluster = bench.create(*arguments)
+            if sync_millis:
+                cluster.slow_down(sync_millis)
+            clusters.append(cluster.start_ready())
+        for _, mix, cluster in itertools.product(range(bench.pairs), redis.MIXES, clusters):
+            address = f"127.0.0.1:{cluster.redis_port()}"
+            values = run_go("clients", f"-duration={bench.seconds / 2}s", "redis", address, *mix.split())
+            collect(results, cluster.name, {mix: values["rate"]}, sync_millis)
+        bench.stop()
+        text += f"\nThe same with {sync_millis} ms more for each sync:\n" if sync_millis else ""
+        text += "\n" + pages.compare([(redis.title(mix), mix, "1/s") for mix in redis.MIXES], results, sync_millis)
+    version = re.search(r"v=(\S+)", run(bench.programs["Redis"], "--version"))[1]
+    setup = f"The leader of three nodes, and one Redis {version} with `appendfsync always`."
+    return f"\n{setup} One connection sends the requests of a row in turn:\n{text}", results
+
+
 def scripts(bench):
     """A rate-limit script on one hot key, in raftkv and in Redis. Both stay up."""
-    if not bench.programs["Redis"]:
-        raise Failed("the measurement `scripts` needs redis-server, redis-cli and redis-benchmark")
     clusters, results = [bench.start(redis.RaftkvRedis, 3), bench.start(redis.Redis)], {}
     for pair in range(bench.pairs):
         print(f"pair {pair + 1}: scripts", flush=True)
@@ -735,7 +729,7 @@ def scripts(bench):
     bench.stop()
     text = f"\nThe leader of three nodes, and one Redis with `appendfsync always`. {redis.CLIENTS} clients run "
     text += f"{bench.requests:,} scripts on one key. All counts are exact, and no request failed:\n\n"
-    return text + pages.compare([("scripts", "rate", "1/s")], results)
+    return text + pages.compare([("scripts", "rate", "1/s")], results), results
 
 
 def wipe_and_start(cluster, node):
@@ -743,31 +737,31 @@ def wipe_and_start(cluster, node):
     cluster.start(cluster.nodes.index(node))
 
 
-def nodes(count):
-    return "Three nodes" if count == 3 else "One node"
-
-
-MEASUREMENTS = {
+PUBLISHED = {
     "writes": writes,
+    "latency": latency,
     "reads": reads,
-    "secure": secure,
     "api": api,
+    "secure": secure,
     "large-values": large_values,
-    "kubernetes": kubernetes,
+    "lone": lone,
     "objects": objects,
     "lists": lists,
+    "watches": watches,
     "distance": distance,
-    "lone": lone,
+    "kubernetes": kubernetes,
+    "redis": redis_mixes,
     "memory": memory,
     "failover": failover,
-    "overload": overload,
     "start": start,
-    "snapshot": snapshot,
-    "growth": growth,
-    "watches": watches,
-    "undo": undo,
-    "scripts": scripts,
 }
-# Not part of `all`. `growth` and `overload` are slow, and etcd needs tens of gigabytes of disk for
-# `growth`. `scripts` needs Redis, and the others need Go.
-ON_REQUEST = {"growth", "overload", "api", "kubernetes", "objects", "lists", "distance", "watches", "scripts"}
+# These only print their results.
+ON_REQUEST = {
+    "baselines": baselines,
+    "growth": growth,
+    "overload": overload,
+    "scripts": scripts,
+    "snapshot": snapshot,
+    "undo": undo,
+}
+MEASUREMENTS = PUBLISHED | ON_REQUEST

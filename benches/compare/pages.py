@@ -2,11 +2,12 @@
 
 import math
 import statistics
+import textwrap
 from html import escape
 from pathlib import Path
 
 PAGES = Path("docs/performance")
-COLORS = {"raftkv": "#c2410c", "previous": "#fdba74", "etcd": "#1d4ed8", "etcd-json": "#7aa2f7", "echo": "#6b7280"}
+COLORS = {"raftkv": "#c2410c", "previous": "#fdba74", "etcd": "#1d4ed8"}
 
 
 def number(value):
@@ -41,15 +42,16 @@ def table(head, rows):
     return "\n".join(lines + ["| " + " | ".join(row) + " |" for row in rows]) + "\n"
 
 
-def compare(metrics, results, baseline=None):
+def compare(metrics, results, load=None):
     """Returns a table of metrics by system, with the ratios of raftkv to each other system.
 
     `metrics` is [(title, key, unit)]. `results` is {system: {key: [value]}}, with one value per
-    pair."""
+    pair. With `load`, its keys are `LOAD-KEY`."""
     others = [system for system in results if system != "raftkv"]
-    head = ["", *results, *(f"raftkv ÷ {other}" + (" (baseline)" if other == baseline else "") for other in others)]
+    head = ["", *results, *(f"raftkv ÷ {other}" for other in others)]
     rows = []
     for title, key, unit in metrics:
+        key = key if load is None else f"{load}-{key}"
         row = [f"{title}, {unit}" if unit else title]
         row += [spread(values[key]) if values.get(key) else "" for values in results.values()]
         for other in others:
@@ -59,64 +61,43 @@ def compare(metrics, results, baseline=None):
     return table(head, rows)
 
 
+def wrap(text):
+    """Wraps all lines except those of tables."""
+    wrapper = textwrap.TextWrapper(100, break_long_words=False, break_on_hyphens=False)
+    return "".join((line if line.startswith("|") else wrapper.fill(line)) + "\n" for line in text.splitlines())
+
+
 def write_page(name, text):
     """Replaces the whole page of a measurement. method.md describes it under the same name."""
     title = f"# Results of `scripts/bench {name}`"
     note = f"The script generates this page. The [method](method.md#{name}) page describes the measurement."
-    (PAGES / f"{name}.md").write_text(f"{title}\n\n{note}\n\n{text.strip()}\n")
+    (PAGES / f"{name}.md").write_text(wrap(f"{title}\n\n{note}\n\n{text.strip()}"))
 
 
-def bars(name, title, groups):
-    """Draws a bar chart of {group: {system: [values]}}. A bar is the median, and the line on it the
-    range."""
-    width, height, left, margin, top, bottom = 640, 300, 70, 36, 40, 40
-    high = max((max(values) for systems in groups.values() for values in systems.values()), default=1) or 1
-    step = 10 ** math.floor(math.log10(high))
-    high = next(step * factor for factor in (1, 2, 3, 5, 10) if step * factor >= high)
-    y = lambda value: top + (height - top - bottom) * (1 - value / high)
-    out = [frame(width, height, title)]
-    for quarter in range(5):
-        value = high * quarter / 4
-        out.append(f'<path d="M{left} {y(value):.1f}H{width - margin}" stroke="#ddd"/>')
-        out.append(f'<text x="{left - 6}" y="{y(value) + 4:.1f}" text-anchor="end">{number(value)}</text>')
-    group_width = (width - left - margin) / len(groups)
-    for position, (group, systems) in enumerate(groups.items()):
-        start = left + position * group_width
-        bar = group_width * 0.8 / len(systems)
-        for index, (system, values) in enumerate(systems.items()):
-            x, median = start + group_width * 0.1 + index * bar, statistics.median(values)
-            color = COLORS[system]
-            size = f'width="{bar * 0.9:.1f}" height="{y(0) - y(median):.1f}" fill="{color}"'
-            out.append(f'<rect x="{x:.1f}" y="{y(median):.1f}" {size}><title>{system} {spread(values)}</title></rect>')
-            line = f"M{x + bar * 0.45:.1f} {y(min(values)):.1f}V{y(max(values)):.1f}"
-            out.append(f'<path d="{line}" stroke="#000"/>')
-        out.append(label(start + group_width / 2, height - 16, group))
-    out.append(legend(list(next(iter(groups.values()))), width))
-    save(name, out)
-
-
-def curves(name, title, systems):
-    """Draws latency by percentile from {system: [(percentile, microseconds)]}. Each nine (90%, 99%,
-    99.9%) has the same width."""
-    width, height, left, margin, top, bottom = 640, 300, 70, 36, 40, 40
-    nines = lambda percentile: -math.log10(1 - percentile / 100)
+def latency_chart(name, title, systems):
+    """Draws {system: [(rate, p50, p99)]}, with latencies in milliseconds. Both axes are logarithmic."""
+    width, height, left, margin, top, bottom = 640, 360, 70, 36, 46, 50
     points = [point for curve in systems.values() for point in curve]
-    right = math.ceil(max((nines(point[0]) for point in points), default=2))
-    low = math.floor(math.log10(max(0.1, min(point[1] for point in points))))
-    high = max(low + 1, math.ceil(math.log10(max(point[1] for point in points))))
-    x = lambda percentile: left + nines(percentile) / right * (width - left - margin)
-    y = lambda micros: top + (height - top - bottom) * (1 - (math.log10(max(0.1, micros)) - low) / (high - low))
+    rates = sorted({rate for rate, _, _ in points})
+    doublings = max(1, math.log2(rates[-1] / rates[0]))
+    low = math.floor(math.log10(min(p50 for _, p50, _ in points)))
+    high = math.floor(math.log10(max(p99 for _, _, p99 in points))) + 1
+    x = lambda rate: left + math.log2(rate / rates[0]) / doublings * (width - left - margin)
+    y = lambda millis: top + (height - top - bottom) * (high - math.log10(millis)) / (high - low)
     out = [frame(width, height, title)]
     for exponent in range(low, high + 1):
-        line_y = y(10.0**exponent)
-        out.append(f'<path d="M{left} {line_y:.1f}H{width - margin}" stroke="#ddd"/>')
-        out.append(f'<text x="{left - 6}" y="{line_y + 4:.1f}" text-anchor="end">{number(10.0**exponent / 1000)} ms</text>')
-    for nine in range(right + 1):
-        percentile = 100 - 10.0 ** (2 - nine)
-        out.append(label(x(percentile), height - 16, f"{percentile:.{max(0, nine - 2)}f} %"))
+        millis = 10.0**exponent
+        out.append(f'<path d="M{left} {y(millis):.1f}H{width - margin}" stroke="#ddd"/>')
+        out.append(f'<text x="{left - 6}" y="{y(millis) + 4:.1f}" text-anchor="end">{millis:,g} ms</text>')
+    for rate in rates:
+        out.append(f'<path d="M{x(rate):.1f} {top}V{height - bottom}" stroke="#eee"/>')
+        out.append(label(x(rate), height - bottom + 16, f"{rate / 1000:g}"))
+    out.append(label(width / 2, height - 12, "Offered load, thousands of writes per second"))
     for system, curve in systems.items():
-        line = " ".join(f"{x(percentile):.1f},{y(micros):.1f}" for percentile, micros in curve)
-        out.append(f'<polyline fill="none" stroke="{COLORS[system]}" stroke-width="1.5" points="{line}"/>')
+        for column, dashes in ((1, "5 4"), (2, "none")):
+            line = " ".join(f"{x(point[0]):.1f},{y(point[column]):.1f}" for point in curve)
+            stroke = f'stroke="{COLORS[system]}" stroke-width="2" stroke-dasharray="{dashes}"'
+            out.append(f'<polyline fill="none" {stroke} points="{line}"/>')
     out.append(legend(list(systems), width))
     save(name, out)
 

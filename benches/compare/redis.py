@@ -1,4 +1,5 @@
-"""raftkv and Redis under the same load from redis-benchmark: a rate-limit script on one hot key."""
+"""raftkv and Redis under the same loads: mixed requests on one connection, and a rate-limit script
+on one hot key."""
 
 import csv
 import shutil
@@ -6,6 +7,10 @@ import socket
 
 from .servers import Cluster, Failed, Node, Raftkv, free_ports, run
 
+# The requests that a connection sends in turn. clients/redis.go defines them.
+MIXES = ["SET", "SET GET", "MULTI", "SET GET MULTI", "EVALSHA", "SET GET EVALSHA"]
+# The time that is added to each sync.
+SYNC_MILLIS = (0, 4)
 # A fixed window: the first request starts it, and each request learns the count and the time left.
 SCRIPT = """
 local count = redis.call('INCR', KEYS[1])
@@ -36,6 +41,8 @@ class Redis(Cluster):
     name = program = "Redis"
 
     def __init__(self, binary):
+        if not binary:
+            raise Failed("redis-server is not in PATH: install Redis")
         port = free_ports()
         node = Node("redis", port, [binary, "--bind", "127.0.0.1", "--port", str(port), "--save", ""])
         node.command += ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(node.dir)]
@@ -55,6 +62,10 @@ class Redis(Cluster):
 
     def redis_port(self):
         return self.nodes[0].port
+
+
+def title(mix):
+    return " + ".join(f"`{kind}`" for kind in mix.split())
 
 
 def script_rate(port, key, requests):

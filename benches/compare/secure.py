@@ -7,7 +7,7 @@ import secrets
 import shutil
 import ssl
 
-from .servers import HOME, Etcd, Failed, Raftkv, grpc_flags, run
+from .servers import HOME, Etcd, Failed, Raftkv, run
 
 USER, PREFIX = "bench", "_bench/"
 
@@ -61,13 +61,10 @@ class SecureRaftkv(Raftkv):
         return super().load_flags(clients) + self.files.login_flags
 
 
-class SecureRaftkvGrpc(SecureRaftkv):
-    """The same with etcd clients. Each call carries a token."""
+class PlainRaftkv(Raftkv):
+    """raftkv without TLS and authentication, for comparison."""
 
-    name, node_prefix = "raftkv, gRPC", "secure-raftkv-grpc"
-
-    def load_flags(self, clients):
-        return grpc_flags(clients) + self.files.login_flags
+    name = "plain"
 
 
 class SecureEtcd(Etcd):
@@ -91,7 +88,7 @@ class SecureEtcd(Etcd):
     def start_ready(self):
         super().start_ready()
         password = self.files.password.read_text()
-        start, end = (base64.b64encode(key.encode()).decode() for key in (PREFIX, PREFIX[:-1] + "."))
+        start, end = (base64.b64encode(key.encode()).decode() for key in (PREFIX, PREFIX[:-1] + chr(ord(PREFIX[-1]) + 1)))
         for name in ("root", USER):
             self.call("role/add", name=name)
             self.call("user/add", name=name, password=password)

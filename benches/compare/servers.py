@@ -21,7 +21,7 @@ HOME = Path("target/bench")
 READY_SECONDS = 120
 # Servers are idle if they use less than this share of a CPU for this time.
 IDLE_SHARE = 0.15
-IDLE_SECONDS = 1
+IDLE_SECONDS = 0.5
 # The distance from a node's client port to its peer port, and to the one behind a proxy.
 PEER_PORT_OFFSET = 50
 PROXIED_PORT_OFFSET = 75
@@ -99,8 +99,11 @@ class Cluster:
         wait_for(f"{self.name} is idle", is_idle, seconds=600)
 
     def stop(self):
+        """Kills the nodes and deletes their data. A graceful shutdown of etcd takes seconds."""
         for node in self.nodes:
-            node.end()
+            node.end(signal.SIGKILL)
+        for node in self.nodes:
+            shutil.rmtree(node.dir, ignore_errors=True)
         if self.proxy:
             self.proxy.end()
 
@@ -270,16 +273,6 @@ class Etcd(Cluster):
         node.request("/v3/kv/compaction", body.encode(), timeout=600)
 
 
-class EtcdJson(Etcd):
-    """etcd through its HTTP gateway, with the same load as raftkv: HTTP/1.1 and one connection per
-    client."""
-
-    name = "etcd-json"
-
-    def load_flags(self, clients):
-        return ["--protocol", "etcd-json", "--connections", str(clients)]
-
-
 class Echo(Cluster):
     """The baseline of a request: an HTTP server that stores nothing. It is always one node."""
 
@@ -349,7 +342,7 @@ class ApiServer:
         return self
 
     def stop(self):
-        self.node.end()
+        self.node.end(signal.SIGKILL)
 
 
 class Node:

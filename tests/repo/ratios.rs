@@ -23,7 +23,7 @@ fn wrong_rows(page: &str) -> Vec<&str> {
         }
         let figure = |system: &str| number(cells[head.iter().position(|title| title.starts_with(system))?]);
         for (title, cell) in head.iter().zip(&cells) {
-            let systems = title.trim_end_matches(" (baseline)").split_once(" ÷ ");
+            let systems = title.split_once(" ÷ ");
             if let (Some((ours, theirs)), Some(ratio)) = (systems, number(cell))
                 && !figure(ours).zip(figure(theirs)).is_some_and(|(a, b)| (a / b - ratio).abs() <= TOLERANCE * ratio)
             {
