@@ -98,6 +98,20 @@ fn status_and_member_list_name_dead_members() {
     assert_eq!(column(&table, "STATE"), ["up", "unreachable", "unreachable"]);
 }
 
+/// The client gives up long before the member would. The dead endpoint must not hide the reason.
+#[test]
+fn put_without_quorum_names_the_missing_leader() {
+    let mut cluster = Cluster::with_flags(2, &["--request-timeout=30s"]);
+    cluster.start_all();
+    let leader = cluster.leader();
+    cluster.nodes[leader].kill();
+    let (survivor, dead) = (&cluster.nodes[1 - leader], &cluster.nodes[leader]);
+    wait_for("no leader", || survivor.status().filter(|status| status["leader"] == 0));
+    let (code, _, errors) = run(&["put", "k", "v", "--timeout=3s", &endpoints(&[survivor, dead])]);
+    assert_eq!(code, Some(3), "{errors}");
+    assert!(errors.lines().last().unwrap().contains("no leader"), "{errors}");
+}
+
 #[test]
 fn status_fails_unless_endpoints_form_one_cluster() {
     let (one, other, mut waiting) = (Cluster::start(1), Cluster::start(1), Cluster::new(3));

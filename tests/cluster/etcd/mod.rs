@@ -357,6 +357,32 @@ fn watch_from_now_gets_no_old_events() {
     );
 }
 
+/// clientv3 does not retry a rejected watch, so a leader's crash would end it.
+#[test]
+fn watch_with_hasleader_waits_for_an_election() {
+    let mut cluster = Cluster::start(2);
+    let body = r#"{"create_request":{"key":"aw=="}}"#;
+    let head = format!("POST /v3/watch HTTP/1.0\r\ngrpc-metadata-hasleader: true\r\ncontent-length: {}", body.len());
+    // On a busy machine, the election may take more than 2 s. The member then rejects the watch.
+    let mut lines = wait_for("a watch that outlasts an election", || {
+        cluster.nodes.iter().for_each(Node::wait_ready);
+        let leader = cluster.leader();
+        cluster.nodes[leader].kill();
+        let survivor = &cluster.nodes[1 - leader];
+        wait_for("no leader", || survivor.status().filter(|status| status["leader"] == 0));
+        let mut watch = TcpStream::connect(survivor.address()).unwrap();
+        watch.set_read_timeout(Some(DEADLINE)).unwrap();
+        watch.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).unwrap();
+        cluster.nodes[leader].start();
+        let mut lines = BufReader::new(watch).lines().map_while(Result::ok);
+        let is_created = lines.any(|line| line.contains(r#""created":true"#));
+        is_created.then_some(lines)
+    });
+    cluster.nodes[0].put_with_retries("k", "new");
+    let event = lines.next().unwrap();
+    assert!(event.contains(&BASE64_STANDARD.encode("new")), "{event}");
+}
+
 /// The client can then try another member.
 #[test]
 fn json_watch_with_hasleader_ends_without_leader() {

@@ -2,8 +2,9 @@
 //! exactly once. Each test covers a defect of etcd's raftexample.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, request, wait_for};
+use crate::harness::{Cluster, Node, Response, agent, read_response, request, wait_for};
 
 /// Without a quorum a write returns 503 (not applied, now or later) or 504 (outcome unknown).
 /// Writes that were acknowledged earlier survive.
@@ -44,6 +45,43 @@ fn put_without_quorum_returns_503_or_504() {
         }
     }
     cluster.must_agree();
+}
+
+fn put_with_leader_timeout(node: &Node, timeout: &str) -> Response {
+    let put = agent().put(format!("{}/v1/kv/k", node.endpoint())).header("X-Leader-Timeout", timeout);
+    read_response(put.send("v").unwrap()).unwrap()
+}
+
+#[test]
+fn leader_timeout_without_quorum_returns_503() {
+    let mut cluster = Cluster::with_flags(2, &["--request-timeout=30s"]);
+    cluster.start_all();
+    let leader = cluster.leader();
+    cluster.nodes[leader].kill();
+    let survivor = &cluster.nodes[1 - leader];
+    wait_for("no leader", || survivor.status().filter(|status| status["leader"] == 0));
+    let started = Instant::now();
+    // The long wait ends when the member becomes unavailable.
+    for timeout in ["10ms", "1h"] {
+        let put = put_with_leader_timeout(survivor, timeout);
+        assert_eq!(put.status, 503, "{}", put.text());
+        assert!(put.text().contains("not applied: no leader"), "{}", put.text());
+    }
+    assert!(started.elapsed() < Duration::from_secs(30), "a write has waited for the request timeout");
+}
+
+#[test]
+fn invalid_leader_timeout_returns_400() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    for timeout in ["soon", "500", "-1s"] {
+        let put = put_with_leader_timeout(node, timeout);
+        assert_eq!(put.status, 400, "{timeout}: {}", put.text());
+        assert!(put.text().contains("X-Leader-Timeout"), "{}", put.text());
+    }
+    assert_eq!(node.get("k").unwrap().status, 404);
+    put_with_leader_timeout(node, "0ms");
+    assert_eq!(node.must_get("k"), b"v", "a member with a leader needs no time");
 }
 
 /// A restarted member opens its port immediately. It serves stale reads and returns 503 for
