@@ -506,6 +506,34 @@ fn fill_store(port: u16) -> String {
     format!("APPEND filler {}", "x".repeat(10_000))
 }
 
+/// Client libraries send the concurrent requests of an application over one connection.
+#[test]
+fn mixed_pipeline_shares_commits_in_order() {
+    const ROUNDS: usize = 30;
+    let (cluster, ports) = start(1);
+    let applied = || cluster.nodes[0].status().unwrap()["applied"].as_u64().unwrap();
+    // A round leaves the store empty, so all rounds have the same replies.
+    let round = "GET k,SET k 1,GET k,INCR k,MGET k none,MULTI,APPEND k x,GET k,EXEC,INCR k,SCAN 0,WAIT 0 0,\
+                 SELECT 1,GET k,SELECT 0,DEL k,DBSIZE";
+    let mut connection = connect(ports[0]);
+    let mut one_by_one = Vec::new();
+    for command in round.split(',') {
+        connection.send_packed_command(format!("{command}\r\n").as_bytes()).unwrap();
+        one_by_one.push(connection.recv_response().unwrap());
+    }
+
+    let before = applied();
+    let commands = (round.replace(',', "\r\n") + "\r\n").repeat(ROUNDS);
+    connection.send_packed_command(commands.as_bytes()).unwrap();
+    for _ in 0..ROUNDS {
+        for (command, expected) in round.split(',').zip(&one_by_one) {
+            assert_eq!(&connection.recv_response().unwrap(), expected, "{command}");
+        }
+    }
+    let entries = applied() - before;
+    assert!(entries < ROUNDS as u64 / 2, "{entries} entries for {ROUNDS} rounds");
+}
+
 /// A full store accepts deletions, even next to a write that it rejects.
 #[test]
 fn full_store_accepts_deletions_in_a_pipeline() {

@@ -193,7 +193,9 @@ fn pipelined_scripts_and_execs_share_commits() {
 #[test]
 fn large_command_runs_after_the_script_before_it() {
     let (_cluster, ports) = start(1);
-    let (script, mset) = ("EVAL return(redis.call('INCR','n')) 0", "MSET n 10 a 1 b 1 c 1");
+    let script = "EVAL return(redis.call('INCR','n')) 0";
+    let others = Vec::from_iter((0..256).map(|key| format!("{key} 1")));
+    let mset: &str = &format!("MSET n 10 {}", others.join(" "));
     assert_eq!(pipeline(ports[0], &[script, mset, "INCR n"]), [":1", "+OK", ":11"]);
     assert_eq!(pipeline(ports[0], &[script, "MULTI", mset, "EXEC"]), [":12", "+OK", "+QUEUED", "*1"]);
     assert_eq!(pipeline(ports[0], &["INCR n"]), [":11"]);
