@@ -37,6 +37,7 @@ mod redis_model;
 mod reference;
 #[cfg(test)]
 mod request_pairs;
+#[cfg(test)]
 mod round_trips;
 mod run;
 mod script;
