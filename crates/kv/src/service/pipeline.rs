@@ -36,8 +36,8 @@ pub enum PipelineError {
     /// The operation itself has failed.
     #[error(transparent)]
     Failed(#[from] Error),
-    /// An earlier write may still be applied, and this operation must not overtake it.
-    #[error("not applied: the outcome of an earlier command is unknown")]
+    /// A write may still be applied, and this operation must not overtake it.
+    #[error("not applied: the outcome of another command is unknown")]
     Skipped,
 }
 
@@ -55,9 +55,9 @@ enum Operation<'a> {
 pub struct Pipeline<'a> {
     session: Session<'a>,
     queue: VecDeque<Operation<'a>>,
-    /// Whether a batch has exceeded its work limit, so that the rest need long envelopes.
+    /// Whether a write has exceeded its work limit, so that the rest need long envelopes.
     is_long: bool,
-    /// Whether a full disk has rejected a write.
+    /// Whether a full disk has rejected a write, so that scripts run one by one.
     is_disk_full: bool,
     /// Whether this member has applied every write that was acknowledged before the pipeline began.
     /// Only a read barrier or a command that went through the log proves that.
@@ -105,6 +105,7 @@ impl<'a> Pipeline<'a> {
 
     /// Returns the result of the oldest operation, or `None` if none is left.
     pub async fn next(&mut self) -> Option<Result<TxnResult, PipelineError>> {
+        // Each round finishes a write, catches up, fails the pipeline or switches to long envelopes.
         while self.will_write() {
             self.run_batch().await;
         }
@@ -119,7 +120,7 @@ impl<'a> Pipeline<'a> {
         })
     }
 
-    /// Returns whether [`next`](Self::next) may wait for a write to commit.
+    /// Returns whether [`next`](Self::next) will propose a batch before it returns.
     pub fn will_write(&self) -> bool {
         match self.queue.front().filter(|_| self.failure.is_none()) {
             Some(Operation::Write(_)) => true,
@@ -256,7 +257,7 @@ impl<'a> Pipeline<'a> {
         let session = self.session;
         let envelope = Envelope { is_long: self.is_long, ..session.envelope(commands.into()) };
         let space = envelope.space();
-        // Without a write, the reads need no log entry.
+        // Only reads keep the size of the store. If no write was admitted, they need no log entry.
         if space == Space::Keeps || self.failure.is_some() {
             return;
         }
@@ -264,18 +265,19 @@ impl<'a> Pipeline<'a> {
         match self.record(proposed) {
             Ok(applied) => {
                 self.is_caught_up = true;
-                self.is_long |= applied.output.len() < admitted.len();
+                // A deferred read runs locally. Long envelopes of all connections would take turns.
+                let deferred = envelope.commands.get(applied.output.len());
+                self.is_long |= deferred.is_some_and(|command| command.space() != Space::Keeps);
                 for ((position, _), done) in admitted.iter().zip(applied.output) {
                     let result = done.result.map(txn_result).map_err(|error| Error::Apply(error).into());
                     self.queue[*position] = Operation::Done(result);
                 }
             }
             Err(error) => {
-                for (position, _) in &admitted {
-                    // The reads try again, and so do the deletions next to a write that needs space.
-                    if let Operation::Write(command) = &self.queue[*position]
-                        && (error != DISK_FULL.into() || command.space() == space)
-                    {
+                for ((position, _), command) in admitted.iter().zip(&envelope.commands) {
+                    let is_read = command.space() == Space::Keeps;
+                    let may_fit_alone = error == DISK_FULL.into() && command.space() != space;
+                    if !is_read && !may_fit_alone {
                         self.queue[*position] = Operation::Done(Err(error));
                     }
                 }
@@ -361,7 +363,7 @@ mod tests {
         assert_eq!(values.await, [old, full, old, Ok(None), Ok(None), full, Ok(None)]);
     }
 
-    /// Each list exceeds even the work limit of a long envelope.
+    /// The append needs a long envelope, and each list exceeds even its work limit.
     #[tokio::test]
     async fn long_reads_between_writes_succeed() {
         let mut member = Member::start();
@@ -369,8 +371,10 @@ mod tests {
             member.apply(2 + u64::from(key), Command::Put { key: &[b'l', key], value: &vec![b'v'; 3 << 20] });
         }
         let list = || Op::Get(Query::new(KeyRange::ALL));
-        let values = run(&mut member, vec![put(b"a"), list(), put(b"b"), list(), put(b"c")], Member::commit);
-        assert_eq!(values.await, [Ok(None), Ok(Some(b'a')), Ok(None), Ok(Some(b'b')), Ok(None)]);
+        let append = Op::Append { key: b"l\0".into(), value: b"v".into() };
+        let ops = vec![put(b"a"), list(), append, list(), put(b"b"), list(), put(b"c")];
+        let (a, b) = (Ok(Some(b'a')), Ok(Some(b'b')));
+        assert_eq!(run(&mut member, ops, Member::commit).await, [Ok(None), a, Ok(None), a, Ok(None), b, Ok(None)]);
     }
 
     /// Each append copies the value, so one entry with all of them would take 300 MiB.
