@@ -6,6 +6,9 @@ use crate::store::{ApplyError, OldestMoment};
 use raftkv_log::{Failure, Rejection};
 use raftkv_net::OverBudget;
 
+/// Unlike the other rejections, this one leaves reads and deletions working.
+pub(super) const DISK_FULL: Error = Error::NotApplied(Rejection::DiskFull);
+
 /// Why a read or a write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]

@@ -11,9 +11,10 @@
 
 use std::collections::VecDeque;
 
-use raftkv_log::{Rejection, Space};
+use raftkv_log::Space;
 use raftkv_net::rare_paths::Threshold;
 
+use super::error::DISK_FULL;
 use super::quota::Reservation;
 use super::writes::{is_read_only, txn_command, txn_result};
 use super::{Consistency, Error, Session, TxnContext};
@@ -26,9 +27,6 @@ const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 150 }
 /// Commands in a batch that exceeded its work limit. A few of them may use up a long one, too, and
 /// the rest is then sent again.
 const LONG_BATCH_COMMANDS_MAX: Threshold = Threshold { normal: 64, tiny: 1 };
-
-/// Unlike the other rejections, this one leaves reads and deletions working.
-const DISK_FULL: Error = Error::NotApplied(Rejection::DiskFull);
 
 /// Why an operation in a pipeline failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -296,8 +294,8 @@ impl<'a> Pipeline<'a> {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_log::Failure;
     use raftkv_log::internal::channel::Request;
+    use raftkv_log::{Failure, Rejection};
 
     use super::*;
     use crate::testing::{Member, caller};
@@ -347,20 +345,38 @@ mod tests {
         assert_eq!(requests, 1);
     }
 
+    fn full_disk(member: &Member, request: Request<crate::store::Results>) {
+        match request {
+            Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() == Space::Takes => {
+                reply.send(Err(Failure::Rejected(Rejection::DiskFull))).unwrap();
+            }
+            other => member.commit(other),
+        }
+    }
+
     #[tokio::test]
     async fn full_disk_serves_reads_and_deletions() {
         let mut member = Member::start();
         member.apply(2, Command::Put { key: b"k", value: b"old" });
         let delete = Op::Delete { keys: KeyRange::One(b"k".into()), prev: false };
         let ops = vec![get(), put(b"a"), get(), delete, get(), put(b"b"), get()];
-        let values = run(&mut member, ops, |member, request| match request {
-            Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() == Space::Takes => {
-                reply.send(Err(Failure::Rejected(Rejection::DiskFull))).unwrap();
-            }
-            other => member.commit(other),
-        });
+        let values = run(&mut member, ops, full_disk);
         let (old, full) = (Ok(Some(b'o')), Err(DISK_FULL.into()));
         assert_eq!(values.await, [old, full, old, Ok(None), Ok(None), full, Ok(None)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_disk_serves_scripts_that_need_no_space() {
+        let mut member = Member::start();
+        let (service, caller) = (member.service.clone(), caller());
+        let delete = Op::Delete { keys: KeyRange::One(b"k".into()), prev: false };
+        let ops = [delete, put(b"a"), get()];
+        let mut pipeline = service.session(&caller).pipeline();
+        let scripts = pipeline.run_scripts(3, move |txn, nth| {
+            txn.run(Block { then: vec![ops[nth].clone()], ..Block::default() }).is_ok()
+        });
+        // The read has no result yet, so the caller runs it again.
+        assert_eq!(member.serve(scripts, full_disk).await, [Ok(true), Err(DISK_FULL.into())]);
     }
 
     /// The append needs a long envelope, and each list exceeds even its work limit.

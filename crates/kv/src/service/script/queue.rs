@@ -14,6 +14,7 @@ use tracing::warn;
 use super::batch::{self, Body};
 use super::context::{Effects, RunLimits};
 use crate::command::{Claim, Command, Compare, Envelope, OPS_MAX, Script, hash};
+use crate::service::error::DISK_FULL;
 use crate::service::writes::ENCODED_BYTES_MAX;
 use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
 use crate::store::Results;
@@ -251,7 +252,7 @@ impl Queue {
                 self.finish(owners, results.into_iter().map(|done| Ok(done.result.map(drop)?)));
             }
             // The later scripts run again, because they may only read or delete.
-            Err(error @ Error::NotApplied(Rejection::DiskFull)) => self.finish(owners, [Err(error)]),
+            Err(DISK_FULL) => self.finish(owners, [Err(DISK_FULL)]),
             Err(error) => self.finish(owners, vec![Err(error); reservations.len()]),
         }
     }
@@ -272,7 +273,13 @@ impl Queue {
 
 /// Proposes scripts. If the store defers the first, that one goes into a long envelope.
 async fn propose(session: Session<'_>, mut envelope: Envelope<'_>) -> Result<Results, Error> {
-    let results = session.propose(&envelope).await?.output;
+    let mut proposed = session.propose(&envelope).await;
+    // A full disk still accepts the first script if only later ones need space.
+    if matches!(proposed, Err(DISK_FULL)) && envelope.commands[0].space() != envelope.space() {
+        envelope.commands.truncate(1);
+        proposed = session.propose(&envelope).await;
+    }
+    let results = proposed?.output;
     if !results.is_empty() {
         return Ok(results);
     }
