@@ -164,7 +164,7 @@ impl Client {
                 sleep(PAUSE).await;
             }
             // An attempt without time for a response would make the outcome unknown.
-            if Instant::now() + ATTEMPT_TIME_MIN.min(share / 2) >= deadline {
+            if Instant::now() + ATTEMPT_TIME_MIN.min(share / 8) >= deadline {
                 break;
             }
         }
