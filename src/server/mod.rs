@@ -61,8 +61,18 @@ pub fn run(config: Config) -> Result<(), Error> {
     outcome
 }
 
+/// The sockets that a thread takes from the kernel at once. With hundreds, committed writes wait
+/// behind new requests, and their connections leave the CPU cache.
+const READY_SOCKETS_MAX: usize = 32;
+
 fn runtime(name: &str, threads: usize) -> Result<Runtime, Error> {
-    Builder::new_multi_thread().thread_name(name).worker_threads(threads).enable_all().build().map_err(Error::Runtime)
+    Builder::new_multi_thread()
+        .max_io_events_per_tick(READY_SOCKETS_MAX)
+        .thread_name(name)
+        .worker_threads(threads)
+        .enable_all()
+        .build()
+        .map_err(Error::Runtime)
 }
 
 async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) -> Result<(), Error> {
