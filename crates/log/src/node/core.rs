@@ -15,7 +15,7 @@ mod flow_control;
 mod read_index;
 mod ready;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
@@ -63,6 +63,8 @@ pub struct Core {
     unacked_probes: BTreeMap<u64, u64>,
     /// The last read-index request of each follower, until this leader has committed in its term.
     early_reads: BTreeMap<u64, Message>,
+    /// The followers that have helped to confirm a read since the last call of [`Core::read_index`].
+    read_quorum: BTreeSet<u64>,
     /// Whether the hard state changed since the last write. If only the commit index changed, it
     /// goes into the next write: a crash may lose it.
     has_unwritten_hard_state: bool,
@@ -146,6 +148,7 @@ impl Core {
             sent_commit: 0,
             unacked_probes: BTreeMap::new(),
             early_reads: BTreeMap::new(),
+            read_quorum: BTreeSet::new(),
             has_unwritten_hard_state: false,
             last_successor: 0,
             restoring: None,
@@ -274,6 +277,11 @@ impl Core {
         let (from, kind) = (message.from, message.get_msg_type());
         if kind == MessageType::MsgReadIndex && self.is_leader() {
             return self.on_read_index(message);
+        }
+        if kind == MessageType::MsgHeartbeatResponse
+            && self.raw.raft.read_only.pending_read_index.contains_key(&message.context[..])
+        {
+            self.read_quorum.insert(from);
         }
         let is_empty = message.entries.is_empty();
         let committed = self.raw.raft.raft_log.committed;

@@ -7,11 +7,15 @@
 //! Reads that arrive while a request is open share the next one. It is sent when the response
 //! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
 //! not wait for the round trip of another.
+//!
+//! While requests follow each other within those 2 ms, a leader asks only a quorum. It asks all
+//! followers again if that takes 2 ms, and on each tick.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft::ReadState;
+use raftkv_net::rare_paths::Threshold;
 use tokio::time::Instant;
 
 use super::core::Core;
@@ -22,7 +26,8 @@ use crate::channel::{self, ReadReply, Rejection, RequestId};
 const READS_MAX: usize = 65_536;
 
 /// How long new reads wait for the response to an open request.
-const WAIT_MAX: Duration = Duration::from_millis(2);
+/// A simulated round trip takes at least 2 ms, so only a longer wait leads to thrifty requests there.
+const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
 
 /// The pending reads, in arrival order.
 #[derive(Default)]
@@ -32,16 +37,20 @@ pub struct Reads {
     /// Reads that have no read index yet.
     waiting: VecDeque<Waiting>,
     last_request: u64,
-    /// That request, while its response is awaited.
-    open: Option<OpenRequest>,
+    /// That request, unless the leader has changed since.
+    sent: Option<SentRequest>,
     timer: Timer,
     /// Reads waiting for the node to reach their read index.
     confirmed: VecDeque<(u64, Vec<Waiting>)>,
 }
 
-struct OpenRequest {
+struct SentRequest {
     tick: u64,
-    sent_at: Instant,
+    /// When the next request stops waiting for its response.
+    due: Instant,
+    /// Whether its response is still awaited.
+    is_open: bool,
+    is_thrifty: bool,
 }
 
 struct Waiting {
@@ -73,18 +82,21 @@ impl Reads {
 
     /// Asks the leader for its commit index if reads wait for it.
     pub fn request_index(&mut self, core: &mut Core, now: u64) {
-        if let Some(open) = &self.open
-            && self.waiting.back().is_some_and(|newest| newest.request > self.last_request)
+        let Some(newest) = self.waiting.back() else { return };
+        if let Some(sent) = &mut self.sent
+            && sent.is_open
+            && (sent.is_thrifty || newest.request > self.last_request)
         {
-            match open.sent_at + WAIT_MAX {
-                due if due <= Instant::now() => self.open = None,
+            match sent.due {
+                due if due <= Instant::now() => sent.is_open = false,
                 due => self.timer.set(due),
             }
         }
-        if let Some(context) = self.next_request(now)
-            && core.read_index(context)
-        {
-            self.requested(now);
+        let Some(context) = self.next_request(now) else { return };
+        let is_recent = |sent: &SentRequest| sent.tick == now && Instant::now() < sent.due;
+        let is_thrifty = core.is_leader() && self.sent.as_ref().is_some_and(is_recent);
+        if core.read_index(context, is_thrifty) {
+            self.requested(now, is_thrifty);
         }
     }
 
@@ -112,15 +124,19 @@ impl Reads {
     ///
     /// A request may get lost, so the node retries on the next tick.
     fn next_request(&self, now: u64) -> Option<RequestId> {
-        let is_open = self.open.as_ref().is_some_and(|open| open.tick == now);
+        let is_open = self.sent.as_ref().is_some_and(|sent| sent.is_open && sent.tick == now);
         let is_needed = !self.waiting.is_empty() && !is_open;
         is_needed.then_some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
     }
 
     /// Records that the next request was sent.
-    fn requested(&mut self, now: u64) {
+    fn requested(&mut self, now: u64, is_thrifty: bool) {
         self.last_request += 1;
-        self.open = Some(OpenRequest { tick: now, sent_at: Instant::now() });
+        let due = Instant::now() + Duration::from_millis(WAIT_MILLIS_MAX.get());
+        self.sent = Some(SentRequest { tick: now, due, is_open: true, is_thrifty });
+        if is_thrifty {
+            self.timer.set(due);
+        }
     }
 
     /// Handles a read-index response.
@@ -133,7 +149,9 @@ impl Reads {
         else {
             return;
         };
-        self.open.take_if(|_| counter == self.last_request);
+        if let Some(sent) = &mut self.sent {
+            sent.is_open &= counter != self.last_request;
+        }
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {
             self.confirmed.push_back((index, self.waiting.drain(..served).collect()));
@@ -142,7 +160,7 @@ impl Reads {
 
     /// Stops waiting for the response of the previous leader.
     pub fn leader_changed(&mut self) {
-        self.open = None;
+        self.sent = None;
     }
 
     /// Removes and returns the reads whose index is at most `published`.
@@ -195,7 +213,7 @@ mod tests {
 
     fn request(reads: &mut Reads, now: u64) -> [u8; RequestId::BYTES] {
         let context = reads.next_request(now).expect("a request is needed");
-        reads.requested(now);
+        reads.requested(now, false);
         context.to_bytes()
     }
 
@@ -305,11 +323,11 @@ mod tests {
         let _second = read(&mut reads, 9);
         reads.request_index(&mut core, 0);
         assert_eq!(reads.last_request, 1);
-        timeout(2 * WAIT_MAX, reads.due()).await.unwrap();
+        timeout(Duration::from_millis(2 * WAIT_MILLIS_MAX.get()), reads.due()).await.unwrap();
         reads.request_index(&mut core, 0);
         assert_eq!(reads.last_request, 2);
 
-        timeout(2 * WAIT_MAX, reads.due()).await.unwrap_err();
+        timeout(Duration::from_millis(2 * WAIT_MILLIS_MAX.get()), reads.due()).await.unwrap_err();
         reads.request_index(&mut core, 0);
         assert_eq!(reads.last_request, 2, "no read has arrived since");
     }

@@ -170,7 +170,7 @@ impl TestNode {
             }
             216..=219 => {
                 let context = self.request();
-                self.core.read_index(context);
+                self.core.read_index(context, context.counter.is_multiple_of(2));
             }
             220..=223 => {
                 self.core.transfer_leadership(|_| true);

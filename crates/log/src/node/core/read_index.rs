@@ -8,20 +8,30 @@
 //! later leader existed. No clock is involved.
 
 use raft::eraftpb::{Message, MessageType};
+use raftkv_net::rare_paths::mark_reached;
 
 use super::Core;
 use crate::channel::RequestId;
 
 impl Core {
     /// Asks the leader for its commit index. Returns false if the request cannot be served now.
-    pub fn read_index(&mut self, context: RequestId) -> bool {
+    ///
+    /// A *thrifty* leader asks only the quorum that has confirmed its previous read (Moraru et al.,
+    /// Egalitarian Paxos). The caller must retry soon if one of them does not respond.
+    pub fn read_index(&mut self, context: RequestId, is_thrifty: bool) -> bool {
         let raft = &self.raw.raft;
         // Raft silently drops the request if there is no leader, or if this leader has not
         // committed an entry in its term yet.
         if raft.leader_id == raft::INVALID_ID || (self.is_leader() && !raft.commit_to_current_term()) {
             return false;
         }
-        self.raw.read_index(context.to_bytes().to_vec());
+        let quorum = std::mem::take(&mut self.read_quorum).into_iter().chain([raft.id]).collect();
+        let context = context.to_bytes();
+        self.raw.read_index(context.to_vec());
+        if is_thrifty && self.raw.raft.prs().has_quorum(&quorum) {
+            mark_reached("node: only a quorum is asked to confirm a read");
+            self.raw.raft.msgs.retain(|message| message.context != context[..] || quorum.contains(&message.to));
+        }
         true
     }
 

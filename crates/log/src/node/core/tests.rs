@@ -565,16 +565,45 @@ fn voter_that_is_up_with_longest_log_takes_over() {
 #[test]
 fn new_leader_reads_after_commit_in_its_term() {
     let mut core = new_core(&[1, 2, 3], &[]);
-    assert!(!core.read_index(request(1)), "no leader is known");
+    assert!(!core.read_index(request(1), false), "no leader is known");
     core.campaign();
     while !core.is_leader() {
         core.handle_ready().writes.iter().for_each(|write| core.persisted(write.number));
         respond(&mut core, 2, MessageType::MsgRequestPreVoteResponse, 0);
         respond(&mut core, 2, MessageType::MsgRequestVoteResponse, 0);
     }
-    assert!(!core.read_index(request(1)), "nothing is committed in this term");
+    assert!(!core.read_index(request(1), false), "nothing is committed in this term");
     settle(&mut core, &[2]);
-    assert!(core.read_index(request(1)));
+    assert!(core.read_index(request(1), false));
+}
+
+/// Member 2 confirms two reads, and then freezes.
+#[tokio::test(start_paused = true)]
+async fn frequent_reads_ask_a_quorum_until_it_is_silent() {
+    let (mut core, mut reads) = (new_core(&[1, 2, 3], &[]), crate::node::reads::Reads::new(1, 1));
+    core.campaign();
+    settle(&mut core, &[2, 3]);
+    let mut is_waiting = false;
+    for (asked, responder) in [(&[2, 3][..], 2), (&[2], 2), (&[2], 3), (&[2, 3], 3), (&[3], 3)] {
+        if is_waiting {
+            let retry = tokio::time::timeout(std::time::Duration::from_millis(5), reads.due());
+            retry.await.expect("the leader does not wait for a tick");
+        } else {
+            reads.accept(tokio::sync::oneshot::channel().0, u64::MAX);
+        }
+        reads.request_index(&mut core, 0);
+        let mut heartbeats = core.handle_ready().messages;
+        heartbeats.retain(|message| message.get_msg_type() == MessageType::MsgHeartbeat);
+        heartbeats.sort_by_key(|heartbeat| heartbeat.to);
+        assert_eq!(Vec::from_iter(heartbeats.iter().map(|heartbeat| heartbeat.to)), asked);
+        for Message { term, context, .. } in heartbeats.into_iter().filter(|heartbeat| heartbeat.to == responder) {
+            let mut response = Message { from: responder, to: 1, term, context, ..Message::default() };
+            response.set_msg_type(MessageType::MsgHeartbeatResponse);
+            core.step(response);
+        }
+        is_waiting = reads.release(core.handle_ready().reads, u64::MAX).is_empty();
+        assert_eq!(is_waiting, !asked.contains(&responder));
+    }
 }
 
 #[test]
