@@ -1,4 +1,4 @@
-//! Writes a file sequentially and syncs it every 8 MiB, which keeps each sync short.
+//! Writes a file sequentially and syncs it every MiB, which keeps each sync short.
 
 use std::io::Write;
 
@@ -7,7 +7,7 @@ use raftkv_net::rare_paths::Threshold;
 use crate::wal::disk::{DiskError, DiskFile};
 
 /// The number of bytes written between two syncs. The log's own sync may have to wait for them.
-const SYNC_EVERY_BYTES: Threshold<u64> = Threshold { normal: 8 << 20, tiny: 32 << 10 };
+const SYNC_EVERY_BYTES: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 32 << 10 };
 
 /// A file or stream to which a snapshot is written sequentially.
 pub trait Destination {

@@ -68,8 +68,8 @@ fn large_snapshot_is_synced_incrementally() {
     let snapshots = open(&disk);
     let before = disk.syncs();
     let megabyte = vec![7; 1 << 20];
-    snapshots.write(&meta(5, 1), |out| (0..33).try_for_each(|_| out.write_all(&megabyte))).unwrap();
-    assert_eq!(disk.syncs() - before, 5, "one for every 8 MiB, and one for the rest");
+    snapshots.write(&meta(5, 1), |out| (0..4).try_for_each(|_| out.write_all(&megabyte))).unwrap();
+    assert_eq!(disk.syncs() - before, 5, "one for every MiB, and one for the rest");
 }
 
 fn receive(snapshots: &Snapshots, file: &[u8]) -> Result<Meta, Error> {
