@@ -52,7 +52,7 @@ impl Costs {
         Costs {
             millis: world.now(),
             messages: world.messages,
-            syncs: hosts().map(|host| host.disk.syncs()).sum(),
+            syncs: hosts().map(|host| host.log_syncs).sum(),
             log_bytes: hosts().filter_map(|host| host.process.as_ref()).map(Process::log_bytes).sum(),
         }
     }

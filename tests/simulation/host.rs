@@ -84,6 +84,8 @@ pub struct Host {
     pub sync_millis: Millis,
     /// The end of the last sync.
     pub syncs_until: Millis,
+    /// The syncs of the log's thread so far. Those of snapshots grow with the state instead.
+    pub log_syncs: u64,
     /// While true, the disk is hung and log writes block.
     pub hung: watch::Sender<bool>,
     /// Offset of the host's wall clock from simulated time.
@@ -178,6 +180,7 @@ impl World {
             sync_millis_min: 0,
             sync_millis: 1,
             syncs_until: 0,
+            log_syncs: 0,
             hung: watch::Sender::new(false),
             clock_micros: 0,
             disk_fault: false,

@@ -543,7 +543,10 @@ async fn write_log(
         };
         pause(before).await;
         wait_for_disk(&mut hung).await;
+        let syncs_before = lock(&world).host(id).disk.syncs();
         let is_open = log_thread.iterate();
+        let syncs = lock(&world).host(id).disk.syncs() - syncs_before;
+        lock(&world).host(id).log_syncs += syncs;
         if is_open {
             log_thread.prepare_spare(retry);
             pause(after).await;
