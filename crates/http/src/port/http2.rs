@@ -47,7 +47,7 @@ pub const CONNECTION_BYTES: usize = 30 << 10;
 /// divided by this, so that over 200 uploads can wait at once.
 const STREAM_WINDOW_DIVISOR: usize = 384;
 const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
-const STREAM_WINDOW_BYTES_MAX: usize = 128 << 10;
+const STREAM_WINDOW_BYTES_MAX: usize = 256 << 10;
 
 /// The largest window, so that the bodies that wait never block one that is read. The budget limits
 /// their memory.
