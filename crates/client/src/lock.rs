@@ -14,23 +14,33 @@ use crate::request::{Request, encode};
 pub struct Lock {
     /// The holder's key in the queue of the lock.
     pub key: String,
+    /// How the holder describes itself, unless that is empty or not UTF-8.
+    pub value: Option<String>,
+    /// The lease of that key.
+    pub lease: u64,
     /// The fencing token. Each later holder has a higher one.
     pub token: u64,
 }
 
 impl Client {
     /// Acquires a lock for a lease, or returns `None` if other clients are still ahead after
-    /// `wait`.
+    /// `wait`. Other clients see `value` as the description of this one.
     ///
     /// Unless `wait` is zero, the lease then stays in the queue, and the next call keeps its
     /// position. `wait` must be shorter than the request timeout divided by the number of
     /// endpoints.
-    pub async fn lock(&self, name: &str, lease: u64, wait: Duration) -> Result<Option<Lock>, Error> {
+    pub async fn lock(&self, name: &str, lease: u64, value: &str, wait: Duration) -> Result<Option<Lock>, Error> {
         let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name))).without_idempotency_key();
+        let request = request.parameter("lease", &lease.to_string()).parameter("value", value);
         let wait = (wait.as_millis() > 0).then(|| format!("{}ms", wait.as_millis()));
-        match self.send(request.parameter("lease", &lease.to_string()).optional("wait", wait.as_deref())).await {
+        match self.send(request.optional("wait", wait.as_deref())).await {
             Err(Error::Condition(_)) => Ok(None),
             response => response?.json().map(Some),
         }
+    }
+
+    /// Returns the holder of a lock. Fails with [`Error::NotFound`] if the lock is free.
+    pub async fn lock_holder(&self, name: &str) -> Result<Lock, Error> {
+        self.send(Request::new(Method::GET, &format!("/v1/locks/{}", encode(name)))).await?.json()
     }
 }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{CommandError, Printer, Request, Result};
 use crate::cli::client::TTL_MAX;
 use crate::cli::error::warn;
+use crate::cli::printer::escape;
 use crate::cli::process_group::ProcessGroup;
 use crate::config::values::duration;
 use crate::server::Signals;
@@ -23,6 +24,7 @@ const EXAMPLES: &str = "\
 The command runs in a process group of its own, and cannot read from the terminal. It gets RAFTKV_LOCK_TOKEN, a fencing
 token that is higher for each later holder, and RAFTKV_LOCK_KEY. The lock is the same as that of `etcdctl lock NAME`.
 Processes that the command leaves behind are killed after 1/8 of the TTL, and at most 10s.
+Other clients see the holder's program, host name and process ID, but not its arguments.
 
 If renewals fail, the group gets SIGTERM after 3/4 of the TTL and SIGKILL after 7/8, so it ends before the lease does.
 That cannot help if this process is paused, or the lock is taken away: another holder may then start first. Only
@@ -43,6 +45,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const FIRST_POLL_TIME: Duration = Duration::from_secs(1);
 /// How long the last request may run past `--wait`.
 const WAIT_MARGIN: Duration = Duration::from_secs(3);
+/// How long a message may wait for the description of the holder.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
 const LEFTOVER_GRACE_MAX: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -110,6 +114,9 @@ impl Lock {
         let client = client.clone().timeout(REQUEST_TIMEOUT);
         let began = Instant::now();
         let poll_time = REQUEST_TIMEOUT / client.endpoints().len() as u32 / 2;
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        // The arguments may contain secrets, which would stay in the history and in backups.
+        let description = format!("{} on {host}, pid {}", self.command[0].display(), std::process::id());
         let mut has_waited = false;
         loop {
             let left = self.wait.map_or(poll_time, |wait| wait.saturating_sub(began.elapsed()));
@@ -117,14 +124,16 @@ impl Lock {
             if !has_waited {
                 wait = wait.min(FIRST_POLL_TIME);
             }
-            match client.lock(&self.name, lease, wait).await {
+            match client.lock(&self.name, lease, &description, wait).await {
                 Ok(Some(lock)) => return Ok(lock),
                 Ok(None) if left.is_zero() => {
-                    return Err(Error::Condition(format!("another client holds the lock {:?}", self.name)).into());
+                    let holder = self.holder(&client).await;
+                    return Err(Error::Condition(format!("the lock {:?} is held by {holder}", self.name)).into());
                 }
                 Ok(None) if has_waited => {}
                 Ok(None) => {
-                    warn(format_args!("waiting for the lock; `raftkv list {}/` shows who is ahead", self.name));
+                    let holder = self.holder(&client).await;
+                    warn(format_args!("waiting for the lock {:?}, which is held by {holder}", self.name));
                     has_waited = true;
                 }
                 Err(Error::NotFound(_)) => {
@@ -138,6 +147,14 @@ impl Lock {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+
+    /// Describes the holder for a message. Any other key under the name can block the lock, too, but
+    /// its value is an application's data, which must not end up in a log.
+    async fn holder(&self, client: &Client) -> String {
+        let holder = client.clone().timeout(HOLDER_TIMEOUT).on_retry(|_| {}).lock_holder(&self.name).await;
+        let holder = holder.ok().filter(|holder| holder.key.ends_with(&format!("/{:x}", holder.lease)));
+        escape(holder.and_then(|holder| holder.value).as_deref().unwrap_or("another client").as_bytes(), &[])
     }
 
     /// Runs the command until it exits or the lease is `lost`, and forwards signals to it.

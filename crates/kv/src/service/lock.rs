@@ -1,8 +1,8 @@
 //! Locks and elections, with the key layout of etcd's `concurrency` package.
 //!
 //! Each client joins a queue by creating the key `name/<lease ID>`. The oldest key holds the lock,
-//! and every other client waits until all older keys are deleted. An election is a lock whose
-//! keys have values.
+//! and every other client waits until all older keys are deleted. A key's value describes its
+//! client. An election is a lock whose values are the candidates' proposals.
 //!
 //! All calls with the same lease share one key, for example an abandoned call and its retry through
 //! another member. Two rules keep the cleanup of one call from deleting a lock that another has won:
@@ -52,8 +52,8 @@ impl Session<'_> {
     ///
     /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. It leaves
     /// with [`Session::leave_queue`], or when its lease ends.
-    pub async fn try_lock(&self, name: &[u8], lease: u64, wait: Duration) -> Result<Option<LockKey>> {
-        let mut waiter = self.enqueue(name, lease, Bytes::new()).await?;
+    pub async fn try_lock(&self, name: &[u8], lease: u64, value: Bytes, wait: Duration) -> Result<Option<LockKey>> {
+        let mut waiter = self.enqueue(name, lease, value).await?;
         waiter.keeps_key |= !wait.is_zero();
         self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await
     }

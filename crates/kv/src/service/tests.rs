@@ -176,12 +176,12 @@ async fn try_lock_stays_in_queue_only_if_it_waits() {
     as_root(async |root| {
         let queued = || root.count_stale(&KeyRange::ALL).unwrap().value.keys;
         let lease = root.grant((-26_i64).cast_unsigned(), 60_000, None).await.unwrap().value;
-        let first = root.try_lock(b"job", lease, Duration::ZERO).await.unwrap().value.unwrap();
+        let first = root.try_lock(b"job", lease, Bytes::new(), Duration::ZERO).await.unwrap().value.unwrap();
         assert_eq!(first.key, "job/-1a");
         root.grant(26, 60_000, None).await.unwrap();
         for (wait, keys) in [(Duration::ZERO, 1), (WAIT, 2), (Duration::ZERO, 1), (WAIT, 2)] {
             let start = Instant::now();
-            assert_eq!(root.try_lock(b"job", 26, wait).await.unwrap().value, None);
+            assert_eq!(root.try_lock(b"job", 26, Bytes::new(), wait).await.unwrap().value, None);
             assert_eq!(start.elapsed(), wait);
             sleep(WAIT).await;
             assert_eq!(queued(), keys);
@@ -198,7 +198,7 @@ async fn observer_sees_holders_in_order_of_arrival() {
     as_root(async |root| {
         for lease in [3, 2, 1] {
             root.grant(lease, 60_000, None).await.unwrap();
-            root.try_lock(b"job", lease, WAIT).await.unwrap();
+            root.try_lock(b"job", lease, Bytes::new(), WAIT).await.unwrap();
         }
         let first = timeout(WAIT, root.next_holder(b"job", None)).await.unwrap().unwrap().value;
         assert_eq!(first.key, "job/3");
@@ -220,7 +220,7 @@ async fn waiter_that_lost_its_place_gets_no_lock() {
             assert!(timeout(WAIT, &mut waiter).await.is_err(), "the first client holds the lock");
             root.leave_queue(b"job", 7).await.unwrap();
             if joins_again {
-                root.try_lock(b"job", 7, WAIT).await.unwrap();
+                root.try_lock(b"job", 7, Bytes::new(), WAIT).await.unwrap();
             }
             root.unlock(&first.key, None).await.unwrap();
             let error = timeout(WAIT, waiter).await.unwrap().unwrap_err().value;
@@ -237,7 +237,7 @@ async fn lock_cleanup_is_retried_unless_member_stops() {
         let (service, caller) = (member.service.clone(), caller());
         let session = service.session(&caller);
         for _ in 0..2 {
-            member.serve(session.try_lock(b"job", 0, Duration::ZERO), Member::commit).await.unwrap();
+            member.serve(session.try_lock(b"job", 0, Bytes::new(), Duration::ZERO), Member::commit).await.unwrap();
         }
         let outage = member.serve(sleep(WAIT), |_, request| match request {
             Request::Write { reply, .. } => drop(reply.send(Err(raftkv_log::Failure::Rejected(rejection)))),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use raftkv_kv::{Header, LockKey, Rejection, Revisioned};
+use raftkv_kv::{LockKey, Rejection, Revisioned};
 use serde::Serialize;
 
 use super::fields::{self, Field};
@@ -15,6 +15,9 @@ use crate::rest::target;
 struct Holder<'a> {
     #[serde(flatten)]
     key: Field<'a>,
+    /// How the holder describes itself, unless that is empty.
+    #[serde(flatten)]
+    value: Option<Field<'a>>,
     lease: u64,
     /// The revision that created the key. Each later holder has a higher one.
     token: u64,
@@ -35,25 +38,28 @@ async fn holder(request: Request<'_>, name: &[u8]) -> HandlerResult {
     let Revisioned { header, value } = request.kv.holder(name).await.map_err(ApiError::read)?;
     let holder = value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "the lock is free").header(header))?;
     let revisions = holder.found.revisions;
-    Ok(describe(header, &LockKey { key: holder.key, create_revision: revisions.create, lease: revisions.lease }))
+    let held = LockKey { key: holder.key, create_revision: revisions.create, lease: revisions.lease };
+    Success::large_json(header, &describe(&held, &holder.found.value), request.client)
 }
 
 async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
     let wait = Duration::from_millis(request.parameters.millis("wait")?.unwrap_or(0));
+    let description = request.parameters.bytes("value").unwrap_or_default().into_owned();
     let lease = lease(&mut request)?;
     let period = request.api.availability.period();
     if !period.is_available {
         return Err(ApiError::write_failed(raftkv_kv::Error::NotApplied(Rejection::NoLeader)));
     }
     // A member without a leader would not see the release. The client may be in the queue by then.
-    let acquire = period.ended.run_until_cancelled(request.kv.try_lock(name, lease, wait));
+    let acquire = period.ended.run_until_cancelled(request.kv.try_lock(name, lease, description.clone().into(), wait));
     let acquired = request.client.wait(acquire).await.flatten();
     let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_kv::Error::Unknown))?;
     let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
     let advice =
         if wait.is_zero() { "" } else { "; this lease stays in the queue, so repeat the request or send DELETE" };
     let locked = || ApiError::new(StatusCode::CONFLICT, format!("another client holds the lock{advice}"));
-    Ok(describe(header, &value.ok_or_else(|| locked().with_code("locked").header(header))?))
+    let held = value.ok_or_else(|| locked().with_code("locked").header(header))?;
+    Ok(Success::json(header, &describe(&held, &description)))
 }
 
 async fn release(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
@@ -68,6 +74,7 @@ fn lease(request: &mut Request<'_>) -> Result<u64, ApiError> {
     lease.ok_or_else(|| ApiError::bad_request("not applied: lease= is missing; get one with POST /v1/leases?ttl=15s"))
 }
 
-fn describe(header: Header, LockKey { key, create_revision, lease }: &LockKey) -> Success {
-    Success::json(header, &Holder { key: fields::key(key), lease: *lease, token: *create_revision })
+fn describe<'a>(held: &'a LockKey, value: &'a [u8]) -> Holder<'a> {
+    let value = (!value.is_empty()).then(|| fields::value(value));
+    Holder { key: fields::key(&held.key), value, lease: held.lease, token: held.create_revision }
 }
