@@ -21,7 +21,7 @@ story(async ({ page, see, click, check }) => {
   await see(/member-3 won the election for term \d+/);
 
   await order('kill', 2);
-  await see('member-3 is unreachable; the cluster works and tolerates no failure.');
+  await see('member-3 is unreachable; the cluster is available, but has no fault tolerance.');
   await fact('Leader')
     .getByText(/member-[12]/)
     .waitFor();

@@ -20,7 +20,7 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
   const verdict = (level, summary, advice) => ({ level, summary, advice });
   const down = members.filter((member) => !member.isUp).map((member) => member.name);
   const names = list(down);
-  const tolerates = spare > 0 ? `tolerates ${count(spare, 'failure')}` : 'tolerates no failure';
+  const tolerance = spare > 0 ? ` and tolerates ${count(spare, 'failure')}` : ', but has no fault tolerance';
 
   if (isIsolated) {
     return verdict(
@@ -62,14 +62,14 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
   if (down.length > 0) {
     return verdict(
       'warning',
-      `${names} ${down.length > 1 ? 'are' : 'is'} unreachable; the cluster works and ${tolerates}.`,
+      `${names} ${down.length > 1 ? 'are' : 'is'} unreachable; the cluster is available${tolerance}.`,
       'Start the missing members, or remove them with `raftkv member remove`.',
     );
   }
   if (status.backup?.error) {
     return verdict(
       'warning',
-      `Backups are failing; the cluster works and ${tolerates}.`,
+      `Backups are failing; the cluster is available${tolerance}.`,
       sentence(status.backup.error.message),
     );
   }
@@ -89,7 +89,7 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
   }
   return verdict(
     'ok',
-    `The cluster is healthy and ${tolerates}.`,
+    `The cluster is healthy${tolerance}.`,
     spare === 0 ? 'Run three members to survive the loss of a machine.' : null,
   );
 }
