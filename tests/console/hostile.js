@@ -49,6 +49,16 @@ story(async ({ page, see, click, check }) => {
     assert.equal((await request('GET', '/binary')).toString('latin1'), value);
   }
 
+  // Indented, these brackets would take megabytes. The history compares only the shorter value as a whole.
+  for (const depth of [30_000, 100_000]) {
+    await txn('put', `nested-${depth}`, '['.repeat(depth) + ']'.repeat(depth));
+    await page.goto(`${members[0]}/#/key?key=nested-${depth}`);
+    await see(`nested-${depth}`);
+    await page.locator('.diff').waitFor();
+    assert.equal((await page.locator('pre').textContent()).length, 2 * depth);
+    assert.equal(await page.locator('.diff > *').count(), 1);
+  }
+
   // A stored value is neither a page nor a script on this origin.
   await request('PUT', '/page.html', PAGE);
   await request('PUT', '/script.js', 'alert(3)');

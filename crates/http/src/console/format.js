@@ -2,6 +2,8 @@
 
 // Deeper JSON is not indented further, because the output would grow with the square of the depth.
 const INDENT_MAX = 32;
+// Indentation can still make a text 66 times as long, and its layout would freeze the page.
+const INDENTED_CHARS_MAX = 512 * 1024;
 
 export const integer = (number) => number.toLocaleString('en-US');
 
@@ -45,18 +47,19 @@ export function jsonError(text) {
 export const compactJson = (text) => (jsonError(text) ? null : text.replace(/("[^"\\]*(?:\\.[^"\\]*)*")|\s+/g, '$1'));
 
 /**
- * Indents JSON, or returns null if the text is not JSON. It keeps every token as it is, whereas
- * `JSON.stringify` would round large numbers and drop duplicate names.
+ * Indents JSON, or returns null if the text is not JSON or the result is too long. It keeps every
+ * token as it is, whereas `JSON.stringify` would round large numbers and drop duplicate names.
  */
 export function indentJson(text) {
   if (jsonError(text)) return null;
   let depth = 0;
   const newline = (level) => `\n${'  '.repeat(Math.min(level, INDENT_MAX))}`;
-  return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+  const indented = text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
     if (token === '{' || token === '[') return token + newline(++depth);
     if (token === '}' || token === ']') return newline(--depth) + token;
     if (token === ',') return token + newline(depth);
     if (token === ':') return ': ';
     return token[0] === '"' ? token : token.replace(/\s/g, '');
   });
+  return indented.length <= INDENTED_CHARS_MAX ? indented : null;
 }
