@@ -29,6 +29,23 @@ story(async ({ page, see, click, check }) => {
   await click('Search');
   await see('users/1899');
   assert.equal(await page.locator('tbody tr').count(), 10);
+
+  // A colon after a slash is part of the name.
+  await put('services/api/10.0.0.1:8080', 'up');
+  await page.goto(`${members[0]}/#/keys?prefix=services/api/`);
+  await click('10.0.0.1:8080');
+  await see('Last changed');
+  assert.deepEqual(await page.locator('.breadcrumbs > *').allTextContents(), ['Keys', 'services/', 'api/', '10.0.0.1:8080']);
+
+  // The flat list saves opening a folder for each key, and stays flat on its next page.
+  await putMany(100, (n) => `teams/${n}/profile`, '{}');
+  await page.goto(`${members[0]}/#/keys?prefix=teams/`);
+  await click('Flat');
+  await see('1000/profile');
+  await see('1–50 of 100');
+  await click('Next');
+  await see('1099/profile');
+
   await page.goto(`${members[0]}/#/keys?prefix=config/`);
   await see('{"max":10}');
   await see(/^8\d min$/);

@@ -4,7 +4,7 @@ import { fromField, toLabel, toText } from './bytes.js';
 import { h, table } from './dom.js';
 import { count, duration, integer, size } from './format.js';
 import { read } from './monitor.js';
-import { DELIMITERS, link, parentOf, staleNotice } from './paths.js';
+import { delimitersAfter, link, parentOf, staleNotice } from './paths.js';
 
 const PAGE_ENTRIES = 50;
 // The server examines up to 16,000 keys per request. After this many requests, the user decides.
@@ -12,10 +12,12 @@ const REQUESTS_MAX = 8;
 
 /** Reads and draws the page that the URL's parameters name. */
 export async function listing(parameters) {
-  const { prefix = '', search, cursor, folders_cursor } = parameters;
+  const { prefix = '', search, flat, cursor, folders_cursor } = parameters;
+  // An empty list is sent as `delimiters=`, whereas an empty string would be left out.
+  const delimiters = flat ? [] : delimitersAfter(prefix);
   const [folders, keys] = await Promise.all([
-    !search && scan('prefixes', { prefix, cursor: folders_cursor }),
-    scan('kvs', { prefix, search, cursor, preview: true }),
+    !search && !flat && scan('prefixes', { prefix, delimiters, cursor: folders_cursor }),
+    scan('kvs', { prefix, delimiters, search, cursor, preview: true }),
   ]);
   const hasFolders = folders && (folders.entries.length > 0 || Boolean(folders.cursor || folders_cursor));
   const hasKeys = !hasFolders || keys.entries.length > 0 || Boolean(keys.cursor || cursor);
@@ -26,7 +28,12 @@ export async function listing(parameters) {
   const empty = search ? 'No key name matches.' : prefix ? 'No keys have this prefix.' : 'The store is empty.';
   return [
     h('div', {}, keys.isStale && staleNotice()),
-    h('p.muted', {}, `${count(keys.count, 'key')} ${prefix ? 'with this prefix' : 'in the store'}`),
+    h(
+      'div.row',
+      {},
+      h('p.muted.grow', {}, `${count(keys.count, 'key')} ${prefix ? 'with this prefix' : 'in the store'}`),
+      !search && layoutTabs(prefix, Boolean(flat)),
+    ),
     hasFolders &&
       h(
         'section.card',
@@ -38,7 +45,7 @@ export async function listing(parameters) {
       h(
         'section.card.list',
         {},
-        heading(search ? 'Matches' : 'Keys', keys, parameters, '', directKeys),
+        heading(search ? 'Matches' : 'Keys', keys, parameters, '', flat ? keys.count : directKeys),
         keys.entries.length > 0
           ? table('table.keys', ['Name', 'Value', 'TTL', 'Size', 'Revision'], keys.entries.map((json) => row(json, name)))
           : !keys.cursor && h('p.empty', {}, cursor ? 'There are no more keys.' : empty),
@@ -46,12 +53,18 @@ export async function listing(parameters) {
   ];
 }
 
+function layoutTabs(prefix, isFlat) {
+  const tab = (label, flat) =>
+    h('a', { href: link('keys', { prefix, flat }), 'aria-current': flat === isFlat && 'true' }, label);
+  return h('nav.tabs', { 'aria-label': 'Layout' }, tab('Folders', false), tab('Flat', true));
+}
+
 /** Collects one page of `prefixes` or `kvs`. It has a cursor unless it has reached the last key. */
 async function scan(only, { cursor, ...query }) {
   const entries = [];
   for (let requests = 1; ; requests++) {
     const limit = PAGE_ENTRIES - entries.length;
-    const page = await read('v1/browse', { ...query, delimiters: DELIMITERS, only, cursor, limit });
+    const page = await read('v1/browse', { ...query, only, cursor, limit });
     entries.push(...page[only]);
     cursor = page.cursor;
     if (!cursor || entries.length === PAGE_ENTRIES || requests === REQUESTS_MAX) return { ...page, entries };

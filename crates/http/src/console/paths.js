@@ -4,24 +4,29 @@ import { fromLabel, toLabel, toQuery } from './bytes.js';
 import { form, h, notice, table } from './dom.js';
 import { LAST, session } from './session.js';
 
-/** Each of these ends the name of a folder. Redis applications use the colon. */
-export const DELIMITERS = '/:';
+/**
+ * Returns the characters that end a folder's name after `prefix`. Redis applications use the colon.
+ * After a slash, it is more likely part of an address or a time, as in `services/10.0.0.1:8080`.
+ */
+export const delimitersAfter = (prefix) => (prefix.includes('/') ? '/' : '/:');
 
 export const ACCESS = { read: 'read', write: 'write', readwrite: 'read and write' };
 
 export const link = (view, parameters = {}) => `#/${view}${toQuery(parameters)}`;
 
 /** Returns the prefix up to the last delimiter. */
-export const parentOf = (key) => key.slice(0, Math.max(...[...DELIMITERS].map((it) => key.lastIndexOf(it))) + 1);
+export const parentOf = (key) => key.slice(0, key.lastIndexOf(key.includes('/') ? '/' : ':') + 1);
 
 export const staleNotice = () => notice('warning', 'Stale: this member has no quorum, so this may be out of date.');
 
 /** Creates the heading for a key or a prefix, with a link to each level above it. */
 export function breadcrumbs(path) {
-  const parts = [...path.matchAll(/[^/:]*[/:]|[^/:]+/g)].map(({ 0: part, index }) => [
-    toLabel(part),
-    path.slice(0, index) + part,
-  ]);
+  const parts = [];
+  for (let prefix = path; prefix !== ''; ) {
+    const parent = parentOf(prefix.slice(0, -1));
+    parts.unshift([toLabel(prefix.slice(parent.length)), prefix]);
+    prefix = parent;
+  }
   const crumb = ([label, prefix]) =>
     prefix === path ? h('span', {}, label) : h('a', { href: link('keys', { prefix }) }, label);
   return h('h1.breadcrumbs', {}, [['Keys', ''], ...parts].map(crumb));
