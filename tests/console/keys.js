@@ -116,14 +116,41 @@ story(async ({ page, see, click, check }) => {
   await click('Resume');
   await see('122 new changes');
   await see('app/user/1119');
-  assert.equal(await page.locator('tbody tr').count(), 100);
+  await see('Show all 120 changes');
+  await see('app/first');
 
   // An undo covers the whole revision, except for a key that has changed again.
   await request('PUT', '/v1/kv/app/user/1119', 'rewritten');
   await see('rewritten');
+  await click('Show all 120 changes');
+  await see('Changes in revision');
   await click('Undo');
   await see('skip app/user/1119: it has changed again since');
   await click('Undo 119 keys, exclude 1');
   await see('Reverted 119 keys.');
   assert.equal(await get('app/user/1119'), 'rewritten');
+
+  // A prefix delete is still found and undone after other writes have pushed it off the first page.
+  for (const half of ['a', 'b']) {
+    const then = puts.map(({ put }) => ({ put: { ...put, key: `shop/${half}/${put.key}` } }));
+    await request('POST', '/v1/txn', JSON.stringify({ then }));
+  }
+  await request('DELETE', '/v1/kv?prefix=shop/');
+  for (let n = 0; n < 30; n++) await request('PUT', '/v1/kv/visits', `visit ${n}`);
+  await click('Changes');
+  await see('visit 0');
+  await click('Older changes');
+  await see('Show all 240 changes');
+  await check('older-changes');
+  await click('Show all 240 changes');
+  for (const key of ['shop/b/user/1020', 'shop/a/user/1040']) {
+    await see(key);
+    await click('Older changes');
+  }
+  await see('shop/a/user/1000');
+  assert.equal(await page.locator('tbody tr').count(), 40);
+  await click('Undo');
+  await click('Undo 240 keys');
+  await see('Reverted 240 keys.');
+  assert.equal(JSON.parse(await request('GET', '/v1/kv?prefix=shop/&count_only=true')).count, 240);
 });

@@ -1,4 +1,4 @@
-// The live feed of changes under a prefix.
+// The live feed of changes under a prefix, and its older pages.
 //
 // A cluster can change keys faster than a page can show them. So the feed only counts the events of a
 // watch, and reads the newest changes from the history a few times per second.
@@ -12,7 +12,12 @@ import { link, prefixForm, readableKeys, staleNotice } from './paths.js';
 import { keyRange, may, prefixRange } from './session.js';
 import { undoRevision } from './undo.js';
 
-const ROWS_MAX = 100;
+const PAGE_CHANGES = 100;
+const PAGE_REVISIONS = 30;
+// The changes to read if large revisions leave a page short.
+const CHANGES_MAX = 1000;
+// A larger revision links to its own page, so that it does not push the others out of view.
+const REVISION_ROWS_MAX = 5;
 const RENDER_MS = 400;
 const RETRY_MS = 1000;
 const PREVIEW_BYTES = 120;
@@ -87,8 +92,45 @@ function row(change, isFirst, undo) {
   );
 }
 
-export function changesView({ prefix = '' }, signal) {
-  const [heading, filter] = [h('h1.grow', {}, 'Changes'), prefixForm('changes', prefix, 'Watch')];
+/** Returns the `rows` of the revisions up to `at`, and the parameters of the `older` page if there is one. */
+async function revisionsPage({ prefix, at }, undo) {
+  const group = ({ changes }) => [...Map.groupBy(changes, ({ revision }) => revision)];
+  let page = await read('v1/history', { prefix, at, limit: PAGE_CHANGES });
+  if (page.changes.length === PAGE_CHANGES && group(page).length <= PAGE_REVISIONS) {
+    page = await read('v1/history', { prefix, at, limit: CHANGES_MAX });
+  }
+  const revisions = group(page);
+  const shown = revisions.slice(0, PAGE_REVISIONS);
+  if (shown.length === 0) return { rows: [] };
+
+  const rows = shown.flatMap(([revision, changes], position) => {
+    const first = changes.slice(0, REVISION_ROWS_MAX).map((change, index) => row(change, index === 0, undo));
+    const mayContinue = page.cursor && position === revisions.length - 1;
+    if (first.length === changes.length && !mayContinue) return first;
+    const total = integer(changes.length);
+    const label = mayContinue ? `Show all changes (at least ${total})` : `Show all ${total} changes`;
+    const all = h('td', { colspan: 3 }, h('a', { href: link('changes', { prefix, revision }) }, label));
+    return [...first, h('tr.continued', {}, h('td'), h('td'), h('td'), h('td'), all)];
+  });
+  const [last] = shown.at(-1);
+  const hasOlder = (page.cursor || shown.length < revisions.length) && last > page.oldest.revision;
+  return { rows, older: hasOlder && { at: last - 1 } };
+}
+
+/** Like `revisionsPage`, for the changes of one revision. */
+async function revisionPage({ prefix, revision, cursor }, undo) {
+  const page = await read('v1/history', { prefix, at: revision, cursor, limit: PAGE_CHANGES });
+  const changes = page.changes.filter((change) => String(change.revision) === revision);
+  const hasOlder = page.cursor && changes.length === page.changes.length;
+  const rows = changes.map((change, index) => row(change, index === 0, undo));
+  return { rows, older: hasOlder && { revision, cursor: page.cursor } };
+}
+
+export function changesView(parameters, signal) {
+  const { prefix = '', at, revision } = parameters;
+  const isLive = !at && !revision;
+  const title = revision ? `Changes in revision ${revision}` : at ? `Changes up to revision ${at}` : 'Changes';
+  const [heading, filter] = [h('h1.grow', {}, title), prefixForm('changes', prefix, 'Watch')];
   if (!may('read', prefixRange(prefix))) return h('div.stack', {}, heading, h('div.row', {}, filter), readableKeys('changes'));
 
   const feed = new Feed(prefix);
@@ -119,6 +161,7 @@ export function changesView({ prefix = '' }, signal) {
     const scope = may('read', prefixRange('')) ? '' : prefix;
     const message = await undoRevision(revision, scope).catch((error) => notice('error', error.message));
     showOutcome(outcome, `Revision ${revision}`, message);
+    if (message) outcome.scrollIntoView({ block: 'nearest' });
     // The list stands still while its button has the focus.
     if (message && list.contains(document.activeElement)) document.activeElement.blur();
   }
@@ -137,17 +180,31 @@ export function changesView({ prefix = '' }, signal) {
   async function load(version) {
     isLoading = true;
     // The next render retries. The state of the feed shows that the member is unavailable.
-    const page = await read('v1/history', { prefix, limit: ROWS_MAX }).catch(() => null);
+    const content = await readPage().catch(() => null);
     isLoading = false;
-    if (!page) return;
+    if (!content) return;
     shownVersion = version;
-    const rows = page.changes.map((change, index, all) => row(change, change.revision !== all[index - 1]?.revision, undo));
-    patch(
-      list,
-      page.changes.length > 0
+    patch(list, content);
+  }
+
+  async function readPage() {
+    const { rows, older } = await (revision ? revisionPage : revisionsPage)(parameters, undo);
+    return [
+      rows.length > 0
         ? table('table.changes', ['Time', 'Revision', 'User', 'Type', 'Key', 'Value', 'Action'], rows)
-        : h('p.empty', {}, 'Changes appear here as clients write.'),
+        : h('p.empty', {}, isLive ? 'Changes appear here as clients write.' : 'This page has no changes.'),
+      older && h('div.row', {}, h('a.button.small', { href: link('changes', { prefix, ...older }) }, 'Older changes')),
+    ];
+  }
+
+  const view = (...controls) =>
+    h('div.stack', {}, h('div.row', {}, heading, controls), h('div.row', {}, filter), problem, outcome, list);
+  if (!isLive) {
+    readPage().then(
+      (content) => fill(list, content),
+      (error) => list.replaceWith(notice('error', error.message)),
     );
+    return view(h('a.button', { href: link('changes', { prefix }) }, 'Newest changes'));
   }
 
   const timer = setInterval(render, RENDER_MS);
@@ -157,5 +214,5 @@ export function changesView({ prefix = '' }, signal) {
   });
   resume();
   render();
-  return h('div.stack', {}, h('div.row', {}, heading, state, toggle), h('div.row', {}, filter), problem, outcome, list);
+  return view(state, toggle);
 }
