@@ -97,6 +97,51 @@ story(async ({ page, see, click, check }) => {
   await see('shifts the rows');
   await page.locator('a:focus', { hasText: 'notes' }).waitFor();
 
+  // Hidden values appear in no view and no tooltip, even after a reload.
+  const showsSecret = () =>
+    page.evaluate(() => {
+      const inputs = [...document.querySelectorAll('textarea')].filter((input) => input.checkVisibility());
+      const titles = [document, ...document.querySelectorAll('[title]')].map(({ title }) => title);
+      return [document.body.innerText, titles, inputs.map(({ value }) => value)].join().includes('s3cret');
+    });
+  await put('config/api_key', '{"a":s3cret}');
+  await see('s3cret');
+  await click('Hide values');
+  assert(!(await showsSecret()));
+  await page.reload();
+  for (const [view, loaded] of [
+    ['keys?prefix=config/', 'api_key'],
+    ['changes', 'config/api_key'],
+    ['edit?key=config/api_key', 'Edit as hex'],
+    ['key?key=config/api_key', 'Revert to before this change'],
+  ]) {
+    await page.goto(`${members[0]}/#/${view}`);
+    await see(loaded);
+    assert(!(await showsSecret()), view);
+  }
+  await check('hidden');
+
+  // A revealed key stays revealed in its editor. Syntax errors and conflicts are hidden like the value.
+  await click('Reveal');
+  await click('Edit');
+  await see('Edit as hex');
+  assert(await showsSecret());
+  await click('Hide values');
+  await put('config/api_key', 'new s3cret');
+  await click('Save');
+  await see('Save invalid JSON?');
+  assert(!(await showsSecret()));
+  await click('Save anyway');
+  await see('Another client wrote this value');
+  assert(!(await showsSecret()));
+  await click('Reveal');
+  await see('new s3cret');
+  await click('config/');
+  await see('max_connections');
+  assert(!(await showsSecret()));
+  await click('Show values');
+  assert(await showsSecret());
+
   // The oldest key holds a lock, although it sorts last here. Its lease ID is too large for a number.
   const [holder, waiter] = ['9007199254740993', '17'];
   for (const id of [holder, waiter]) await request('POST', `/v1/leases?ttl=1h&id=${id}`);

@@ -11,6 +11,7 @@ import { keyView } from './key.js';
 import { keysView } from './keys.js';
 import { leasesView, leaseView } from './leases.js';
 import { askForLogin } from './login.js';
+import { maskView } from './mask.js';
 import { monitor, poll } from './monitor.js';
 import { loadPermissions, logOut, resume, session, takeLogoutWarning } from './session.js';
 import { usersView } from './users.js';
@@ -48,7 +49,9 @@ function route() {
     nav,
     Object.entries(TABS).map(([label, href]) => h('a', { href, 'aria-current': label === tab && 'page' }, label)),
   );
-  fill(view, create(fromQuery(query), leave.signal));
+  const parameters = fromQuery(query);
+  maskView(parameters.key);
+  fill(view, create(parameters, leave.signal));
 }
 
 function renderFrame() {

@@ -7,6 +7,7 @@ import * as api from './api.js';
 import { fromField, toLabel } from './bytes.js';
 import { button, fill, h, notice, patch, showOutcome, table } from './dom.js';
 import { clock, count, integer } from './format.js';
+import { masked } from './mask.js';
 import { monitor, read } from './monitor.js';
 import { link, prefixForm, readableKeys, staleNotice } from './paths.js';
 import { keyRange, may, prefixRange } from './session.js';
@@ -87,7 +88,7 @@ function row(change, isFirst, undo) {
     h('td', {}, isFirst && change.user),
     h('td', {}, h(`span.badge.${change.type}`, {}, change.type)),
     h('td.mono', {}, h('a', { href: link('key', { key }) }, toLabel(key))),
-    h('td.mono.muted', {}, toLabel(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : '')),
+    h('td.mono.muted', {}, value && masked(toLabel(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : ''))),
     h('td', {}, isFirst && may('write', keyRange(key)) && button('Undo', () => undo(change.revision), 'small')),
   );
 }

@@ -7,6 +7,7 @@ import * as api from './api.js';
 import { fromField, fromHex, fromLabel, fromText, toHex, toLabel, toText } from './bytes.js';
 import { button, confirm, field, fill, form, h, notice, showOutcome } from './dom.js';
 import { compactJson, indentJson, integer, jsonError } from './format.js';
+import { masked, revealable } from './mask.js';
 import { read } from './monitor.js';
 import { breadcrumbs, link, parentOf, staleNotice } from './paths.js';
 import { formatsOf, isPlain, usesCrlf } from './value.js';
@@ -81,13 +82,15 @@ function editor(key, entry) {
   /** Returns the syntax error of a value that was JSON, or that begins like it. */
   function syntaxError() {
     const isJson = indented !== null || /^\s*(\{\s*"|\[\s*[{"])/.test(value.value);
-    return !isHex.checked && isJson ? jsonError(value.value) : null;
+    const error = !isHex.checked && isJson ? jsonError(value.value) : null;
+    // The browser's message quotes the value.
+    return error && entry ? masked(error) : error;
   }
 
   function onInput() {
     element.classList.toggle('unsaved', inputs() !== initial);
     const error = syntaxError();
-    fill(syntax, error && notice('warning', `This is not valid JSON. ${error}`));
+    fill(syntax, error && notice('warning', 'This is not valid JSON. ', error));
   }
 
   const submit = () => save(entry ? key : fromLabel(name.value), entry?.mod_revision ?? 0);
@@ -144,11 +147,12 @@ function editor(key, entry) {
     }
   }
 
+  const valueField = field('Value', value, isCompact && 'The JSON is indented for editing, and saved on one line again.');
   const element = form(
     'form.card.stack',
     submit,
     !entry && field('Key', name, 'Write \\xNN for any byte, and \\\\ for a backslash.'),
-    field('Value', value, isCompact && 'The JSON is indented for editing, and saved on one line again.'),
+    entry ? revealable(valueField) : valueField,
     syntax,
     h('label.row', {}, isHex, 'Edit as hex'),
     field('TTL', ttl, 'Deletes the key after this time, for example 30s or 1h30m.'),
@@ -178,7 +182,7 @@ function conflict(current, expectedRevision, ownValue, overwrite) {
   return notice(
     'error',
     h('p', {}, message),
-    h(`pre.value.${best}`, { tabindex: 0 }, formats[best]()),
+    revealable(h(`pre.value.${best}`, { tabindex: 0 }, formats[best]())),
     button('Overwrite it', overwrite, 'danger'),
   );
 }

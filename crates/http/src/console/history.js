@@ -4,6 +4,7 @@ import { fromField, toHexDump, toLabel, toText } from './bytes.js';
 import { diffLines } from './diff.js';
 import { button, fill, h, notice } from './dom.js';
 import { dateTime, indentJson, integer, size } from './format.js';
+import { revealable } from './mask.js';
 import { read } from './monitor.js';
 
 const PAGE_CHANGES = 20;
@@ -56,7 +57,7 @@ function item(change, isNewest, revert) {
   const show = () =>
     fill(
       body,
-      diff(before?.value ?? null, after?.value ?? null),
+      revealable(diff(before?.value ?? null, after?.value ?? null)),
       revert && isBeforeKnown && button('Revert to before this change', () => revert(before), 'small'),
     );
   if (isNewest) show();

@@ -3,6 +3,7 @@
 import { fromField, toLabel, toText } from './bytes.js';
 import { h, table } from './dom.js';
 import { count, duration, integer, size } from './format.js';
+import { masked } from './mask.js';
 import { read } from './monitor.js';
 import { delimitersAfter, link, parentOf, staleNotice } from './paths.js';
 
@@ -112,7 +113,7 @@ function row(json, name) {
     'tr',
     {},
     h('td.mono', {}, h('a.file', { href: link('key', { key }) }, name(key))),
-    h('td.mono.preview', {}, preview(fromField(json, 'value'), json.size_bytes)),
+    h('td.mono.preview', {}, masked(preview(fromField(json, 'value'), json.size_bytes))),
     h('td', {}, json.left_ms !== undefined && h('span.badge', {}, duration(json.left_ms / 1000))),
     h('td.muted', {}, size(json.size_bytes)),
     h('td.muted', {}, integer(json.mod_revision)),

@@ -40,6 +40,7 @@ const FILES: &[(&str, &str)] = files![
     "listing.js",
     "log.js",
     "login.js",
+    "mask.js",
     "monitor.js",
     "paths.js",
     "session.js",

@@ -3,6 +3,7 @@
 import { toHexDump, toLabel, toText } from './bytes.js';
 import { h } from './dom.js';
 import { indentJson, size } from './format.js';
+import { revealable } from './mask.js';
 import { link } from './paths.js';
 
 // Browsers take seconds to lay out more.
@@ -53,7 +54,7 @@ export function valueCard(key, value, wanted) {
     ),
     value === ''
       ? h('p.empty', {}, 'The value is empty.')
-      : h(`pre.value.${format}`, { tabindex: 0 }, formats[format]()),
+      : revealable(h(`pre.value.${format}`, { tabindex: 0 }, formats[format]())),
     value.length > SHOWN_BYTES_MAX &&
       h('small.muted', {}, `This is the first ${size(SHOWN_BYTES_MAX)}. Download the value to see all of it.`),
   );
