@@ -145,12 +145,15 @@ story(async ({ page, see, click, check }) => {
   // The oldest key holds a lock, although it sorts last here. Its lease ID is too large for a number.
   const [holder, waiter] = ['9007199254740993', '17'];
   for (const id of [holder, waiter]) await request('POST', `/v1/leases?ttl=1h&id=${id}`);
-  await request('POST', `/v1/locks/jobs/backup?lease=${holder}`);
+  await request('POST', `/v1/locks/jobs/backup?lease=${holder}&value=backup.sh%20on%20web-1`);
   await put(`jobs/backup/11?lease=${waiter}`, '');
   await click('Leases');
   await see('Waiting');
-  assert.deepEqual(await page.locator('.locks td').allTextContents(), ['jobs/backup', holder, waiter]);
+  const cells = () => page.locator('.locks td').allInnerTexts();
+  assert.deepEqual(await cells(), ['jobs/backup', `backup.sh on web-1\n${holder}`, waiter]);
   await check('leases');
+  await click('Hide values');
+  assert.doesNotMatch((await cells())[1], /web-1/);
   await click('jobs/backup/20000000000001');
   await see('Last changed');
   await click(holder);

@@ -4,6 +4,7 @@ import * as api from './api.js';
 import { fromField, toLabel } from './bytes.js';
 import { button, confirm, facts, h, notice, patch, showOutcome, table } from './dom.js';
 import { count, duration, integer } from './format.js';
+import { masked } from './mask.js';
 import { follow } from './monitor.js';
 import { link } from './paths.js';
 import { session } from './session.js';
@@ -11,6 +12,7 @@ import { session } from './session.js';
 const PAGE_LEASES = 50;
 const LOCKS_MAX = 50;
 const QUEUE_MAX = 1000;
+const DESCRIPTION_BYTES_MAX = 200;
 // The keys that a row of the list shows, and that the page of a lease shows.
 const [ROW_KEYS_MAX, KEYS_MAX] = [3, 500];
 
@@ -130,16 +132,23 @@ async function locksCard(leases, note) {
   );
 }
 
+/** Shows how a client describes itself, and its lease. An ordinary key under the name blocks the lock, too. */
+function queueEntry(json) {
+  if (json.lease === '0') return keyLink(fromField(json, 'key'));
+  const value = fromField(json, 'value');
+  const description = toLabel(value.slice(0, DESCRIPTION_BYTES_MAX)) + (value.length > DESCRIPTION_BYTES_MAX ? '…' : '');
+  return [value && h('div', {}, masked(description)), h('div', {}, leaseLink(json.lease))];
+}
+
 /** The oldest key of the queue holds the lock. */
 async function lockRow(name) {
   const prefix = `${name}/`;
   const row = (...cells) => h('tr', {}, h('td.mono', {}, h('a', { href: link('keys', { prefix }) }, toLabel(name))), cells);
   const unknown = (reason) => row(h('td.muted', { colspan: 2 }, reason));
   try {
-    const { kvs, cursor } = await api.call('GET', 'v1/kv', { query: { prefix, keys_only: true, limit: QUEUE_MAX } });
+    const { kvs, cursor } = await api.call('GET', 'v1/kv', { query: { prefix, limit: QUEUE_MAX } });
     if (cursor) return unknown('The queue is too long to show.');
-    const entry = (json) => (json.lease === '0' ? keyLink(fromField(json, 'key')) : h('div', {}, leaseLink(json.lease)));
-    const [holder, ...waiting] = kvs.sort((one, other) => one.create_revision - other.create_revision).map(entry);
+    const [holder, ...waiting] = kvs.sort((one, other) => one.create_revision - other.create_revision).map(queueEntry);
     return row(h('td', {}, holder), h('td', {}, waiting.length > 0 ? waiting : h('span.muted', {}, 'none')));
   } catch (error) {
     if (error.status === 403) return unknown('You may not read the queue.');
