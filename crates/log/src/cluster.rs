@@ -21,7 +21,7 @@ const SHOWN_CHARS_MAX: usize = 64;
 
 /// A position in the log. If two logs have an entry of the same term at the same index, they are
 /// equal up to there.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition {
     /// The term of the leader that appended the entry.
     pub term: u64,

@@ -23,8 +23,8 @@ pub struct NodeStatus {
     pub leader: u64,
     /// Index of the last committed entry.
     pub commit: u64,
-    /// The first entry in memory of each of the log's last 16 terms, the newest first.
-    pub log_terms: Vec<LogPosition>,
+    /// What this member reports when another one asks for its position.
+    pub position: Position,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
     /// The newest snapshot.
@@ -184,6 +184,8 @@ pub struct Position {
     pub committed: u64,
     /// Index of the last entry that its state machine has applied.
     pub applied: u64,
+    /// The first entry in memory of each of its log's last 16 terms, the newest first.
+    pub log_terms: Vec<LogPosition>,
     /// The last round-trip time to its leader.
     pub round_trip_seconds: Option<f64>,
     /// The members that a leader has heard from within the last election timeout.

@@ -121,7 +121,7 @@ function members(cluster, version, report) {
             'Make leader',
           ),
       ),
-      logStrip(member, cluster, shown),
+      logStrip(member, shown),
     );
   };
   return h(

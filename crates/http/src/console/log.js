@@ -22,24 +22,13 @@ export function logWindow(members) {
   return { first: Math.max(0, end - CELLS) * step, step };
 }
 
-/**
- * Returns the term of a member's entry, or undefined. Only the member that serves the page reports
- * its terms. They apply to another member where raft guarantees that both logs are equal.
- */
-function termAt(index, position, isSelf, { log_terms, commit }) {
-  const isCommitted = index <= position.committed;
-  const sharesLeader = position.term === log_terms[0]?.term && (isCommitted || position.role === 'leader');
-  const isEqual = isSelf || sharesLeader || (isCommitted && index <= commit);
-  return isEqual ? log_terms.find((start) => start.index <= index)?.term : undefined;
-}
-
 /** Draws one member's log. For an unreachable member, that is the log as it was last seen. */
-export function logStrip(member, { self, status }, { first, step }) {
+export function logStrip(member, { first, step }) {
   const position = member.position ?? member.lastSeen?.position;
   const indexes = Array.from({ length: CELLS }, (_, cell) => first + cell * step + 1);
   const cell = (index) => {
     if (!position || index > position.stored) return h('i.missing');
-    const term = termAt(index, position, member === self, status);
+    const term = position.log_terms.find((start) => start.index <= index)?.term;
     const state = index <= position.committed ? 'committed' : 'stored';
     const title = `Index ${integer(index)}, term ${term ?? 'unknown'}, ${state}`;
     return h(`i.${state}${term === undefined ? '' : `.term-${term % COLORS}`}`, { title }, term < 100 && term);

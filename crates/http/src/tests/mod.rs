@@ -251,7 +251,17 @@ fn status(commit: u64) -> NodeStatus {
         term: 3,
         leader: 7,
         commit,
-        log_terms: Vec::new(),
+        position: raftkv_log::status::Position {
+            role: Role::Leader,
+            term: 3,
+            leader: 7,
+            stored: commit,
+            committed: commit,
+            applied: commit,
+            log_terms: Vec::new(),
+            round_trip_seconds: None,
+            followers: Vec::new(),
+        },
         findings: Vec::new(),
         members: vec![MemberStatus {
             stays_learner: false,

@@ -44,7 +44,7 @@ impl<A: Send + 'static> Node<A> {
             term: core.term,
             leader: core.leader,
             commit: core.commit,
-            log_terms: self.log_terms(),
+            position: self.position(),
             members: members.collect(),
             snapshot: self.snapshotter.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
@@ -122,6 +122,7 @@ impl<A: Send + 'static> Node<A> {
             stored: self.core.durable_index(),
             committed: core.commit,
             applied: self.commits.applied(),
+            log_terms: self.log_terms(),
             round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
             followers: followers.map(|(id, _)| id).collect(),
         }
