@@ -9,7 +9,7 @@ const { chromium } = require('playwright-core');
 
 const members = process.env.MEMBERS.split(',');
 
-/** Has the cluster `kill` or `start` the member with this index, or `add` one. */
+/** Has the cluster `kill` or `start` the member with this index, or `add` one. The demo takes its own commands. */
 async function order(action, index = 0) {
   console.log(`${action} ${index}`);
   await once(process.stdin, 'data');

@@ -162,6 +162,7 @@ fn closed_pipe_hides_no_failure_and_no_work() {
     for &(line, needs, code, _) in COMMANDS {
         let mut command = command(&cluster, line, needs, node.port, "30s");
         command.stdout(closed_pipe());
+        let _ports = (line == "demo").then(|| super::demo::PORTS.lock());
         let status = if line == "serve" { serve_until_signal(command) } else { wait(line, spawn(&mut command)) };
         assert_eq!(status.code(), Some(code), "{line}");
         if line.starts_with("undo") {
@@ -205,6 +206,7 @@ fn signal_ends_each_command() {
             Nothing => assert_ne!(terminate(line, spawn(&mut command)).code(), Some(101), "{line} panics"),
             OwnServer if line == "serve" => assert!(serve_until_signal(command).success()),
             OwnServer => {
+                let _ports = super::demo::PORTS.lock();
                 let mut process = spawn(command.stdout(Stdio::piped()));
                 process.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
                 assert!(terminate(line, process).success(), "{line}");

@@ -1,7 +1,6 @@
-//! Tests the commands that scripts use, and the demo.
+//! Tests the commands that scripts use.
 
-use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
 use serde_json::json;
@@ -69,24 +68,6 @@ fn watch_runs_a_command_for_one_key() {
     shell.must_run("put a+b other");
     shell.must_run("del a");
     assert_eq!(lines.next().unwrap(), "delete a 4");
-}
-
-#[test]
-fn demo_survives_a_kill_and_cleans_up() {
-    let mut demo = KillOnDrop(raftkv(&["demo"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-    let (mut input, mut lines) = (demo.0.stdin.take().unwrap(), BufReader::new(demo.0.stdout.take().unwrap()).lines());
-    let mut after = |text: &str| lines.find_map(|line| Some(line.unwrap().split_once(text)?.1.to_owned())).unwrap();
-    let (endpoints, directory) = (after("RAFTKV_ENDPOINTS="), after("the logs are in "));
-    writeln!(input, "kill 1").unwrap();
-    after("member 1 killed");
-    must_run(&["put", "k", "v", "--endpoints", &endpoints, "--timeout=30s"]);
-    writeln!(input, "start 1").unwrap();
-    wait_for("member 1 has the key", || {
-        writeln!(input, "status").unwrap();
-        after("member 1  ").ends_with("revision 2").then_some(())
-    });
-    writeln!(input, "quit").unwrap();
-    assert!(demo.0.wait().unwrap().success() && !Path::new(directory.split_once(", until").unwrap().0).exists());
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod accidents;
 mod bench;
 mod client;
 mod configuration;
+mod demo;
 mod everyday;
 mod lock;
 

@@ -9,18 +9,30 @@ use tempfile::TempDir;
 use crate::harness::{Cluster, KillOnDrop, Node, command, raftkv, request, stdout_of, wait_for};
 use crate::requirements::{require_node_module, require_program};
 
+pub fn require_browser() -> bool {
+    require_program("chromium") && require_node_module("playwright-core") && require_node_module("axe-core")
+}
+
+/// Runs a story against these URLs, and passes each of its orders to `obey`.
+pub fn run_in_browser(name: &str, urls: &str, mut obey: impl FnMut(&str)) {
+    let mut node = command("node");
+    node.arg(format!("{}/tests/console/{name}.js", env!("CARGO_MANIFEST_DIR"))).env("MEMBERS", urls);
+    let mut story = KillOnDrop(node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    for order in BufReader::new(story.0.stdout.take().unwrap()).lines() {
+        obey(&order.unwrap());
+        writeln!(story.0.stdin.as_mut().unwrap()).unwrap();
+    }
+    assert!(story.0.wait().unwrap().success(), "tests/console/{name}.js failed; its output is above");
+}
+
 /// Runs a story, and does to the cluster what it orders.
 fn run_story(name: &str, start: impl FnOnce() -> Cluster) {
-    if !(require_program("chromium") && require_node_module("playwright-core") && require_node_module("axe-core")) {
+    if !require_browser() {
         return;
     }
     let mut cluster = start();
     let members = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
-    let mut node = command("node");
-    node.arg(format!("{}/tests/console/{name}.js", env!("CARGO_MANIFEST_DIR"))).env("MEMBERS", members);
-    let mut story = KillOnDrop(node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-    for order in BufReader::new(story.0.stdout.take().unwrap()).lines() {
-        let order = order.unwrap();
+    run_in_browser(name, &members, |order| {
         let (action, index) = order.split_once(' ').unwrap();
         let index: usize = index.parse().unwrap();
         match action {
@@ -29,9 +41,7 @@ fn run_story(name: &str, start: impl FnOnce() -> Cluster) {
             "add" => drop(cluster.add_member(index, 4)),
             _ => panic!("unknown order: {order}"),
         }
-        writeln!(story.0.stdin.as_mut().unwrap()).unwrap();
-    }
-    assert!(story.0.wait().unwrap().success(), "tests/console/{name}.js failed; its output is above");
+    });
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests the HTTP API and the web console.
 
 mod connections;
-mod console;
+pub mod console;
 mod data_model;
 mod openapi;
 mod proxy;

@@ -52,8 +52,8 @@ function summarize(text) {
 }
 
 function rates(before, now) {
-  // Counters start again when the member restarts.
-  if (!before || now.requests < before.requests) return {};
+  // Counters start again when the member restarts, or when a proxy turns to another member.
+  if (!before || now.requests < before.requests || !Object.is(now.started, before.started)) return {};
   const seconds = (now.time - before.time) / 1000;
   const buckets = [...now.buckets].map(([bound, count]) => [bound, count - (before.buckets.get(bound) ?? 0)]);
   return {

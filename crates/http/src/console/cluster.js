@@ -109,6 +109,7 @@ function members(cluster, version, report) {
         {},
         h('strong', {}, member.name),
         h(`span.badge.${roleOf(member)}`, {}, roleOf(member)),
+        position?.is_cut_off && h('span.badge.unreachable', {}, 'cut off'),
         h(
           'span.muted.grow',
           {},

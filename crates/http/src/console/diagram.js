@@ -43,7 +43,7 @@ export function diagram({ members, leader, self, isIsolated }) {
       {},
       h('circle.ring', { cx: x, cy: y, r: radius + 5 }),
       h('circle', { cx: x, cy: y, r: radius }),
-      h('text.role', { x, y: member.position ? y - 1 : y + 4 }, member.isUp ? roleOf(member) : 'no reply'),
+      h('text.role', { x, y: member.position ? y - 1 : y + 4 }, member.isUp || member.position ? roleOf(member) : 'no reply'),
       h('text.term', { x, y: y + 14 }, member.position && `term ${member.position.term}`),
       h('text.name', { x, y: nameY }, name),
     );

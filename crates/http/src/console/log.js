@@ -22,13 +22,16 @@ export function logWindow(members) {
   return { first: Math.max(0, end - CELLS) * step, step };
 }
 
+/** Returns the term of a member's entry, or undefined if the entry is too old. */
+export const termAt = ({ log_terms }, index) => log_terms.find((start) => start.index <= index)?.term;
+
 /** Draws one member's log. For an unreachable member, that is the log as it was last seen. */
 export function logStrip(member, { first, step }) {
   const position = member.position ?? member.lastSeen?.position;
   const indexes = Array.from({ length: CELLS }, (_, cell) => first + cell * step + 1);
   const cell = (index) => {
     if (!position || index > position.stored) return h('i.missing');
-    const term = position.log_terms.find((start) => start.index <= index)?.term;
+    const term = termAt(position, index);
     const state = index <= position.committed ? 'committed' : 'stored';
     const title = `Index ${integer(index)}, term ${term ?? 'unknown'}, ${state}`;
     return h(`i.${state}${term === undefined ? '' : `.term-${term % COLORS}`}`, { title }, term < 100 && term);

@@ -4,6 +4,7 @@ import * as api from './api.js';
 import { fill, notice } from './dom.js';
 import { dateTime } from './format.js';
 import { describeFinding } from './health.js';
+import { termAt } from './log.js';
 
 const POLL_MS = 500;
 const TIMEOUT_MS = 4000;
@@ -113,7 +114,11 @@ function describe(status, positions) {
     position: positions[id],
     lastSeen: lastSeen.get(String(id)),
     // The leader may reach a member that this one does not. An older version reports no position.
-    isUp: id in positions || followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in)),
+    // `raftkv demo` also reports the positions beyond a partition.
+    isUp:
+      id in positions
+        ? !positions[id].is_cut_off
+        : followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in)),
   }));
   const voters = members.filter((member) => member.votes);
   const spare = voters.filter((member) => member.isUp).length - (Math.floor(voters.length / 2) + 1);
@@ -147,6 +152,12 @@ function recordFindings(before, now) {
   }
 }
 
+/** Returns whether the last entry of a log has changed its term between two positions. */
+function wasReplaced(before, now) {
+  if (!before || !now) return false;
+  return termAt(now, before.stored) > termAt(before, before.stored);
+}
+
 /** The term of the last leader that was seen. A poll may see the next term before its leader. */
 let leaderTerm = null;
 
@@ -169,6 +180,9 @@ function recordChanges(before, now) {
     if (old && isUp !== old.isUp) record(isUp ? 'ok' : 'error', `${name} is ${isUp ? 'reachable' : 'unreachable'}.`);
     if (position?.role === 'candidate' && old?.position?.role !== 'candidate') {
       record('warning', `${name} is a candidate, and asks for votes.`);
+    }
+    if (wasReplaced(old?.lastSeen?.position, position)) {
+      record('warning', `${name} replaced its uncommitted entries with the leader's.`);
     }
   }
   if (before.spare >= 0 && now.spare < 0) record('error', 'The quorum is lost.');

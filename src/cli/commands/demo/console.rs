@@ -1,0 +1,50 @@
+//! A reverse proxy for the web console, which keeps showing all members whichever of them fails.
+
+use std::sync::Arc;
+
+use http_body_util::Either;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use serde_json::json;
+use tokio::net::TcpStream;
+
+use super::network::Network;
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// Serves a browser's connection through one member. It closes the connection when another member
+/// takes over, so that no request or watch waits for a frozen one.
+pub async fn serve(network: Arc<Network>, socket: TcpStream) {
+    let healthiest = || network.running().min_by_key(|id| network.faults(*id).is_cut_off);
+    let Some(id) = healthiest() else { return };
+    let service = service_fn(|request| respond(&network, id, request));
+    tokio::select! {
+        _ = http1::Builder::new().serve_connection(TokioIo::new(socket), service) => {}
+        () = network.until(|| healthiest() != Some(id)) => {}
+    }
+}
+
+async fn respond(
+    network: &Network,
+    id: usize,
+    request: Request<Incoming>,
+) -> Result<Response<Either<String, Incoming>>, Error> {
+    // A member would report only the positions on its own side of a partition.
+    if request.uri().path() == "/v1/positions" {
+        let mut positions = network.positions().await;
+        for (other, position) in &mut positions {
+            position["is_cut_off"] = network.separates(id, *other).into();
+        }
+        // The members tell the demo nothing once the user has turned on authentication.
+        if positions.contains_key(&id) {
+            return Ok(Response::new(Either::Left(json!({ "positions": positions }).to_string())));
+        }
+    }
+    let socket = TcpStream::connect(network.addresses(id).client).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+    tokio::spawn(connection);
+    Ok(sender.send_request(request).await?.map(Either::Right))
+}

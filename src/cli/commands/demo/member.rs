@@ -1,0 +1,88 @@
+//! The process of one member, and the faults that the user can inject into it.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::{env, io};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::network::{Addresses, IDS, Network};
+use crate::cli::process_group::ProcessGroup;
+
+/// Three times the default, so that a person can follow an election.
+const ELECTION_TICKS: usize = 30;
+
+pub struct Member {
+    pub id: usize,
+    data_dir: PathBuf,
+    network: Arc<Network>,
+    /// The task is the proxy of the peer port. It ends with the process, because a refused
+    /// connection tells the other members that the process is dead.
+    process: Option<(ProcessGroup, Child, AbortOnDropHandle<()>)>,
+}
+
+impl Member {
+    pub fn new(id: usize, data_dir: PathBuf, network: Arc<Network>) -> Self {
+        Member { id, data_dir, network, process: None }
+    }
+
+    /// Starts the process unless it is running. A partition outlasts a restart.
+    pub async fn start(&mut self) -> io::Result<()> {
+        if self.process.is_some() {
+            return Ok(());
+        }
+        let Addresses { client, redis, peer, .. } = self.network.addresses(self.id);
+        let cluster = IDS.map(|id| format!("http://{}", self.network.addresses(id).proxy)).join(",");
+        let flags = format!(
+            "--id={} --cluster={cluster} --listen={client} --listen-redis={redis} --listen-peer={peer} \
+             --election-ticks={ELECTION_TICKS} --wal-segment-bytes=16MiB --data-dir",
+            self.id
+        );
+        let log = File::options().create(true).append(true).open(self.data_dir.with_extension("log"))?;
+        let mut command = Command::new(env::current_exe()?);
+        command.args(flags.split(' ')).arg(&self.data_dir).stdin(Stdio::null()).stderr(log);
+        // The user's variables may name the data, the secret or the backups of a real cluster.
+        command.env_clear();
+        let proxy = self.network.start_proxy(self.id).await?;
+        let (group, child) = ProcessGroup::spawn(command)?;
+        self.process = Some((group, child, proxy));
+        self.network.change(self.id, |faults| faults.is_down = false);
+        Ok(())
+    }
+
+    /// Marks the member as down if its process has exited without a command of the demo.
+    pub fn notice_exit(&mut self) {
+        if self.process.as_mut().is_some_and(|(_, child, _)| !matches!(child.try_wait(), Ok(None))) {
+            self.kill();
+        }
+    }
+
+    pub fn kill(&mut self) {
+        self.network.change(self.id, |faults| (faults.is_down, faults.is_frozen) = (true, false));
+        if let Some((group, mut child, _)) = self.process.take() {
+            drop(group);
+            child.wait().ok();
+        }
+    }
+
+    pub fn set_frozen(&self, is_frozen: bool) {
+        let signal = if is_frozen { Signal::STOP } else { Signal::CONT };
+        if self.process.as_ref().is_some_and(|(_, child, _)| kill_process(Pid::from_child(child), signal).is_ok()) {
+            self.network.change(self.id, |faults| faults.is_frozen = is_frozen);
+        }
+    }
+
+    pub fn reconnect(&self) {
+        self.network.change(self.id, |faults| faults.is_cut_off = false);
+        self.set_frozen(false);
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

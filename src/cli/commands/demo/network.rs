@@ -1,0 +1,146 @@
+//! The addresses of the members, and the proxies through which they reach each other.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use raftkv_client::Client;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, BufReader, copy, copy_bidirectional, sink};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+pub const IDS: [usize; 3] = [1, 2, 3];
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub struct Network {
+    pub console: SocketAddr,
+    addresses: Vec<Addresses>,
+    faults: watch::Sender<BTreeMap<usize, Faults>>,
+}
+
+pub struct Addresses {
+    pub client: SocketAddr,
+    pub redis: SocketAddr,
+    /// The address in `--cluster`. The demo listens there, and relays to `peer`.
+    pub proxy: SocketAddr,
+    pub peer: SocketAddr,
+}
+
+/// What is wrong with a member.
+#[derive(Clone, Copy, Default)]
+pub struct Faults {
+    pub is_down: bool,
+    pub is_frozen: bool,
+    pub is_cut_off: bool,
+}
+
+impl Network {
+    /// Chooses the ports. Member 1 gets the defaults of `raftkv` and `redis-cli` if they are free.
+    pub fn new() -> io::Result<Self> {
+        // The listeners stay open until all ports are chosen, so that they differ.
+        let mut listeners = Vec::new();
+        let mut choose = |port: usize| {
+            let listener =
+                TcpListener::bind(format!("127.0.0.1:{port}")).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
+            listener.local_addr().inspect(|_| listeners.push(listener))
+        };
+        let mut addresses = Vec::new();
+        for id in IDS {
+            let (client, redis) = (choose(9120 + id)?, choose(6378 + id)?);
+            addresses.push(Addresses { client, redis, proxy: choose(9130 + id)?, peer: choose(9140 + id)? });
+        }
+        Ok(Network { console: choose(9120)?, addresses, faults: watch::Sender::default() })
+    }
+
+    pub fn addresses(&self, id: usize) -> &Addresses {
+        &self.addresses[id - 1]
+    }
+
+    pub fn url(&self, id: usize) -> String {
+        format!("http://{}", self.addresses(id).client)
+    }
+
+    pub fn faults(&self, id: usize) -> Faults {
+        self.faults.borrow().get(&id).copied().unwrap_or_default()
+    }
+
+    pub fn change(&self, id: usize, change: impl FnOnce(&mut Faults)) {
+        self.faults.send_modify(|faults| change(faults.entry(id).or_default()));
+    }
+
+    /// Waits until a condition on the faults holds.
+    pub async fn until(&self, condition: impl Fn() -> bool) {
+        let mut changes = self.faults.subscribe();
+        while !condition() && changes.changed().await.is_ok() {}
+    }
+
+    pub fn separates(&self, from: usize, to: usize) -> bool {
+        from != to && (self.faults(from).is_cut_off || self.faults(to).is_cut_off)
+    }
+
+    /// Returns the IDs of the members that can respond to clients.
+    pub fn running(&self) -> impl Iterator<Item = usize> {
+        IDS.into_iter().filter(|id| !self.faults(*id).is_down && !self.faults(*id).is_frozen)
+    }
+
+    /// Asks each member for its position, on its client port, which no partition affects.
+    pub async fn positions(&self) -> BTreeMap<usize, Value> {
+        let requests = self.running().map(|id| async move {
+            let mut status = Client::new(&self.url(id)).ok()?.timeout(STATUS_TIMEOUT).status(0).await.ok()?;
+            Some((id, status.get_mut("position")?.take()))
+        });
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Relays the peer connections to a member, until the handle is dropped.
+    pub async fn start_proxy(self: &Arc<Self>, id: usize) -> io::Result<AbortOnDropHandle<()>> {
+        let network = self.clone();
+        listen(self.addresses(id).proxy, move |connection| network.clone().relay(connection, id)).await
+    }
+
+    async fn relay(self: Arc<Self>, inbound: TcpStream, to: usize) -> io::Result<()> {
+        // Members write the head of a request at once. Only discovery requests name no sender.
+        let mut inbound = BufReader::new(inbound);
+        let head = String::from_utf8_lossy(inbound.fill_buf().await?);
+        let from = head.lines().find_map(|line| line.strip_prefix("x-raft-from: ")?.parse().ok()).unwrap_or(0);
+        let mut outbound = TcpStream::connect(self.addresses(to).peer).await?;
+        outbound.set_nodelay(true)?;
+        tokio::select! {
+            biased;
+            () = self.until(|| self.separates(from, to)) => {}
+            copied = copy_bidirectional(&mut inbound, &mut outbound) => return copied.map(drop),
+        }
+        // A partition is silent: both sockets stay open, and nothing arrives. The connection has
+        // lost data, so it closes when the partition ends.
+        tokio::select! {
+            () = self.until(|| !self.separates(from, to)) => Ok(()),
+            discarded = async { copy(&mut inbound, &mut sink()).await } => discarded.map(drop),
+        }
+    }
+}
+
+/// Serves each connection in a task of its own. An error closes only that connection.
+pub async fn listen<F>(
+    address: SocketAddr,
+    serve: impl Fn(TcpStream) -> F + Send + 'static,
+) -> io::Result<AbortOnDropHandle<()>>
+where
+    F: Future<Output: Send> + Send + 'static,
+{
+    let listener = raftkv_net::bind(&address.to_string()).await?;
+    Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            match listener.accept().await.and_then(|(socket, _)| socket.set_nodelay(true).map(|()| socket)) {
+                Ok(socket) => drop(tokio::spawn(serve(socket))),
+                // For example, the process has no free file descriptor until a connection closes.
+                Err(_) => tokio::time::sleep(raftkv_net::RETRY_INTERVAL).await,
+            }
+        }
+    })))
+}
