@@ -6,6 +6,10 @@
 //! starts a server, which runs until the end of the page. Indented blocks are examples and are not
 //! run.
 //!
+//! Each block gets a new shell, but one with only `export` lines applies to the rest of the page. A
+//! `python` block that begins with `# NAME.py` is saved as that file. A background process must
+//! have its ID in a file `NAME.pid`, so that it is killed if the page fails.
+//!
 //! A block that begins with `# on kv1, kv2` runs on each of those machines. The machine `kv2` is
 //! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
 //! and `systemctl` starts and stops it. A running service must be ready by the end of the block.
@@ -28,6 +32,9 @@ use crate::harness::{command, free_port, stdout_of, wait_for};
 use crate::pages::{pages, root};
 use crate::requirements::{require, require_loopback_addresses, require_program, require_python_module, succeeds};
 
+/// This page has its own test, because it needs Python and waits for a lease to expire.
+const TUTORIAL: &str = "docs/tutorial.md";
+
 #[test]
 fn documented_commands_print_what_is_shown() {
     if !require_shell_tools() || !require_program("jq") {
@@ -36,7 +43,7 @@ fn documented_commands_print_what_is_shown() {
     let mut pages_with_commands = Vec::new();
     for page in pages() {
         let blocks = blocks(&fs::read_to_string(root().join(&page)).unwrap());
-        if !blocks.is_empty() {
+        if !blocks.is_empty() && page != TUTORIAL {
             run_page(&page, &blocks);
             pages_with_commands.push(page);
         }
@@ -44,6 +51,16 @@ fn documented_commands_print_what_is_shown() {
     for page in ["README.md", "docs/http-api.md", "docs/operations.md", "docs/security.md"] {
         assert!(pages_with_commands.iter().any(|found| found == page), "{page} has no commands: are blocks found?");
     }
+}
+
+#[test]
+fn tutorial_service_survives_failover_and_undo() {
+    if !require_shell_tools() || !["jq", "python3", "timeout"].into_iter().all(require_program) {
+        return;
+    }
+    let blocks = blocks(&fs::read_to_string(root().join(TUTORIAL)).unwrap());
+    assert!(!blocks.is_empty(), "{TUTORIAL} has no commands: are blocks found?");
+    run_page(TUTORIAL, &blocks);
 }
 
 /// Runs the blocks of one page in an empty checkout.
@@ -54,14 +71,22 @@ fn run_page(page: &str, blocks: &[Block]) {
     }
     let checkout = Checkout::new();
     let mut servers = Vec::new();
+    let mut exports = String::new();
     for Block { commands, output } in blocks {
+        if commands.lines().all(|line| line.starts_with("export ")) {
+            exports.push_str(commands);
+        }
         if commands.starts_with("cargo run") {
             servers.push(checkout.serve(commands));
             let port = flag(commands, "--port").unwrap_or("9121");
             checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{port}/readyz"));
             continue;
         }
-        let printed = if has_machines { checkout.run_on_machines(commands) } else { checkout.must_run(commands) };
+        let printed = if has_machines {
+            checkout.run_on_machines(commands)
+        } else {
+            checkout.must_run(&format!("{exports}{commands}"))
+        };
         if let Some(output) = output {
             let output = checkout.map_ports(&localize(output, ""));
             assert!(prints(&printed, &output), "{page}:\n{commands}should print\n{output}but prints\n{printed}");
@@ -136,8 +161,8 @@ fn require_shell_tools() -> bool {
 const CURL_UNTIL_READY: &str =
     "curl --silent --show-error --fail --retry 60 --retry-all-errors --retry-delay 1 --retry-max-time 60";
 
-const DOCUMENTED_PORTS: [&str; 10] =
-    ["9121", "9021", "12379", "12380", "22379", "22380", "32379", "32380", "42379", "42380"];
+const DOCUMENTED_PORTS: [&str; 12] =
+    ["8001", "8002", "9121", "9021", "12379", "12380", "22379", "22380", "32379", "32380", "42379", "42380"];
 
 /// A directory with the repository files that the commands need.
 struct Checkout {
@@ -250,7 +275,7 @@ impl Checkout {
 
 impl Drop for Checkout {
     fn drop(&mut self) {
-        self.run("for pid in machine-*/pid; do [[ ! -e $pid ]] || kill -KILL $(<$pid) || true; done");
+        self.run("for pid in *.pid machine-*/pid; do [[ ! -e $pid ]] || kill -KILL $(<$pid) || true; done");
         self.run("scripts/cluster clean");
     }
 }
@@ -304,8 +329,9 @@ fn blocks(markdown: &str) -> Vec<Block> {
                     blocks.last_mut().expect("commands above").output = Some(text);
                 }
             }
-            // `etcd::documented_clients_work` runs Python and JavaScript, and `tests/repo` checks Rust.
-            "```python" | "```js" | "```go" | "```rust" => drop(fenced(&mut lines)),
+            "```python" => blocks.extend(save_program(&fenced(&mut lines))),
+            // `etcd::documented_clients_work` runs the client examples, and `tests/repo` checks Rust.
+            "```js" | "```go" | "```rust" => drop(fenced(&mut lines)),
             _ => {
                 assert!(!line.starts_with("```"), "a block is `sh`, `text` or a program, not {line}");
                 after_commands &= line.is_empty();
@@ -315,6 +341,12 @@ fn blocks(markdown: &str) -> Vec<Block> {
         after_commands = line == "```sh";
     }
     blocks
+}
+
+/// Returns a block that saves a Python program, if its first line names a file.
+fn save_program(program: &str) -> Option<Block> {
+    let name = program.lines().next()?.strip_prefix("# ")?.strip_suffix(".py")?;
+    Some(Block { commands: format!("cat >'{name}.py' <<'END'\n{program}END\n"), output: None })
 }
 
 fn fenced<'a>(lines: &mut impl Iterator<Item = &'a str>) -> String {
