@@ -40,7 +40,9 @@ API = json.loads(send("GET", "/v1/openapi.json")[1])
 close_objects(API)
 # The document describes these once, for all responses.
 COMMON_HEADERS = [name for name in API["components"]["headers"] if name.startswith("X-Raft-")]
-uncalled = {(method, path) for path, item in API["paths"].items() for method in item if method != "parameters"}
+OPERATIONS = {(method, path): item[method]
+              for path, item in API["paths"].items() for method in item if method != "parameters"}
+uncalled = set(OPERATIONS)
 problems = set()
 credentials = {}
 
@@ -97,6 +99,28 @@ def call(status, method, target, body=None, headers=None):
     return content
 
 
+def generated_clients():
+    """Checks what generators such as openapi-python-client and openapi-typescript rely on."""
+    tags = [[tag["name"]] for tag in API.get("tags", [])]
+    for (method, path), operation in OPERATIONS.items():
+        what = f"{method.upper()} {path}"
+        if operation.get("tags") not in tags:
+            problems.add(f"{what} needs one of the declared tags, which names its module")
+        for media_type in operation.get("requestBody", {}).get("content", []):
+            if media_type not in ["application/json", "application/octet-stream"]:
+                problems.add(f"{what} takes {media_type}, so the Python client omits it")
+        for status, response in operation["responses"].items():
+            content = resolve(response).get("content", {})
+            # Python gets only the first media type, and TypeScript a union that needs a cast.
+            if len(content) > 1:
+                problems.add(f"{what} {status} has several media types")
+            if any("properties" in media["schema"] for media in content.values()):
+                problems.add(f"{what} {status} needs a schema in components, which names its class")
+    watch_parameters = map(resolve, OPERATIONS["get", "/v1/watch"]["parameters"])
+    if not any(parameter["name"] == "wait" and parameter["required"] for parameter in watch_parameters):
+        problems.add("GET /v1/watch must require wait, or a generated call never returns")
+
+
 def keys():
     lease = call(201, "POST", "leases?ttl=1h")["lease"]
     call(204, "PUT", "kv/a", "1", {"If-None-Match": "*", "Idempotency-Key": "first"})
@@ -129,6 +153,7 @@ def keys():
     call(200, "GET", "history")
     call(200, "GET", "history?key=a&limit=1")
     call(200, "GET", "watch?revision=1&prev=true&wait=1s")
+    call(200, "GET", "watch?key=missing&wait=1ms")
     call(204, "POST", "compact?revision=4")
     call(410, "GET", "kv/a?revision=2")
     call(200, "GET", "backup")
@@ -188,6 +213,7 @@ def users():
         call(204, "DELETE", target)
 
 
+generated_clients()
 leases_and_locks(keys())
 members()
 users()
