@@ -52,7 +52,7 @@ COSTS = [
     ("CPU of the load generator, 100,000 operations", "generator", "s"),
     ("fsyncs per operation", "syncs", ""),
     ("written to disk per operation", "written", "bytes"),
-    ("peak memory of a node, since its start", "memory", "MB"),
+    ("peak memory of a member, since its start", "memory", "MB"),
 ]
 READ_COSTS = [metric for metric in COSTS if metric[1] in ("cpu", "generator", "memory")]
 READS_OF_OBJECTS = [
@@ -91,7 +91,7 @@ class Bench:
         return self.create(system, *args).start_ready()
 
     def start_filled(self, system, keys=KEYS):
-        """Returns an idle cluster of three nodes that has keys.
+        """Returns an idle cluster of three members that has keys.
 
         If the clusters of all systems stay up, the runs of a pair are only seconds apart. The speed
         of a shared machine drifts within minutes."""
@@ -101,7 +101,7 @@ class Bench:
         return cluster
 
     def start_apart(self, system, round_trip_millis, sync_millis=0):
-        """Returns a cluster of three nodes with time added to each round trip and to each sync."""
+        """Returns a cluster of three members with time added to each round trip and to each sync."""
         cluster = self.create(system, 3)
         if sync_millis:
             cluster.slow_down(sync_millis)
@@ -218,7 +218,7 @@ def latency(bench):
             if max(values[f"{rate}-rate"]) < SUSTAINED_SHARE * rate:
                 cluster.stop()
                 clusters.remove(cluster)
-    pages.latency_chart("latency.svg", "Write latency with three nodes: p99 (solid) and median (dashed)", curves)
+    pages.latency_chart("latency.svg", "Write latency with three members: p99 (solid) and median (dashed)", curves)
     text = f"\nThree nodes, gRPC clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
     text += "![Write latency against offered load](latency.svg)\n"
     for title, key, unit in [*LATENCIES[:3], LATENCIES[4]]:
@@ -333,7 +333,7 @@ def objects(bench):
         ("p50 of 1,000 lease renewals per second", "renew-p50", "ms"),
         ("CPU of all servers for each", "renew-cpu", "µs"),
         *READS_OF_OBJECTS,
-        ("peak memory of a node, after the updates", "saturated-memory", "MB"),
+        ("peak memory of a member, after the updates", "saturated-memory", "MB"),
     ]
     return f"\nThree nodes, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results), results
 
@@ -354,7 +354,7 @@ def lists(bench):
         ("the same at a revision 40,000 writes ago", "old-page-p50", "ms"),
         ("whole list in pages of 500, beside 1,000 updates per second", "list-seconds", "s"),
         ("p99 of those updates", "list-p99", "ms"),
-        ("peak memory of a node", "list-memory", "MB"),
+        ("peak memory of a member", "list-memory", "MB"),
     ]
     text = f"\nThree nodes, {bench.many_keys:,} objects; runs of each system: {bench.long_pairs}.\n\n"
     return text + pages.compare(metrics, results), results
@@ -418,7 +418,7 @@ def baselines(bench):
     text = f"\nOne fdatasync takes {pages.number(bench.fdatasync_baseline())} ms alone, and "
     text += f"{pages.number(bench.fdatasync_baseline(processes=3))} ms in three processes at once.\n"
     for clients in loads:
-        text += f"\nWrites to one node, clients: {clients}.\n\n" + pages.compare(LATENCIES + COSTS, results, clients)
+        text += f"\nWrites to one member, clients: {clients}.\n\n" + pages.compare(LATENCIES + COSTS, results, clients)
     return text, results
 
 
@@ -532,7 +532,7 @@ def overload(bench):
 
 
 def start(bench):
-    """Time from the start of three new nodes to the first acknowledged write."""
+    """Time from the start of three new members to the first acknowledged write."""
     results = {}
     for trial in range(bench.trials):
         for system in bench.systems:
@@ -543,7 +543,7 @@ def start(bench):
             collect(results, system.name, {"time": 1000 * (time.monotonic() - begin)})
             bench.stop()
     text = f"\nTrials: {bench.trials}. A write without a response is retried after {RETRY_SECONDS * 1000:.0f} ms:"
-    metrics = [("start of three new nodes to the first write", "time", "ms")]
+    metrics = [("start of three new members to the first write", "time", "ms")]
     return text + "\n\n" + pages.compare(metrics, results), results
 
 
@@ -622,7 +622,7 @@ def growth(bench):
         ("CPU with 10,000 keys, 100,000 writes", "cpu-10000", "s"),
         ("CPU with 10,000,000 keys, 100,000 writes", "cpu-10000000", "s"),
         ("ratio", "cpu-ratio", ""),
-        ("peak memory of a node", "memory-10000000", "MB"),
+        ("peak memory of a member", "memory-10000000", "MB"),
     ]
     text = "\nThree nodes, 64 clients:\n\n" + pages.compare(metrics, results)
     (small, _), (large, independent) = bench.memory_baseline(10), bench.memory_baseline(2000)
@@ -646,7 +646,7 @@ def watches(bench):
 
 
 def undo(bench):
-    """The cost of continuous backup, the writes that it loses with all nodes, and the time of a revert."""
+    """The cost of continuous backup, the writes that it loses with all members, and the time of a revert."""
     writes, copies, target = {}, {}, HOME / "backups"
     for pair in range(bench.pairs):
         for name, flags in (("raftkv", ["--backup-to", str(target)]), ("without backups", [])):
@@ -667,8 +667,9 @@ def undo(bench):
         source.leader().request("/v1/kv?all=true", method="DELETE")
         collect(copies, "raftkv", {"time": timed(bench, "raftkv", source, "revert", "--all", "--to", revision, "--yes")})
         bench.stop()
-    metrics = [*LATENCIES[:3], COSTS[0], COSTS[4], ("writes lost with all nodes", "lost", "s")]
-    return ("Three nodes, 64 clients, with backups to a directory on the same disk:\n\n" + pages.compare(metrics, writes)
+    metrics = [*LATENCIES[:3], COSTS[0], COSTS[4], ("writes lost with all members", "lost", "s")]
+    return ("Three members, 64 clients, with backups to a directory on the same disk:\n\n"
+            + pages.compare(metrics, writes)
             + f"\nA revert of {KEYS:,} deleted keys, beside their import from another cluster:\n\n"
             + pages.compare([("time", "time", "s")], {"raftkv": copies.pop("raftkv"), **copies})), writes
 
@@ -714,7 +715,7 @@ def redis_mixes(bench):
         text += f"\nThe same with {sync_millis} ms more for each sync:\n" if sync_millis else ""
         text += "\n" + pages.compare([(redis.title(mix), mix, "1/s") for mix in redis.MIXES], results, sync_millis)
     version = re.search(r"v=(\S+)", run(bench.programs["Redis"], "--version"))[1]
-    setup = f"The leader of three nodes, and one Redis {version} with `appendfsync always`."
+    setup = f"The leader of three members, and one Redis {version} with `appendfsync always`."
     return f"\n{setup} One connection sends the requests of a row in turn:\n{text}", results
 
 
@@ -727,7 +728,7 @@ def scripts(bench):
             rate = redis.script_rate(cluster.redis_port(), f"hits-{pair}", bench.requests)
             collect(results, cluster.name, {"rate": rate})
     bench.stop()
-    text = f"\nThe leader of three nodes, and one Redis with `appendfsync always`. {redis.CLIENTS} clients run "
+    text = f"\nThe leader of three members, and one Redis with `appendfsync always`. {redis.CLIENTS} clients run "
     text += f"{bench.requests:,} scripts on one key. All counts are exact, and no request failed:\n\n"
     return text + pages.compare([("scripts", "rate", "1/s")], results), results
 

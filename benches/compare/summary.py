@@ -77,7 +77,7 @@ TABLES = {
     "operations": [
         Row("Failover after `kill -9` of the leader", "failover", "SIGKILL", "ms"),
         Row("Failover when the leader freezes", "failover", "SIGSTOP", "ms", is_in_readme=True),
-        Row("From starting new nodes to the first write", "start", "time", "ms"),
+        Row("From starting new members to the first write", "start", "time", "ms"),
         Row("Restart with {keys} keys", "memory", "restart", "s"),
         Row("Memory of the leader with {keys} keys", "memory", "resident", "MB"),
         Row("Peak memory with 1,000 writers of 100,000 keys", "writes", "1000-memory", "MB"),

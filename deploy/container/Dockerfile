@@ -23,7 +23,7 @@ LABEL org.opencontainers.image.title="raftkv" \
 COPY --from=files /read-only /
 COPY --from=files --chown=65532:65532 /writable /
 USER 65532:65532
-# A single node would listen only on loopback, which a published port cannot reach.
+# A single member would listen only on loopback, which a published port cannot reach.
 ENV RAFTKV_DATA_DIR=/var/lib/raftkv RAFTKV_LISTEN=0.0.0.0:9121
 VOLUME /var/lib/raftkv
 EXPOSE 9121 9021
