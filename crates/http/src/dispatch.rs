@@ -71,6 +71,9 @@ pub async fn http(
             measurement.operation = Operation::Status;
             resource.respond(builder)
         }
+        (None, Err(rejection)) if uri.path().starts_with(rest::V1_PREFIX) => {
+            builder.problem(&rejection, !rest::headers::is_read(&method), false)
+        }
         (None, Err(rejection)) => builder.rejection(&rejection),
         (None, Ok(Some(origin))) if is_preflight => builder.preflight(origin),
         (None, Ok(origin)) => {

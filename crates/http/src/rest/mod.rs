@@ -30,7 +30,7 @@ pub(super) use self::headers::Headers;
 use self::headers::is_read;
 pub(super) use self::labels::{operation, outcome};
 use self::target::Route;
-pub(super) use self::v1::SharedEvents;
+pub(super) use self::v1::{PREFIX as V1_PREFIX, SharedEvents};
 use super::client::Client;
 use super::credentials::Authorization;
 use super::error::ApiError;
@@ -86,7 +86,7 @@ pub(super) async fn respond(
     let mut caller = None;
     let kv = admitted.await.map(|admitted| client.api.session(caller.insert(admitted)));
     // Matched before decoding, so that escapes in a key cannot change the route.
-    if uri.path().starts_with(v1::PREFIX) {
+    if uri.path().starts_with(V1_PREFIX) {
         return v1::respond(request, kv, events, builder).await;
     }
     let (kv, key) = match kv.and_then(|kv| Ok((kv, target::key(uri)?))) {

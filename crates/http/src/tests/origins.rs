@@ -37,6 +37,14 @@ async fn foreign_page_cannot_change_members_or_keys() {
 }
 
 #[tokio::test]
+async fn foreign_page_gets_a_json_error_under_v1() {
+    let server = Server::start().await;
+    let response = server.ask(request_with("PUT", "/v1/kv/k", "host: localhost:9121\norigin: null")).await;
+    assert_eq!((response.status, response.header("content-type")), (403, Some("application/problem+json")));
+    assert!(response.text().contains(r#""outcome":"not_applied""#), "{}", response.text());
+}
+
+#[tokio::test]
 async fn own_page_is_served() {
     let server = Server::start().await;
     let headers = "host: localhost:9121\norigin: http://localhost:9121\nsec-fetch-site: same-origin";
