@@ -36,7 +36,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     if count_only {
         let Revisioned { header, value: list } =
             request.kv.list(query(0), consistency).await.map_err(ApiError::read)?;
-        return Ok(Success::json(header, &serde_json::json!({ "revision": list.revision, "count": list.page.count })));
+        let page = serde_json::json!({ "revision": list.revision, "count": list.page.count, "kvs": [] });
+        return Ok(Success::json(header, &page));
     }
     if request.headers.accepts("ndjson") {
         if cursor.is_some() {
