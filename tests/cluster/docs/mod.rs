@@ -69,6 +69,10 @@ fn run_page(page: &str, blocks: &[Block]) {
     if has_machines && !require_loopback_addresses() {
         return;
     }
+    let uses = |client: &&str| blocks.iter().any(|block| block.commands.contains(client));
+    if !["etcdctl", "redis-cli"].into_iter().filter(uses).all(require_program) {
+        return;
+    }
     let checkout = Checkout::new();
     let mut servers = Vec::new();
     let mut exports = String::new();
@@ -161,8 +165,8 @@ fn require_shell_tools() -> bool {
 const CURL_UNTIL_READY: &str =
     "curl --silent --show-error --fail --retry 60 --retry-all-errors --retry-delay 1 --retry-max-time 60";
 
-const DOCUMENTED_PORTS: [&str; 12] =
-    ["8001", "8002", "9121", "9021", "12379", "12380", "22379", "22380", "32379", "32380", "42379", "42380"];
+const DOCUMENTED_PORTS: [&str; 13] =
+    ["6379", "8001", "8002", "9121", "9021", "12379", "12380", "22379", "22380", "32379", "32380", "42379", "42380"];
 
 /// A directory with the repository files that the commands need.
 struct Checkout {
