@@ -129,6 +129,11 @@ impl<S: StateMachine> Handle<S> {
         self.view.clock.now()
     }
 
+    /// Returns this member's ID. A member that rejoins after losing its data has a new one.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
     /// Returns the cluster ID, or `None` until this member has received it. It is always known
     /// after [`Handle::barrier`].
     pub fn cluster_id(&self) -> Option<ClusterId> {
