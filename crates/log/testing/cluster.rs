@@ -1,42 +1,90 @@
 //! A cluster in memory, for the tests of your own state machine.
 
+mod checker;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::channel::{Rejection, RequestId};
+use self::checker::{Checker, Difference, difference};
+use crate::channel::{Change, Directory, JoinRequest, Rejection, RequestId};
 use crate::cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use crate::node::Policy;
 use crate::replica::Handle;
-use crate::replica::data_dir::DataDir;
+use crate::replica::data_dir::{DataDir, Opened};
 use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::StateMachine;
 use crate::status::PeerStatus;
 use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use crate::wal::SEGMENT_BYTES_MIN;
 use crate::wal::disk_memory::MemoryDisk;
+use crate::wal::mark::Mark;
 use crate::wal::snapshot::Snapshots;
 use crate::wal::writer::ManualWriter;
 
+/// How long a new member may take to become a voter.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Members with IDs from 1 that run the real node and WAL, with disks and a network in memory.
 ///
-/// Members take a snapshot every 10 writes, so that tests cover [`StateMachine::restore`]. With
-/// `#[tokio::test(start_paused = true)]`, elections take no real time.
+/// With `#[tokio::test(start_paused = true)]`, elections take no real time.
 ///
-/// All methods panic on an unknown member ID, and outside of a Tokio runtime.
+/// The cluster checks your state machine at every log entry:
+///
+/// - A snapshot can be written and restored, and the result equals the original.
+/// - A snapshot is unaffected by an entry that is applied before its function runs.
+/// - The entry has the same effect on a restored copy of the state as on the original.
+///
+/// This takes three snapshots per entry, so keep the state small.
+///
+/// # Panics
+///
+/// After a failed check or a panic in the state machine, the cluster panics when the test next
+/// waits for it, or at the latest when it is dropped. Its methods also panic on an unknown member
+/// ID, and outside of a Tokio runtime.
 pub struct TestCluster<S: StateMachine> {
-    members: Vec<Member>,
-    disks: BTreeMap<u64, MemoryDisk>,
+    initial_members: Vec<Member>,
+    machines: BTreeMap<u64, Machine>,
+    checker: Arc<Mutex<Checker<S>>>,
     running: BTreeMap<u64, (Handle<S>, JoinSet<()>)>,
     network: Arc<Mutex<Network>>,
+}
+
+/// What remains of a member after a crash.
+struct Machine {
+    url: PeerUrl,
+    disk: MemoryDisk,
+}
+
+impl Machine {
+    fn new(number: u64) -> Self {
+        let url = PeerUrl::parse(&format!("http://member-{number}:1")).expect("the URL is valid");
+        // The seed determines the directory ID, by which the leader recognizes a joining member.
+        Machine { url, disk: MemoryDisk::seeded(number) }
+    }
+
+    fn data_dir(&self) -> DataDir {
+        DataDir {
+            disk: Arc::new(self.disk.clone()),
+            path: "/data".into(),
+            segment_bytes: SEGMENT_BYTES_MIN,
+            // Even in a short test, members restart and catch up from snapshots.
+            policy: Policy { writes: 10, log_bytes: 4 << 10, ..Policy::default() },
+            metrics: Arc::default(),
+            _lock: None,
+        }
+    }
 }
 
 /// Fails the test with the panic of a member's task.
@@ -48,15 +96,30 @@ fn resume_panic(ended: Result<(), JoinError>) {
 
 impl<S: StateMachine> TestCluster<S> {
     /// Starts a new cluster of `size` members.
-    pub fn start(size: u64) -> Self {
-        let url = |id| PeerUrl::parse(&format!("http://member-{id}:1")).expect("the URL is valid");
+    pub fn start(size: u64) -> Self
+    where
+        S: PartialEq + Debug,
+    {
+        Self::bootstrap(size, Box::new(difference))
+    }
+
+    /// Starts a new cluster that compares only the part of the state that `replicated` returns.
+    ///
+    /// Use it if the state also has fields that are local to a member, such as channels or caches.
+    pub fn start_comparing<T: PartialEq + Debug + 'static>(size: u64, replicated: fn(&S) -> T) -> Self {
+        Self::bootstrap(size, Box::new(move |one, other| difference(&replicated(one), &replicated(other))))
+    }
+
+    fn bootstrap(size: u64, difference: Difference<S>) -> Self {
+        let machines: BTreeMap<_, _> = (1..=size).map(|id| (id, Machine::new(id))).collect();
         let mut cluster = TestCluster {
-            members: (1..=size).map(|id| Member { id, urls: vec![url(id)] }).collect(),
-            disks: (1..=size).map(|id| (id, MemoryDisk::new())).collect(),
+            initial_members: (1..=size).map(|id| Member { id, urls: vec![machines[&id].url.clone()] }).collect(),
+            machines,
+            checker: Arc::new(Mutex::new(Checker::new(difference))),
             running: BTreeMap::new(),
             network: Arc::default(),
         };
-        (1..=size).for_each(|id| cluster.restart(id));
+        (1..=size).for_each(|id| cluster.create(id, None));
         cluster
     }
 
@@ -69,11 +132,11 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// # Panics
     ///
-    /// Panics if they elect none within a few request timeouts, or if a state machine has panicked.
+    /// Panics if they elect none within a few request timeouts.
     pub async fn leader(&mut self) -> u64 {
         for handle in self.connected().iter().cycle().take(10) {
             let is_caught_up = handle.barrier().await.is_ok();
-            self.running.values_mut().filter_map(|(_, tasks)| tasks.try_join_next()).for_each(resume_panic);
+            self.report_failures();
             if is_caught_up && handle.leadership().leader != 0 {
                 return handle.leadership().leader;
             }
@@ -83,31 +146,93 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Cuts a member's power. It loses everything that it has not synced.
     pub async fn crash(&mut self, id: u64) {
+        self.report_failures();
         self.network.lock().ports.remove(&id);
         let (_, mut tasks) = self.running.remove(&id).expect("the member is running");
         tasks.abort_all();
         while let Some(ended) = tasks.join_next().await {
             resume_panic(ended);
         }
-        self.disks[&id].crash(&mut || false);
+        self.machines[&id].disk.crash(&mut || false);
     }
 
     /// Starts a crashed member from its disk, and ends its isolation.
     pub fn restart(&mut self, id: u64) {
         assert!(!self.running.contains_key(&id), "member {id} is running");
-        let data_dir = DataDir {
-            disk: Arc::new(self.disks[&id].clone()),
-            path: "/data".into(),
-            segment_bytes: SEGMENT_BYTES_MIN,
-            policy: Policy { writes: 10, log_bytes: 4 << 10, ..Policy::default() },
-            metrics: Arc::default(),
-            _lock: None,
+        self.report_failures();
+        let data_dir = self.machines[&id].data_dir();
+        let identity = data_dir.identity().expect("the directory is intact").expect("the member has run before");
+        let opened = data_dir.recover(identity, 1).unwrap_or_else(|error| panic!("member {id} cannot start: {error}"));
+        self.run(opened, data_dir);
+    }
+
+    /// Adds a member with an empty disk, waits until it is a voter, and returns its ID.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the cluster has no quorum.
+    pub async fn add(&mut self) -> u64 {
+        self.join(self.next_machine(), None).await
+    }
+
+    /// Erases the disk of a running or crashed member, and waits until it has rejoined as a voter.
+    ///
+    /// Returns its new ID. As in production, the old ID is removed, because the member has
+    /// forgotten its votes.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the other members are not a quorum.
+    pub async fn wipe(&mut self, id: u64) -> u64 {
+        if self.running.contains_key(&id) {
+            self.crash(id).await;
+        }
+        let machine = Machine { url: self.machines[&id].url.clone(), ..self.next_machine() };
+        self.machines.remove(&id);
+        self.join(machine, Some(id)).await
+    }
+
+    fn next_machine(&self) -> Machine {
+        Machine::new(self.machines.keys().last().expect("the cluster has a member") + 1)
+    }
+
+    async fn join(&mut self, machine: Machine, replaces: Option<u64>) -> u64 {
+        let identity = machine.data_dir().provisional_identity(None).expect("the disk has no faults");
+        let directory = Some(Directory { directory_id: identity.directory_id, command_format: S::FORMAT });
+        let request = JoinRequest { urls: vec![machine.url.clone()], directory, replaces, ..JoinRequest::default() };
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        // The leader replaces a member only after it has been silent for an election timeout.
+        let (id, cluster_id) = loop {
+            let leader = self.leader().await;
+            let leader = self.handle(leader);
+            match leader.reconfigure(Change::Join(request.clone())).await {
+                Ok(id) => break (id, leader.cluster_id()),
+                Err(failure) => assert!(Instant::now() < deadline, "the member cannot join: {failure}"),
+            }
+            sleep(JOIN_POLL_INTERVAL).await;
         };
-        let opened = match data_dir.identity().expect("the directory is intact") {
-            Some(identity) => data_dir.recover::<S>(identity, 1),
-            None => data_dir.create(bootstrap_hash(&self.members), id, None, &self.members, 1),
-        };
-        let opened = opened.unwrap_or_else(|error| panic!("member {id} cannot start: {error}"));
+        self.machines.insert(id, machine);
+        self.create(id, cluster_id);
+        loop {
+            let status = self.handle(id).status().await;
+            self.report_failures();
+            if status.is_ok_and(|status| status.members.iter().any(|member| member.id == id && member.votes)) {
+                return id;
+            }
+            assert!(Instant::now() < deadline, "member {id} has joined, but does not become a voter");
+            sleep(JOIN_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts a member for the first time. A joining member knows the `cluster_id`.
+    fn create(&mut self, id: u64, cluster_id: Option<ClusterId>) {
+        let data_dir = self.machines[&id].data_dir();
+        let opened = data_dir.create(bootstrap_hash(&self.initial_members), id, cluster_id, &self.initial_members, 1);
+        self.run(opened.expect("the disk has no faults"), data_dir);
+    }
+
+    fn run(&mut self, opened: Opened<S>, data_dir: DataDir) {
+        let id = opened.identity.member;
         let profile = Profile { command_format: S::FORMAT, ..Profile::default() };
         let (options, snapshots) = (WireOptions::new(&opened, profile, id, data_dir.metrics), opened.snapshots.clone());
         let mut log = None;
@@ -118,8 +243,12 @@ impl<S: StateMachine> TestCluster<S> {
         let Wired { handle, node, commits, applier } = wired.expect("no thread is started");
         let mut tasks = JoinSet::new();
         tasks.spawn(log.expect("the log was started").run());
-        tasks.spawn(async { node.run(CancellationToken::new()).await.expect("the node keeps running") });
-        tasks.spawn(async { applier.run(commits).await.expect("the state machine accepts the log") });
+        tasks.spawn(async move {
+            if let Err(stopped) = node.run(CancellationToken::new()).await {
+                assert!(stopped.mark() == Some(Mark::Removed), "member {id} has stopped: {stopped}");
+            }
+        });
+        tasks.spawn(Checker::run(self.checker.clone(), applier, commits));
         self.running.insert(id, (handle, tasks));
         self.reconnect(id);
     }
@@ -143,23 +272,45 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Asserts that the members that are neither crashed nor isolated reach equal states. No write
     /// may be in progress.
-    pub async fn assert_equal_states(&mut self)
-    where
-        S: PartialEq + Debug,
-    {
+    pub async fn assert_equal_states(&mut self) {
         self.leader().await;
         let handles = self.connected();
         for handle in &handles {
             handle.barrier().await.expect("the member catches up");
         }
+        self.report_failures();
+        let checker = self.checker.lock();
         for pair in handles.windows(2) {
-            pair[0].read_stale(|one| pair[1].read_stale(|other| assert_eq!(one, other, "the states differ")));
+            let mistake = format!("the states differ between members {} and {}", pair[0].id(), pair[1].id());
+            let result = pair[0].read_stale(|one| pair[1].read_stale(|other| checker.compare(one, other, &mistake)));
+            result.unwrap_or_else(|mistake| panic!("{mistake}"));
+        }
+    }
+
+    /// Fails the test if a check has failed or a member's task has panicked.
+    fn report_failures(&mut self) {
+        if let Some(mistake) = self.checker.lock().mistake.take() {
+            panic!("{mistake}");
+        }
+        for (_, tasks) in self.running.values_mut() {
+            std::iter::from_fn(|| tasks.try_join_next()).for_each(resume_panic);
         }
     }
 
     fn connected(&self) -> Vec<Handle<S>> {
         let network = self.network.lock();
         self.running.keys().filter(|id| !network.isolated.contains(id)).map(|id| self.handle(*id)).collect()
+    }
+}
+
+impl<S: StateMachine> Drop for TestCluster<S> {
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            self.report_failures();
+        } else if let Some(mistake) = &self.checker.lock().mistake {
+            // A second panic would abort all tests, but the mistake may explain the first one.
+            eprintln!("{mistake}");
+        }
     }
 }
 

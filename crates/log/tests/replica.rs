@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+#[cfg(feature = "testing")]
+mod test_cluster;
+
 use std::io::Read;
 use std::panic;
 use std::sync::Arc;
@@ -151,7 +154,10 @@ fn runtime_may_end_while_member_stops() {
     static PANICS: AtomicUsize = AtomicUsize::new(0);
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        PANICS.fetch_add(1, Ordering::Relaxed);
+        // Those tests panic on purpose, and may run at the same time.
+        if !std::thread::current().name().is_some_and(|name| name.starts_with("test_cluster::")) {
+            PANICS.fetch_add(1, Ordering::Relaxed);
+        }
         report(panic);
     }));
     for _ in 0..40 {

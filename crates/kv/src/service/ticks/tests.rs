@@ -17,7 +17,8 @@ struct Cluster {
 
 impl Cluster {
     async fn start() -> Self {
-        let mut cluster = Cluster { members: TestCluster::start(3), tickers: JoinSet::new() };
+        let members = TestCluster::start_comparing(3, |store: &Store| store.state.clone());
+        let mut cluster = Cluster { members, tickers: JoinSet::new() };
         (1..=3).for_each(|id| cluster.start_ticks(id));
         cluster.members.leader().await;
         cluster
