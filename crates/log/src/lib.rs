@@ -65,7 +65,8 @@
 //! # }
 //! ```
 //!
-//! `examples/counters.rs` runs three members with TLS, through a failover and a restart.
+//! `examples/counters.rs` runs three members with TLS, through a failover and a restart. The
+//! crate's `README.md` is a guide to time, leader tasks, joining, upgrades and testing.
 //!
 //! A [`Handle`] writes, reads, changes the membership and reports the leader. A write has one of
 //! three outcomes: applied, not applied ([`Failure::Rejected`]), or unknown ([`Failure::Unknown`]).
@@ -106,9 +107,10 @@
 //!
 //! # Testing
 //!
-//! The feature `testing` adds `TestCluster`, which runs members in memory, crashes and isolates
-//! them, and compares their states. It also exposes the internal modules to raftkv's simulation.
-//! Those are not part of the supported interface.
+//! The feature `testing` adds `TestCluster`, which runs members in memory, and can crash, isolate,
+//! wipe and add them. It fails the test if a snapshot is broken or `apply` is not deterministic.
+//! The feature also exposes the internal modules to raftkv's simulation. Those are not part of the
+//! supported interface.
 
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 #![warn(clippy::disallowed_types)]

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 #[cfg(feature = "testing")]
+mod guide;
+#[cfg(feature = "testing")]
 mod test_cluster;
 
 use std::io::Read;
