@@ -2,17 +2,27 @@
 //!
 //! ```text
 //! cluster N [old]               start N members, optionally of an old version, and wait for a leader
+//! lab N                         the same without log lines and early snapshots, for docs/lab.md
 //! run TIME                      let time pass: 500ms, 3s
 //! wait-for-leader               wait for a leader with a higher term than the last one
 //! status                        print the state of each node
+//! log [INDEX]                   print each member's log from INDEX on, and what the entries hold
+//! terms [INDEX]                 the same without what the entries hold
+//! voters                        print whom each running member counts as a voter
+//! trace [ID...] [MESSAGE...]    print messages from now on; by default all but periodic heartbeats
+//! trace off
+//! hold-elections on|off         hold back all pre-votes, so that only `campaign` starts an election
+//! campaign ID...                wait until these members time out, and deliver their pre-votes at once
 //! put ID KEY VALUE [BYTES] [&]  write at a member, padded to BYTES; & runs in the background
 //! get ID KEY [stale] [&]        read at a member
+//! propose ID KEY VALUE...       write each value, and ignore the responses
 //! put-many ID COUNT BYTES       write COUNT values, one after the other
 //! lease ID TIME                 create a lease with this TTL at a member
 //! leases ID                     print the leases that exist
 //! add ID at ID                  ask the second member to add the first; does not start its host
 //! remove ID at ID               ask the second member to remove the first
 //! start|stop|kill|freeze|thaw ID
+//! restart ID                    kill and start
 //! upgrade ID                    install the new version on a host that is down
 //! power-cut ID                  cut the power; all unsynced data is lost
 //! tear ID                       cut the power during the next disk write; one sector survives
@@ -24,19 +34,21 @@
 //! slow-link ID BYTES|off        limit inbound bandwidth to BYTES per second
 //! partition A B | C             block all messages between the groups
 //! cut A -> B                    block all messages from A to B
-//! lose MESSAGE|nothing          lose all messages of a kind, for example MsgHeartbeat
+//! lose MESSAGE [to ID...]       lose all messages of a kind, for example AppendEntries
+//! lose entry INDEX              lose all messages that carry an entry with this index
+//! lose nothing                  undo both
 //! lose-snapshots on|off         lose all snapshots
 //! heal                          undo partition and cut
 //! agree                         repair all faults; check that all members serve and agree
+//! mark                          remember this moment
+//! rewind                        return to the last mark, to try another ending
 //! ```
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use protobuf::ProtobufEnum as _;
-use raft::eraftpb::MessageType;
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Consistency, Service};
 use raftkv_log::internal::channel::{Change, ChangeFailure};
@@ -47,16 +59,22 @@ use tokio::time::Instant;
 
 use crate::event_log::EventLog;
 use crate::host::{State, member};
+use crate::log_table::{self, Row, Volatile};
 use crate::network::Link;
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
-use crate::world::{Millis, Shared, World, lock, run_for, run_until};
+use crate::trace::{MessageRules, Trace, parse_kind};
+use crate::world::{Millis, Shared, World, lock, run_for, run_until, run_while};
 use crate::{clients, corruption, faults, run};
 
 /// Seed of the simulated disks.
 const SEED: u64 = 1;
 /// Every request gets a response within this time.
 const RESPONSE_MILLIS_MAX: Millis = 30_000;
+/// The longest election timeout.
+const ELECTION_MILLIS_MAX: Millis = 2000;
+/// Enough for an election or a write, and less than the interval of heartbeats.
+const ROUND_TRIPS_MILLIS: Millis = 30;
 
 type StepResult = Result<(), String>;
 
@@ -72,6 +90,12 @@ pub struct Cluster {
     requests: u64,
     /// Requests that run in the background.
     background: Vec<JoinHandle<()>>,
+    /// The log lines are left out, so commands report new leaders.
+    is_lab: bool,
+    /// The last entry that the cluster wrote when it started. `log` begins there.
+    bootstrap_index: u64,
+    /// The commands so far, for `rewind`.
+    executed: Vec<String>,
 }
 
 impl Drop for Cluster {
@@ -86,18 +110,69 @@ impl Cluster {
         let settings = Settings { snapshot_count: 20, snapshot_log_bytes: 16 << 10, ..Settings::default() };
         let world = World::new(SEED, settings);
         lock(&world).scripted = true;
-        Cluster { world, event_log, term: 0, keys: BTreeSet::new(), requests: 0, background: Vec::new() }
+        Cluster {
+            world,
+            event_log,
+            term: 0,
+            keys: BTreeSet::new(),
+            requests: 0,
+            background: Vec::new(),
+            is_lab: false,
+            bootstrap_index: 0,
+            executed: Vec::new(),
+        }
     }
 
     /// Executes a command. Its output is in the event log.
     pub async fn execute(&mut self, command: &str) -> StepResult {
+        if command.trim() == "rewind" { self.rewind().await } else { self.step(command.trim()).await }
+    }
+
+    /// Repeats the commands up to the last mark in a new world, which then is in the same state.
+    async fn rewind(&mut self) -> StepResult {
+        let executed = std::mem::take(&mut self.executed);
+        let mark = executed.iter().rposition(|command| command == "mark").ok_or("the script has no mark")?;
+        self.background.iter().for_each(JoinHandle::abort);
+        *self = Cluster::new(self.event_log.clone());
+        for command in &executed[..=mark] {
+            self.step(command).await?;
+        }
+        self.event_log.take();
+        Ok(())
+    }
+
+    async fn step(&mut self, command: &str) -> StepResult {
+        self.executed.push(command.to_owned());
         let words: Vec<&str> = command.split_whitespace().collect();
         match words[..] {
             ["cluster", count] => return self.start_cluster(number(count)?, false).await,
             ["cluster", count, "old"] => return self.start_cluster(number(count)?, true).await,
+            ["lab", count] => {
+                self.is_lab = true;
+                self.event_log.silence();
+                lock(&self.world).settings = Settings::default();
+                return self.start_cluster(number(count)?, false).await;
+            }
+            ["mark"] => {}
             ["run", time] => run_for(&self.world, millis(time)?).await,
             ["wait-for-leader"] => return self.wait_for_leader().await,
             ["status"] => return self.status().await,
+            [what @ ("log" | "terms")] => return self.print_logs(None, what == "log").await,
+            [what @ ("log" | "terms"), first] => return self.print_logs(Some(number(first)?), what == "log").await,
+            ["voters"] => return self.print_voters().await,
+            ["trace", "off"] => lock(&self.world).message_rules.trace = None,
+            ["trace", ref selection @ ..] => {
+                lock(&self.world).message_rules.trace = Some(Trace::new(self.event_log.clone(), selection)?);
+            }
+            ["hold-elections", on @ ("on" | "off")] => lock(&self.world).message_rules.holds_pre_votes = on == "on",
+            ["campaign", ref ids @ ..] => return self.campaign(&numbers(ids)?).await,
+            ["propose", id, key, ref values @ ..] => {
+                for value in values {
+                    let task = self.request(&["put", id, key, value])?;
+                    self.background.push(tokio::spawn(async move { drop(task.await) }));
+                    run_for(&self.world, ROUND_TRIPS_MILLIS).await;
+                }
+            }
             [ref request @ .., "&"] => {
                 let (task, event_log) = (self.request(request)?, self.event_log.clone());
                 let what = request.join(" ");
@@ -125,12 +200,7 @@ impl Cluster {
             ["cut", from, "->", to] => {
                 lock(&self.world).net.cut.insert(Link { from: number(from)?, to: number(to)? });
             }
-            ["lose", "nothing"] => lock(&self.world).net.lost_kinds.clear(),
-            ["lose", kind] => {
-                let mut kinds = MessageType::values().iter();
-                let kind = kinds.find(|known| format!("{known:?}") == kind).ok_or("unknown message")?;
-                lock(&self.world).net.lost_kinds.insert(*kind as i32);
-            }
+            ["lose", ref what @ ..] => return lose(&mut lock(&self.world).message_rules, what),
             ["lose-snapshots", on @ ("on" | "off")] => lock(&self.world).net.snapshots_lost = on == "on",
             ["heal"] => lock(&self.world).net.cut.clear(),
             [what, id] => return self.host_command(what, number(id)?, None),
@@ -179,7 +249,9 @@ impl Cluster {
         run_for(&self.world, 1000).await;
         self.event_log.take();
         let leader = lock(&self.world).leader_of(self.term).ok_or("the new leader is gone")?;
-        self.event_log.record_result(format!("node {leader} leads in term {}", self.term));
+        let noun = if self.is_lab { "member" } else { "node" };
+        self.event_log.record_result(format!("{noun} {leader} leads in term {}", self.term));
+        self.bootstrap_index = lock(&self.world).oracle.last();
         Ok(())
     }
 
@@ -188,8 +260,15 @@ impl Cluster {
         loop {
             let now = lock(&self.world).now();
             let newest = lock(&self.world).newest_term();
-            if newest > self.term && lock(&self.world).leader_of(newest).is_some() {
+            if newest > self.term
+                && let Some(leader) = lock(&self.world).leader_of(newest)
+            {
                 self.term = newest;
+                if self.is_lab {
+                    let seconds = (now - began) as f64 / 1000.0;
+                    self.event_log
+                        .record_result(format!("member {leader} leads in term {newest} (after {seconds:.1} s)"));
+                }
                 return Ok(());
             }
             if now > began + RESPONSE_MILLIS_MAX {
@@ -198,6 +277,77 @@ impl Cluster {
             run_until(&self.world, now + 10).await;
             self.check_oracle()?;
         }
+    }
+
+    /// Lets these members start an election at the same moment.
+    async fn campaign(&mut self, ids: &[u64]) -> StepResult {
+        if !lock(&self.world).message_rules.holds_pre_votes {
+            return Err("this command needs: hold-elections on".to_owned());
+        }
+        lock(&self.world).message_rules.held.clear();
+        // The voters must give up their leader, too. Until then they ignore candidates.
+        run_for(&self.world, ELECTION_MILLIS_MAX).await;
+        // A leader without a quorum steps down first, and then times out.
+        let deadline = lock(&self.world).now() + ELECTION_MILLIS_MAX;
+        let missing =
+            |world: &World| ids.iter().copied().find(|id| world.message_rules.held.keys().all(|link| link.from != *id));
+        run_while(&self.world, 100, |world| missing(world).is_some() && world.now() < deadline).await;
+        self.check_oracle()?;
+        if let Some(id) = missing(&lock(&self.world)) {
+            return Err(format!("member {id} does not time out: it has a leader, or is not a running voter"));
+        }
+        lock(&self.world).release_pre_votes(ids);
+        run_for(&self.world, ROUND_TRIPS_MILLIS).await;
+        self.check_oracle()?;
+        for id in ids {
+            match self.service(*id).map(|service| service.leadership()).filter(|known| known.leader == *id) {
+                Some(won) => {
+                    self.term = won.term;
+                    self.event_log.record_result(format!("member {id} leads in term {}", won.term));
+                }
+                None => self.event_log.record_result(format!("member {id} is not elected")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks all running members for their state at the same moment.
+    async fn volatile_states(&self) -> Result<BTreeMap<u64, Volatile>, String> {
+        let running = lock(&self.world).running();
+        let mut tasks = Vec::new();
+        for id in running {
+            let handle = lock(&self.world).process_mut(id).handle.clone();
+            tasks.push((id, tokio::spawn(async move { handle.status().await })));
+        }
+        let mut states = BTreeMap::new();
+        for (id, task) in tasks {
+            // A member that has just stopped does not respond.
+            let Ok(status) = self.wait(task).await? else { continue };
+            let voters = status.members.iter().filter(|member| member.votes).map(|member| member.id).collect();
+            states.insert(id, Volatile { role: status.role, commit: status.commit, voters });
+        }
+        Ok(states)
+    }
+
+    async fn print_logs(&self, first: Option<u64>, with_contents: bool) -> StepResult {
+        let states = self.volatile_states().await?;
+        let world = lock(&self.world);
+        let rows = world.hosts.values().map(|host| Row::read(host, states.get(&host.id)));
+        let rows = rows.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
+        let mut lines = log_table::table(&rows, first.unwrap_or(self.bootstrap_index));
+        if with_contents {
+            lines.extend(log_table::contents(&rows, first.unwrap_or(self.bootstrap_index + 1)));
+        }
+        lines.into_iter().for_each(|line| self.event_log.record_result(line));
+        Ok(())
+    }
+
+    async fn print_voters(&self) -> StepResult {
+        for (id, Volatile { voters, .. }) in self.volatile_states().await? {
+            self.event_log
+                .record_result(format!("member {id} needs {} of the voters {voters:?}", voters.len() / 2 + 1));
+        }
+        Ok(())
     }
 
     /// Sends a request to a member. The task returns the response as one line.
@@ -361,6 +511,10 @@ impl Cluster {
             }
             ("stop", None) => world.stop(id),
             ("kill", None) => world.kill(id),
+            ("restart", None) => {
+                world.kill(id);
+                world.start(id);
+            }
             ("freeze", None) => world.freeze(id),
             ("thaw", None) => world.thaw(id),
             ("power-cut", None) => world.cut_power(id),
@@ -386,7 +540,7 @@ impl Cluster {
             let mut world = lock(&self.world);
             world.net.cut.clear();
             world.net.slow.clear();
-            world.net.lost_kinds.clear();
+            world.message_rules = MessageRules::default();
             world.net.snapshots_lost = false;
             let ids: Vec<u64> = world.hosts.keys().copied().collect();
             for id in ids {
@@ -439,6 +593,25 @@ impl World {
     }
 }
 
+fn lose(rules: &mut MessageRules, what: &[&str]) -> StepResult {
+    match *what {
+        ["nothing"] => {
+            rules.lost_kinds.clear();
+            rules.lost_entries.clear();
+        }
+        ["entry", index] => rules.lost_entries.push(number(index)?),
+        ["InstallSnapshot", ..] => return Err("use: lose-snapshots on".to_owned()),
+        [kind] => rules.lost_kinds.push((parse_kind(kind)?, None)),
+        [kind, "to", ref ids @ ..] => {
+            for id in numbers(ids)? {
+                rules.lost_kinds.push((parse_kind(kind)?, Some(id)));
+            }
+        }
+        _ => return Err("unknown command".to_owned()),
+    }
+    Ok(())
+}
+
 /// Flips a bit on the disk of a stopped host, so that its next start fails.
 fn flip(world: &mut World, id: u64) -> StepResult {
     let segment_bytes = world.hosts[&id].settings.segment_bytes;
@@ -464,7 +637,7 @@ fn result_text<E: ToString>(outcome: Result<(), E>) -> String {
 }
 
 /// Returns a value without its padding.
-fn without_padding(value: Option<&[u8]>) -> String {
+pub fn without_padding(value: Option<&[u8]>) -> String {
     value.map_or("nothing".to_owned(), |value| String::from_utf8_lossy(value).trim_end_matches('.').to_owned())
 }
 

@@ -22,9 +22,15 @@ struct Recorded {
     lines: Vec<String>,
     /// Times are relative to this instant.
     since: Option<Instant>,
+    is_quiet: bool,
 }
 
 impl EventLog {
+    /// Leaves out the log lines of the nodes and the notes of the world from now on.
+    pub fn silence(&self) {
+        self.recorded().is_quiet = true;
+    }
+
     /// Starts a new command. Times are relative to its start.
     pub fn begin_command(&self) {
         self.recorded().since = Some(Instant::now());
@@ -70,6 +76,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        if self.recorded().is_quiet {
+            return;
+        }
         let mut line = Line::default();
         event.record(&mut line);
         let target = event.metadata().target();

@@ -1,9 +1,9 @@
 //! The deterministic simulation: runs clusters of the shipped node, log, store and service with
 //! random faults, in one thread. The same seed always gives the same run.
 //!
-//! `cargo test` runs the scripts in `scripts/` and the first seeds in `seeds.txt`, `scripts/check`
-//! the others, and `scripts/simulate` new seeds. [`startup`] simulates startup. This binary also tests
-//! the store against its model.
+//! `cargo test` runs the scripts in `scripts/` and `lab/` and the first seeds in `seeds.txt`,
+//! `scripts/check` the others, and `scripts/simulate` new seeds. [`startup`] simulates startup. This
+//! binary also tests the store against its model.
 
 #![warn(clippy::disallowed_types)]
 
@@ -23,7 +23,10 @@ mod faults;
 mod findings;
 mod host;
 mod jobs;
+#[cfg(test)]
+mod lab;
 mod locks;
+mod log_table;
 mod model;
 mod network;
 mod operations;
@@ -46,6 +49,7 @@ mod slow_link;
 mod startup;
 #[cfg(test)]
 mod store;
+mod trace;
 mod users;
 mod watchers;
 mod world;
@@ -158,12 +162,12 @@ fn users_and_jobs_race_with_slow_work() {
 /// before you commit it.
 #[test]
 fn scripts_a_to_k_print_recorded_output() {
-    script::check_all(|name| name < "l");
+    script::check_all("scripts", |name| name < "l");
 }
 
 #[test]
 fn scripts_l_to_z_print_recorded_output() {
-    script::check_all(|name| name >= "l");
+    script::check_all("scripts", |name| name >= "l");
 }
 
 /// Runs an integrity scenario for every fifth seed and a backup scenario for every tenth, for

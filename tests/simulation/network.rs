@@ -84,8 +84,6 @@ pub struct Network {
     /// When each link last lost a message or failed a snapshot transfer. Members back off for a few
     /// seconds before they retry.
     lost_at: BTreeMap<Link, Millis>,
-    /// A script can drop messages of these kinds.
-    pub lost_kinds: BTreeSet<i32>,
     pub snapshots_lost: bool,
     pub snapshots_corrupt: bool,
     /// When each host last received a snapshot.
@@ -103,7 +101,6 @@ impl Default for Network {
             slow: BTreeMap::new(),
             streams: BTreeMap::new(),
             lost_at: BTreeMap::new(),
-            lost_kinds: BTreeSet::new(),
             snapshots_lost: false,
             snapshots_corrupt: false,
             snapshot_received_at: BTreeMap::new(),
@@ -154,6 +151,8 @@ pub struct PeerTable {
     snapshots_in_flight: BTreeSet<u64>,
     /// The leader that this process reports to its peers.
     pub leader: u64,
+    /// Whether its last request for votes was a pre-vote. Its status does not tell.
+    pub is_pre_voting: bool,
 }
 
 impl PeerTable {
@@ -191,7 +190,7 @@ impl SimulatedPeers {
 
 impl Peers for SimulatedPeers {
     fn send(&self, packets: Vec<Packet>) {
-        self.with(|world| packets.into_iter().for_each(|packet| world.transmit(self.id, self.generation, packet)));
+        self.with(|world| packets.into_iter().for_each(|packet| world.send(self.id, self.generation, packet)));
     }
 
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
@@ -414,6 +413,37 @@ impl World {
         }
     }
 
+    /// Shows a message to a script, unless its receiver is down.
+    fn trace(&self, message: &Message, is_lost: bool) {
+        if let Some(trace) = &self.message_rules.trace
+            && self.process_id(message.to).is_some()
+        {
+            trace.record(message, is_lost);
+        }
+    }
+
+    /// Transmits a message, unless a script holds it.
+    fn send(&mut self, from: u64, generation: u64, packet: Packet) {
+        let is_pre_vote = packet.message.msg_type == MessageType::MsgRequestPreVote;
+        if is_pre_vote || packet.message.msg_type == MessageType::MsgRequestVote {
+            self.peer_table(from).is_pre_voting = is_pre_vote;
+        }
+        if is_pre_vote && self.message_rules.holds_pre_votes {
+            self.message_rules.held.insert(Link { from, to: packet.message.to }, (generation, packet));
+        } else {
+            self.transmit(from, generation, packet);
+        }
+    }
+
+    /// Transmits the held pre-votes of these hosts, and drops the others.
+    pub fn release_pre_votes(&mut self, hosts: &[u64]) {
+        for (link, (generation, packet)) in std::mem::take(&mut self.message_rules.held) {
+            if hosts.contains(&link.from) && self.is_up(link.from, generation) {
+                self.transmit(link.from, generation, packet);
+            }
+        }
+    }
+
     fn transmit(&mut self, from: u64, generation: u64, packet: Packet) {
         let message = &packet.message;
         self.observe(from, message);
@@ -421,10 +451,13 @@ impl World {
         let peer = message.to;
         let receiver = self.connected(from, peer);
         let to = receiver.map_or(peer, |receiver| receiver.host);
-        let kind = message.get_msg_type();
-        let lost = self.is_lost(from, to) || self.net.lost_kinds.contains(&(kind as i32));
+        if self.message_rules.loses_entry(message) {
+            return self.trace(message, true);
+        }
+        let lost = self.is_lost(from, to) || self.message_rules.loses_kind(message);
         let now = self.now();
         let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(message, now));
+        self.trace(message, lost || receiver.is_none() || sends.is_none());
         let Some((receiver, sends)) = receiver.filter(|_| !lost).zip(sends) else {
             // The transport notices some of the losses, and reports several losses as one.
             if self.scripted || self.chance(100) {
@@ -720,6 +753,7 @@ impl World {
         let receiver = self.connected(from, message.to);
         let to = receiver.map_or(message.to, |receiver| receiver.host);
         let lost = self.is_lost(from, to) || self.is_lost(to, from) || self.net.snapshots_lost;
+        self.trace(&message, lost || receiver.is_none());
         if self.net.snapshots_lost {
             self.note(format_args!("a snapshot from {from} to {to} is lost"));
         }

@@ -5,8 +5,8 @@
 //! output: the result, the log lines of the nodes and the events of the simulation, with the time
 //! since the start of the command. Lines that start with `#` are comments.
 //!
-//! The oracle checks every script. The last command must be `agree`, which repairs all faults and
-//! checks that all members agree.
+//! The oracle checks every script. A recorded script must end with `agree`, which repairs all faults
+//! and checks that all members agree.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -26,8 +26,8 @@ const RECORD: &str = "RAFTKV_RECORD_SCRIPTS";
 
 /// Runs the scripts whose names are selected. Panics with the differences, or records the new output
 /// if [`RECORD`] is set.
-pub fn check_all(is_selected: impl Fn(&str) -> bool) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
+pub fn check_all(dir: &str, is_selected: impl Fn(&str) -> bool) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
     let entries = fs::read_dir(&dir).expect("read the scripts directory");
     let names = entries.map(|entry| entry.expect("read the scripts directory").file_name());
     let names = names.map(|name| name.to_string_lossy().into_owned());
@@ -38,7 +38,7 @@ pub fn check_all(is_selected: impl Fn(&str) -> bool) {
         let file = dir.join(&name);
         let expected = fs::read_to_string(&file).expect("read a script");
         let (output, outcome) = run_script(&expected);
-        if let Err(why) = outcome {
+        if let Err(why) = outcome.and_then(|()| check_ending(&expected)) {
             failures.push(format!("{name}: {why}\n{output}"));
         } else if std::env::var_os(RECORD).is_some() {
             fs::write(&file, output).expect("write a script");
@@ -49,8 +49,15 @@ pub fn check_all(is_selected: impl Fn(&str) -> bool) {
     assert!(failures.is_empty(), "\n{}\n{RECORD}=1 records the new output.", failures.join("\n"));
 }
 
+fn check_ending(script: &str) -> Result<(), String> {
+    match script.lines().rfind(|line| line.starts_with("> ")) {
+        Some("> agree") => Ok(()),
+        _ => Err("the last command must be: agree".to_owned()),
+    }
+}
+
 /// Runs a script. Returns the script with its new output, up to the first failed command.
-fn run_script(text: &str) -> (String, Result<(), String>) {
+pub fn run_script(text: &str) -> (String, Result<(), String>) {
     raftkv_net::blocking::in_place();
     panics::keep();
     // If only one subscriber exists, `tracing` asks it once, on any thread, whether a log line is
@@ -70,7 +77,6 @@ fn run_script(text: &str) -> (String, Result<(), String>) {
 async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), String>) {
     let mut cluster = Cluster::new(event_log.clone());
     let mut output = String::new();
-    let mut last = "";
     let mut outcome = Ok(());
     for line in text.lines() {
         let command = line.strip_prefix("> ");
@@ -79,7 +85,6 @@ async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), S
         }
         output += &format!("{line}\n");
         let Some(command) = command else { continue };
-        last = command;
         event_log.begin_command();
         outcome = cluster.execute(command).await.map_err(|why| format!("{command}: {why}"));
         event_log.take().iter().for_each(|line| output += &format!("{line}\n"));
@@ -87,9 +92,6 @@ async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), S
         if outcome.is_err() {
             break;
         }
-    }
-    if outcome.is_ok() && last != "agree" {
-        outcome = Err("the last command must be: agree".to_owned());
     }
     (output, outcome)
 }
@@ -133,6 +135,8 @@ fn wrong_output_and_commands_are_reported() {
     assert_eq!(changed, "  > a\n- one\n+ two\n+ three\n  > b\n  four");
 
     let error = |script: &str| run_script(script).1.expect_err(script);
-    assert!(error("> cluster 1\n> put 1 a one\n").contains("the last command must be: agree"));
+    assert!(check_ending("> agree\n> put 1 a one\n").unwrap_err().contains("the last command must be: agree"));
     assert!(error("> cluster 1\n> teleport 1\n> agree\n").contains("unknown command"));
+    assert!(error("> lab 1\n> rewind\n").contains("no mark"));
+    assert!(error("> lab 1\n> campaign 1\n").contains("hold-elections on"));
 }

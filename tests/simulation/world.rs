@@ -22,6 +22,7 @@ use crate::oracle::Oracle;
 use crate::progress::Majority;
 use crate::settings::Settings;
 use crate::startup::Deployment;
+use crate::trace::MessageRules;
 
 /// Milliseconds, or the time since the start of the world in milliseconds.
 pub type Millis = u64;
@@ -66,6 +67,7 @@ pub struct World {
     /// Members whose removal was acknowledged.
     pub removed: BTreeSet<u64>,
     pub net: Network,
+    pub message_rules: MessageRules,
     pub oracle: Oracle,
     pub findings: Findings,
     pub history: History,
@@ -112,6 +114,7 @@ impl World {
                 added: BTreeSet::new(),
                 removed: BTreeSet::new(),
                 net: Network::default(),
+                message_rules: MessageRules::default(),
                 oracle: Oracle::new(),
                 findings: Findings::default(),
                 history: History::new(),
