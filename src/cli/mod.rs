@@ -27,7 +27,7 @@ const EXAMPLES: &str = "\
 Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
 
 Examples:
-  raftkv                          start one node, with its data in ./raftkv-1
+  raftkv                          start one member, with its data in ./raftkv-1
   raftkv put greeting hello       write a key
   raftkv get greeting             print its value
   raftkv watch user/ --prefix     watch all keys with a prefix

@@ -180,7 +180,7 @@ pub enum Rejection {
     /// that has never started is unknown.
     #[error("member {member} cannot apply this command; upgrade it, or start it if it is new")]
     NotUnderstood { member: u64 },
-    #[error("the node is stopping")]
+    #[error("the member is stopping")]
     Stopping,
     #[error("the command is larger than {COMMAND_BYTES_MAX} bytes")]
     TooLarge,

@@ -29,9 +29,9 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 const EXAMPLES: &str = "\
 Examples:
-  Measure the highest write throughput of the node at http://127.0.0.1:9121, with 64 connections for 10 seconds:
+  Measure the highest write throughput of the member at http://127.0.0.1:9121, with 64 connections for 10 seconds:
     raftkv bench
-  Measure the latency of three nodes at 5000 requests per second, 90 % of them reads. Write every key first:
+  Measure the latency of three members at 5000 requests per second, 90 % of them reads. Write every key first:
     raftkv bench --preload --rate 5000 --reads 90 --duration 30s \\
         http://127.0.0.1:12380 http://127.0.0.1:22380 http://127.0.0.1:32380
   Send one write at a time, and print the results as JSON:

@@ -15,7 +15,7 @@ Environment:
   RUST_LOG selects what is logged: info, debug, or for example warn,raftkv_log=debug.
 
 Examples:
-  Start one node:
+  Start one member:
     raftkv
 
   Start a cluster. Use the same line on all three machines, also after a disk is lost or a backup is restored:

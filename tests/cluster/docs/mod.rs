@@ -109,14 +109,14 @@ fn cluster_script_starts_kills_and_restarts_nodes() {
     let checkout = Checkout::new();
     let run = |commands: &str| checkout.must_run(commands);
     let started = run("scripts/cluster start 2");
-    assert!(started.contains("node 2 started") && started.contains("waiting for a second node"), "{started}");
+    assert!(started.contains("member 2 started") && started.contains("waiting for a second member"), "{started}");
     let started = run("scripts/cluster start");
-    assert!(started.contains("node 1 started") && started.contains("node 2 is already running"), "{started}");
+    assert!(started.contains("member 1 started") && started.contains("member 2 is already running"), "{started}");
     let status = run("scripts/cluster status");
     assert_eq!((status.matches(" leader ").count(), status.matches(" follower ").count()), (2, 2), "{status}");
 
     run("curl -sSf http://127.0.0.1:12380/my-key -XPUT -d foo");
-    assert_eq!(run("scripts/cluster kill 2"), "node 2 killed\n");
+    assert_eq!(run("scripts/cluster kill 2"), "member 2 killed\n");
     run("curl -sSf http://127.0.0.1:12380/my-key -XPUT -d bar");
     assert_eq!(run("curl -sSf http://127.0.0.1:32380/my-key"), "bar");
     let status = run("scripts/cluster status");

@@ -116,7 +116,7 @@ struct StatusBody<M> {
 
 async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
     let limit = client.api.limits.probe_timeout;
-    let timed_out = |_| unavailable(format!("the node did not respond within {limit:?}"));
+    let timed_out = |_| unavailable(format!("this member did not respond within {limit:?}"));
     let member = timeout(limit, kv.status()).await.map_err(timed_out)?.map_err(ApiError::read_failed)?;
     let status = StatusBody { member, backup: (client.options.backup_status)() };
     serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {

@@ -198,7 +198,7 @@ async fn failed_proposal_gets_its_status() {
     for (mode, status, what) in [
         (rejected(Rejection::NoLeader), 503, "not applied: no leader"),
         (rejected(Rejection::Busy), 503, "not applied: too many"),
-        (rejected(Rejection::Stopping), 503, "not applied: the node is stopping"),
+        (rejected(Rejection::Stopping), 503, "not applied: the member is stopping"),
         (rejected(Rejection::DiskHung), 503, "not applied: the disk does not respond; try another member"),
         (rejected(Rejection::DiskFull), 507, "not applied: the disk is full"),
         (Mode::Reject(Failure::Unknown), 504, "outcome unknown"),

@@ -36,11 +36,11 @@ pub struct Envelope<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum DecodeError {
-    #[error("a command has format {0}, which a newer version of raftkv wrote: upgrade this node")]
+    #[error("a command has format {0}, which a newer version of raftkv wrote: upgrade this member")]
     NewerFormat(u8),
     #[error("a command has format {0}, which no release reads: copy the keys with the build that wrote it")]
     OlderFormat(u8),
-    #[error("an unknown command: a newer version of raftkv may have written it, so upgrade this node")]
+    #[error("an unknown command: a newer version of raftkv may have written it, so upgrade this member")]
     Unknown,
 }
 

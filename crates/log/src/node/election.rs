@@ -184,7 +184,7 @@ impl Election {
         if leadership.leader != self.leadership.leader {
             match leadership.leader {
                 0 => info!(term = leadership.term, "no leader"),
-                leader if leader == self.id => info!(term = leadership.term, "this node leads"),
+                leader if leader == self.id => info!(term = leadership.term, "this member leads"),
                 leader => info!(term = leadership.term, leader, "following"),
             }
             if leadership.leader != 0 {

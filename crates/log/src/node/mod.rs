@@ -206,9 +206,9 @@ pub enum Stopped {
     )]
     Replaced { peer: u64 },
     #[error(
-        "this node bootstrapped its own cluster, but the cluster of {by} has a leader and lists this address. The node \
-         has stopped and keeps its files. To join that cluster, move the data directory aside and start again with \
-         its member list or a join URL"
+        "this member bootstrapped its own cluster, but the cluster of {by} has a leader and lists this address. This \
+         member has stopped and keeps its files. To join that cluster, move the data directory aside and start again \
+         with its member list or a join URL"
     )]
     Displaced { by: PeerUrl },
     #[error("this member began to bootstrap a cluster, but {by} already has one; start it again to join that cluster")]
