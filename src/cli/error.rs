@@ -113,6 +113,9 @@ fn hint(error: &Error) -> &'static str {
     match error {
         Error::Handshake(HandshakeFailure::UnknownCa, _) => "; check --secret-file, or --cacert and --cert",
         Error::Handshake(HandshakeFailure::CertificateRequired, _) => " If not, add --cert and --key",
+        Error::Handshake(HandshakeFailure::TlsRequired, _) => {
+            "; add --secret-file or --cacert, and change any http:// to https://"
+        }
         Error::Unauthenticated(_) => "; check --user and its password, or use --secret-file, --cert or RAFTKV_TOKEN",
         _ => "",
     }

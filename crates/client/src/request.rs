@@ -149,7 +149,7 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
     // A proxy may send any 5xx after the member has applied the write.
     let is_not_applied = code.is_some_and(|code| code != "outcome_unknown");
     match status {
-        StatusCode::BAD_REQUEST if code == Some("tls_required") => Error::Handshake(HandshakeFailure::Other, why),
+        StatusCode::BAD_REQUEST if code == Some("tls_required") => tls_required(),
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
         StatusCode::FORBIDDEN => Error::Forbidden(why),
         StatusCode::NOT_FOUND if code == Some("not_found") => Error::NotFound(why),
@@ -179,7 +179,7 @@ fn grpc_error(metadata: &HeaderMap) -> Option<Error> {
     let why = percent_decode(message).decode_utf8_lossy().into_owned();
     Some(match code.as_bytes() {
         b"0" => return None,
-        b"9" if error_code(metadata) == Some("tls_required") => Error::Handshake(HandshakeFailure::Other, why),
+        b"9" if error_code(metadata) == Some("tls_required") => tls_required(),
         // InvalidArgument and FailedPrecondition.
         b"3" | b"9" => from_etcd_message(why),
         b"16" => Error::Unauthenticated(why),
@@ -199,6 +199,11 @@ fn from_etcd_message(message: String) -> Error {
     } else {
         Error::Rejected(message)
     }
+}
+
+/// Omits the server's advice to use `https://`, which is not enough for a client without the CA.
+fn tls_required() -> Error {
+    Error::Handshake(HandshakeFailure::TlsRequired, "this port requires TLS".to_owned())
 }
 
 #[cfg(test)]

@@ -75,6 +75,8 @@ pub enum HandshakeFailure {
     UnknownCa,
     /// The server requires a client certificate.
     CertificateRequired,
+    /// The client sent plain text to a port with TLS.
+    TlsRequired,
     /// Any other cause, which the message explains.
     Other,
 }

@@ -15,7 +15,7 @@ fn wrong_scheme_is_explained() {
     for command in ["put k v", "watch"] {
         root.must_fail(&format!("{command} --endpoints https://{}", plain.nodes[0].address()), 3, &["use http://"]);
         let line = format!("{command} --endpoints http://{}", secured.nodes[0].address());
-        Shell::new(&secured).must_fail(&line, 3, &["https://"]);
+        Shell::new(&secured).must_fail(&line, 3, &["requires TLS; add --secret-file"]);
         root.must_fail(&line, 2, &["cannot use a secret or a certificate; use https://"]);
     }
 }

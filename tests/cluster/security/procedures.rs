@@ -54,7 +54,7 @@ fn plain_cluster_is_secured_without_downtime() {
             restart(node, load, |node| node.set_flags(&[]));
         }
     });
-    plain.must_fail("put k v --user app --password-file password", 3, &["https://"]);
+    plain.must_fail("put k v --user app --password-file password", 3, &["requires TLS; add --secret-file"]);
 }
 
 #[test]
