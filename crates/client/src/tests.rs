@@ -78,6 +78,17 @@ async fn quiet_watch_continues_where_it_was() {
     assert!(requests[1].contains("last_event_id=7%2E0"), "{requests:?}");
 }
 
+/// A compaction overtakes a slow watcher, or its user loses a permission.
+#[tokio::test]
+async fn error_event_ends_watch_with_its_detail() {
+    let stream = |code| format!("{OK}\r\nevent: error\ndata: {{\"code\":\"{code}\",\"detail\":\"the reason\"}}\n\n");
+    let (client, _) = member(["compacted", "forbidden"].map(stream)).await;
+    let error = client.watch(Range::Prefix(Vec::new()), None).next().await.unwrap_err();
+    assert!(matches!(&error, Error::Compacted(why) if why == "the reason"), "{error:?}");
+    let error = client.watch(Range::Prefix(Vec::new()), None).next().await.unwrap_err();
+    assert!(matches!(&error, Error::Rejected(why) if why == "the reason"), "{error:?}");
+}
+
 /// The connection breaks within an event.
 #[tokio::test]
 async fn incomplete_event_is_dropped() {

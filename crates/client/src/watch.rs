@@ -145,7 +145,11 @@ impl Watch {
                 let event: Event = serde_json::from_str(data).map_err(|error| Error::unexpected(&error.to_string()))?;
                 Ok(Some(Event { is_delete: kind == "delete", ..event }))
             }
-            "error" => Err(Error::Rejected(data.to_owned())),
+            "error" => {
+                let problem: serde_json::Value = serde_json::from_str(data).unwrap_or_default();
+                let why = problem["detail"].as_str().unwrap_or(data).to_owned();
+                Err(if problem["code"] == "compacted" { Error::Compacted(why) } else { Error::Rejected(why) })
+            }
             _ => Ok(None),
         }
     }
