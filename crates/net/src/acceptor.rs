@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::budget::Account;
-use super::connection::{Connection, Stream};
+use super::connection::{Connection, Plain, Secured, Stream};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
 use super::log_throttle::LogThrottle;
@@ -56,7 +56,7 @@ impl Acceptor {
         let connection = |stream| Connection::new(stream, self.limits.linger_timeout);
         let socket = Socket::new(stream, self.limits.write_timeout, account);
         if !self.tls.secures(P::PORT) {
-            return Some((connection(Stream::Plain(socket)), None));
+            return Some((connection(Plain(socket)), None));
         }
         // This fails if the client has already disconnected.
         let from = socket.stream.peer_addr().ok()?;
@@ -64,7 +64,7 @@ impl Acceptor {
         // Boxed, so that the connection's task does not keep the memory of the handshake.
         let negotiated = Box::pin(stopping.run_until_cancelled(negotiated)).await?;
         match negotiated.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(stream @ Stream::Tls(_)) => return Some((connection(stream), None)),
+            Ok(stream @ Secured(_)) => return Some((connection(stream), None)),
             Ok(plain) if self.tls.allows_plain => return Some((connection(plain), Some(self.count_plain(P::PORT)))),
             Ok(plain) => {
                 let why = match P::PORT {
@@ -91,13 +91,13 @@ impl Acceptor {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first != [TLS_FIRST_BYTE] {
-            return Ok(Stream::Plain(socket));
+            return Ok(Plain(socket));
         }
         let _charge = socket.account.charge(HANDSHAKE_MEMORY_BYTES);
         // Boxed, so that a silent connection takes little memory.
         let handshake =
             Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone(), protocol.prefers_http1()));
-        handshake.await.map(Stream::Tls)
+        handshake.await.map(Secured)
     }
 
     fn count_plain(&self, port: Port) -> Counted {

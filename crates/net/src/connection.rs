@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
+pub(crate) use tokio_util::either::Either::{self, Left as Plain, Right as Secured};
 use tracing::debug;
 
 use super::budget::{Account, Budget};
@@ -36,34 +37,10 @@ pub struct Connection {
     linger_timeout: Duration,
 }
 
-#[derive(Debug)]
-pub(crate) enum Stream {
-    Plain(Socket),
-    Tls(Box<Encrypted>),
-}
-
-/// Evaluates an expression with the pinned stream of either kind.
-macro_rules! with_stream {
-    ($connection:ident, $stream:ident => $expression:expr) => {
-        match &mut $connection.stream {
-            Stream::Plain(socket) => {
-                let $stream = Pin::new(socket);
-                $expression
-            }
-            Stream::Tls(encrypted) => {
-                let $stream = Pin::new(&mut **encrypted);
-                $expression
-            }
-        }
-    };
-}
+/// A stream that is either [`Plain`] or [`Secured`].
+pub(crate) type Stream = Either<Socket, Box<Encrypted>>;
 
 impl Connection {
-    /// Connects to a server without TLS.
-    pub async fn connect(address: SocketAddr) -> io::Result<Self> {
-        Ok(Connection::dialed(Stream::Plain(dial(address).await?)))
-    }
-
     pub(crate) fn dialed(stream: Stream) -> Self {
         Connection::new(stream, PortLimits::default().linger_timeout)
     }
@@ -84,15 +61,15 @@ impl Connection {
 
     /// Returns whether the connection is encrypted.
     pub fn is_tls(&self) -> bool {
-        matches!(self.stream, Stream::Tls(_))
+        matches!(self.stream, Secured(_))
     }
 
     /// Returns the common name in the client's verified certificate, or `None` if it presented no
     /// certificate. The name is empty if the certificate has none. Another member is `root`.
     pub fn client_name(&self) -> Option<&str> {
         match &self.stream {
-            Stream::Plain(_) => None,
-            Stream::Tls(encrypted) => encrypted.client_name.as_deref(),
+            Plain(_) => None,
+            Secured(encrypted) => encrypted.client_name.as_deref(),
         }
     }
 
@@ -115,16 +92,16 @@ impl Connection {
 
     fn socket(&self) -> &Socket {
         match &self.stream {
-            Stream::Plain(socket) => socket,
-            Stream::Tls(encrypted) => encrypted.socket(),
+            Plain(socket) => socket,
+            Secured(encrypted) => encrypted.socket(),
         }
     }
 
     /// Replaces the write timeout. A write that is already blocked keeps its deadline.
     pub fn set_write_timeout(&mut self, write_timeout: Duration) {
         match &mut self.stream {
-            Stream::Plain(socket) => socket.write_timeout = write_timeout,
-            Stream::Tls(encrypted) => encrypted.socket_mut().write_timeout = write_timeout,
+            Plain(socket) => socket.write_timeout = write_timeout,
+            Secured(encrypted) => encrypted.socket_mut().write_timeout = write_timeout,
         }
     }
 
@@ -134,7 +111,7 @@ impl Connection {
     pub async fn read_ahead(&mut self) -> io::Result<&[u8]> {
         let mut ahead = BytesMut::with_capacity(self.ahead.len() + AHEAD_BYTES);
         ahead.extend_from_slice(&self.ahead);
-        with_stream!(self, stream => stream.get_mut().read_buf(&mut ahead).await)?;
+        self.stream.read_buf(&mut ahead).await?;
         self.ahead = ahead.freeze();
         Ok(&self.ahead)
     }
@@ -149,8 +126,8 @@ impl Connection {
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut chunk = [0; 4 * AHEAD_BYTES];
         let mut chunk = ReadBuf::new(&mut chunk);
-        let is_closed = ready!(with_stream!(self, stream => stream.poll_read(cx, &mut chunk))).is_err()
-            || chunk.filled().is_empty();
+        let is_closed =
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)).is_err() || chunk.filled().is_empty();
         self.ahead = [&self.ahead, chunk.filled()].concat().into();
         if is_closed || self.ahead.len() > AHEAD_BYTES_MAX {
             return Poll::Ready(());
@@ -202,13 +179,13 @@ impl AsyncRead for Connection {
             buffer.put_slice(&self.ahead.split_to(len));
             return Poll::Ready(Ok(()));
         }
-        with_stream!(self, stream => stream.poll_read(cx, buffer))
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        with_stream!(self, stream => stream.poll_write(cx, bytes))
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -216,7 +193,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        with_stream!(self, stream => stream.poll_write_vectored(cx, slices))
+        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -224,11 +201,11 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        with_stream!(self, stream => stream.poll_flush(cx))
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        with_stream!(self, stream => stream.poll_shutdown(cx))
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 
@@ -251,7 +228,7 @@ mod tests {
     #[tokio::test]
     async fn bytes_that_were_read_ahead_are_read_again() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut connection = Connection::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut connection = Connection::dialed(Plain(dial(listener.local_addr().unwrap()).await.unwrap()));
         let (mut client, _) = listener.accept().await.unwrap();
         for (next, all) in [("G", "G"), ("ET", "GET")] {
             client.write_all(next.as_bytes()).await.unwrap();

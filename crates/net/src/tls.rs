@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::ContentType;
 
 use super::budget::Budget;
-use super::connection::{Connection, Stream, dial};
+use super::connection::{Connection, Plain, Secured, dial};
 use super::encrypted::Encrypted;
 use super::socket::Socket;
 
@@ -91,7 +91,7 @@ impl Tls {
             match within(MEMBER_HANDSHAKE_TIMEOUT, handshake).await {
                 Ok(mut encrypted) => {
                     encrypted.follow(credentials, Remote::Member);
-                    return Ok(Connection::dialed(Stream::Tls(encrypted)));
+                    return Ok(Connection::dialed(Secured(encrypted)));
                 }
                 Err(error) if !raftkv_tls::is_plain_server(&error) => return Err(DialError::Handshake(error)),
                 Err(_) if self.allows_plain => {}
@@ -102,7 +102,7 @@ impl Tls {
                 }
             }
         }
-        Ok(Connection::dialed(Stream::Plain(connect().await?)))
+        Ok(Connection::dialed(Plain(connect().await?)))
     }
 
     /// Accepts another member's connection, with or without TLS, for a command that only listens.
@@ -112,8 +112,8 @@ impl Tls {
         let is_tls = stream.peek(&mut first).await.is_ok() && first == [u8::from(ContentType::Handshake)];
         let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT, Budget::unlimited().open());
         Ok(Connection::dialed(match is_tls {
-            true => Stream::Tls(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), false).await?),
-            false => Stream::Plain(socket),
+            true => Secured(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), false).await?),
+            false => Plain(socket),
         }))
     }
 }
