@@ -32,13 +32,7 @@ pub struct Acceptor {
 }
 
 /// Counts a plain connection on a port with TLS, until it is dropped.
-pub struct Counted(Gauge);
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.dec();
-    }
-}
+pub type Counted = scopeguard::ScopeGuard<Gauge, fn(Gauge)>;
 
 impl Acceptor {
     pub fn new(tls: Tls, limits: PortLimits) -> Self {
@@ -105,7 +99,7 @@ impl Acceptor {
         self.tls.plain.accepted.get_or_create(&labels).inc();
         let open = self.tls.plain.open.get_or_create(&labels).clone();
         open.inc();
-        Counted(open)
+        scopeguard::guard(open, |open| _ = open.dec())
     }
 
     fn warn(&self, port: Port, from: SocketAddr, why: &str) {

@@ -82,22 +82,6 @@ impl Queue {
     }
 }
 
-/// Counts an allocation in [`Queue::len`].
-struct Waiting<'a>(&'a Queue);
-
-impl<'a> Waiting<'a> {
-    fn new(queue: &'a Queue) -> Self {
-        queue.len.fetch_add(1, SeqCst);
-        Waiting(queue)
-    }
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.len.fetch_sub(1, SeqCst);
-    }
-}
-
 impl Account {
     /// Records memory without waiting. This may evict any connection, including this one.
     ///
@@ -215,7 +199,8 @@ impl Charge {
         let (account, is_request) = (self.account.clone(), self.is_request);
         let budget = account.budget();
         let queue = if is_request { &budget.requests } else { &budget.responses };
-        let _waiting = Waiting::new(queue);
+        queue.len.fetch_add(1, SeqCst);
+        scopeguard::defer! { queue.len.fetch_sub(1, SeqCst); }
         let _turn = if extends_overdraft { None } else { Some(queue.turns.wait(&account).await) };
         let mut evicting = pin!(account.evict_for(bytes, queue.used_bytes_max));
         loop {
