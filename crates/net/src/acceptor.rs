@@ -95,7 +95,7 @@ impl Acceptor {
     }
 
     fn count_plain(&self, port: Port) -> Counted {
-        let labels = [("port", name(port))];
+        let labels = [("port", <&str>::from(port))];
         self.tls.plain.accepted.get_or_create(&labels).inc();
         let open = self.tls.plain.open.get_or_create(&labels).clone();
         open.inc();
@@ -104,15 +104,7 @@ impl Acceptor {
 
     fn warn(&self, port: Port, from: SocketAddr, why: &str) {
         if self.log_throttle.is_due() {
-            warn!(%from, "rejected a connection to the {} port: {why}", name(port));
+            warn!(%from, "rejected a connection to the {} port: {why}", <&str>::from(port));
         }
-    }
-}
-
-fn name(port: Port) -> &'static str {
-    match port {
-        Port::Client => "client",
-        Port::Redis => "redis",
-        Port::Peer => "peer",
     }
 }

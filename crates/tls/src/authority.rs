@@ -27,20 +27,14 @@ const SERVER_LIFETIME: Duration = DAY.saturating_mul(90);
 const BACKDATING: Duration = DAY;
 
 /// Whom a CA vouches for. Separate CAs keep clients off the peer port.
-#[derive(Debug, Clone, Copy)]
+///
+/// As a string, it is the start of the CA's common name. The fingerprint follows it.
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
 pub enum CaKind {
+    #[strum(serialize = "raftkv peer CA")]
     Peer,
+    #[strum(serialize = "raftkv client CA")]
     Client,
-}
-
-impl CaKind {
-    /// Returns the start of the CA's common name. The fingerprint follows it.
-    pub fn name(self) -> &'static str {
-        match self {
-            CaKind::Peer => "raftkv peer CA",
-            CaKind::Client => "raftkv client CA",
-        }
-    }
 }
 
 /// A CA whose name and key follow from a secret.
@@ -53,7 +47,7 @@ impl Authority {
     /// Derives the CA's P-256 key with HKDF-SHA-256. A change here would lock out all existing
     /// members and clients.
     pub fn derive(secret: &[u8; 32], kind: CaKind) -> Self {
-        let name = kind.name();
+        let name = <&str>::from(kind);
         let hkdf = Hkdf::<Sha256>::new(None, secret);
         // One in 2^32 candidates exceeds the order of the curve.
         let key = (0..=u8::MAX).find_map(|attempt| {

@@ -74,7 +74,7 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.0.verify_server_cert(certificate, intermediates, host, ocsp_response, now).map_err(|error| {
-            match issuer_name(certificate).is_some_and(|issuer| issuer.starts_with(CaKind::Peer.name())) {
+            match issuer_name(certificate).is_some_and(|issuer| issuer.starts_with(<&str>::from(CaKind::Peer))) {
                 true => CertificateError::Other(OtherError(Arc::new(PeerPort))).into(),
                 false => error,
             }

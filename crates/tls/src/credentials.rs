@@ -19,7 +19,8 @@ use crate::provider::provider;
 const MEMBER_PROTOCOL: &[u8] = b"raftkv-member";
 
 /// A port of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Port {
     Client,
     Redis,
