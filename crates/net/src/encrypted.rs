@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
-use raftkv_tls::{MemberCredentials, Party, Port, ROOT, Remote, annotate};
+use raftkv_tls::{MemberCredentials, Port, ROOT, Remote, annotate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio_rustls::rustls::ClientConfig;
@@ -40,7 +40,7 @@ pub struct Encrypted {
     stream: TlsStream<Records>,
     pub client_name: Option<String>,
     trust: Trust,
-    remote: Party,
+    remote: Remote,
 }
 
 /// Whether the remote party's CA is still trusted.
@@ -60,7 +60,7 @@ impl Encrypted {
         config: Arc<ClientConfig>,
     ) -> io::Result<Box<Self>> {
         let handshake = Box::pin(TlsConnector::from(config).connect(name, Records::new(socket, usize::MAX)));
-        Ok(Encrypted::new(handshake.await.map_err(|error| annotate(error, Party::Peer))?.into(), Party::Peer))
+        Ok(Encrypted::new(handshake.await.map_err(|error| annotate(error, Remote::Member))?.into(), Remote::Member))
     }
 
     /// Performs the server's side of the handshake.
@@ -71,16 +71,15 @@ impl Encrypted {
         prefers_http1: bool,
     ) -> io::Result<Box<Self>> {
         let hello = LazyConfigAcceptor::new(Acceptor::default(), Records::new(socket, HANDSHAKE_BYTES_MAX));
-        let party = if port == Port::Peer { Party::Peer } else { Party::Client };
-        let hello = hello.await.map_err(|error| annotate(error, party))?;
+        let expected = if port == Port::Peer { Remote::Member } else { Remote::Client };
+        let hello = hello.await.map_err(|error| annotate(error, expected))?;
         let accepted = credentials.borrow_and_update().accept(port, &hello.client_hello());
         let (mut config, remote) = accepted.ok_or_else(|| io::Error::other("the port has no TLS"))?;
         if prefers_http1 {
             Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
         }
-        let party = if remote == Remote::Member { Party::Peer } else { Party::Client };
-        let stream = hello.into_stream(config).await.map_err(|error| annotate(error, party))?;
-        let mut encrypted = Encrypted::new(stream.into(), party);
+        let stream = hello.into_stream(config).await.map_err(|error| annotate(error, remote))?;
+        let mut encrypted = Encrypted::new(stream.into(), remote);
         let certificate = encrypted.stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         encrypted.client_name = certificate.map(|certificate| match remote {
             Remote::Client => raftkv_tls::common_name(certificate).unwrap_or_default(),
@@ -90,7 +89,7 @@ impl Encrypted {
         Ok(encrypted)
     }
 
-    fn new(mut stream: TlsStream<Records>, remote: Party) -> Box<Self> {
+    fn new(mut stream: TlsStream<Records>, remote: Remote) -> Box<Self> {
         match &mut stream {
             TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX)),
             TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX)),

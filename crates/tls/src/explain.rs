@@ -7,13 +7,7 @@ use std::{io, iter};
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
-/// The remote end of a connection, as messages name it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Party {
-    Server,
-    Client,
-    Peer,
-}
+use crate::credentials::Remote;
 
 /// A TLS error with a message that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -24,8 +18,8 @@ struct Annotated {
 }
 
 /// Gives a TLS failure on a connection to `remote` its explanation. Other errors stay as they are.
-pub fn annotate(source: io::Error, remote: Party) -> io::Error {
-    let Some(message) = find(&source).map(|error| describe(error, remote)) else { return source };
+pub fn annotate(source: io::Error, remote: Remote) -> io::Error {
+    let Some(message) = find(&source).map(|error| describe(error, Some(remote))) else { return source };
     io::Error::new(source.kind(), Annotated { message, source })
 }
 
@@ -35,15 +29,16 @@ pub fn annotate(source: io::Error, remote: Party) -> io::Error {
 /// In TLS 1.3, a client learns at its first read that the server has rejected its certificate. So
 /// the errors of a request need this, too.
 pub fn explain(error: &(dyn Error + 'static)) -> Option<String> {
-    find(error).map(Annotated::to_string).or_else(|| Some(describe(find(error)?, Party::Server)))
+    find(error).map(Annotated::to_string).or_else(|| Some(describe(find(error)?, None)))
 }
 
-fn describe(error: &rustls::Error, remote: Party) -> String {
+/// Describes an error of a member with this `remote` end, or without one, of a client.
+fn describe(error: &rustls::Error, remote: Option<Remote>) -> String {
     use AlertDescription as Alert;
     let (remote, local) = match remote {
-        Party::Server => ("the server", "this client"),
-        Party::Client => ("the client", "this server"),
-        Party::Peer => ("the peer", "this member"),
+        None => ("the server", "this client"),
+        Some(Remote::Client) => ("the client", "this server"),
+        Some(Remote::Member) => ("the peer", "this member"),
     };
     match error {
         _ if is_plain(error) => format!(
