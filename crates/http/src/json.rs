@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raftkv_kv as kv;
-use raftkv_net::blocking::offload;
+use raftkv_net::blocking::{WriteFn, offload};
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 
@@ -62,15 +62,23 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
         serde_json::to_writer(&mut *out, value)?;
         out.write_all(suffix.as_bytes())
     };
-    let mut small = SmallBuffer(Vec::with_capacity(256));
-    if encode(&mut small).is_ok() {
-        return Some(small.0.into());
+    let mut small = Vec::with_capacity(256);
+    let mut while_small = WriteFn(|bytes| {
+        let fits = small.len() + bytes.len() <= SMALL_BYTES_MAX;
+        if fits { small.write(bytes) } else { Err(io::ErrorKind::FileTooLarge.into()) }
+    });
+    if encode(&mut while_small).is_ok() {
+        return Some(small.into());
     }
     offload(true, || {
-        let mut length = Length(0);
-        encode(&mut length).expect("responses serialize to JSON");
-        let _charge = charge_encoding(account, length.0);
-        let mut text = (!account.is_evicted()).then(|| Vec::with_capacity(length.0))?;
+        let mut length = 0;
+        let mut counter = WriteFn(|bytes| {
+            length += bytes.len();
+            Ok(bytes.len())
+        });
+        encode(&mut counter).expect("responses serialize to JSON");
+        let _charge = charge_encoding(account, length);
+        let mut text = (!account.is_evicted()).then(|| Vec::with_capacity(length))?;
         encode(&mut text).expect("responses serialize to JSON");
         Some(text.into())
     })
@@ -80,34 +88,4 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
 /// second half already covers its encoding.
 pub fn charge_encoding(account: &Account, bytes: usize) -> Charge {
     account.charge(bytes.saturating_sub(account.bytes() / 2))
-}
-
-/// A buffer that fails when it would become large.
-struct SmallBuffer(Vec<u8>);
-
-impl Write for SmallBuffer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0.len() + bytes.len() > SMALL_BYTES_MAX {
-            return Err(io::ErrorKind::FileTooLarge.into());
-        }
-        self.0.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// Counts the bytes that are written.
-struct Length(usize);
-
-impl Write for Length {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0 += bytes.len();
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }

@@ -82,6 +82,19 @@ impl io::Write for Throttle {
     }
 }
 
+/// A writer without a buffer, which calls a function for each [`write`](io::Write::write).
+pub struct WriteFn<F: FnMut(&[u8]) -> io::Result<usize>>(pub F);
+
+impl<F: FnMut(&[u8]) -> io::Result<usize>> io::Write for WriteFn<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// Drops a value on a thread that may block, because freeing it takes long.
 pub fn drop_later(value: impl Send + 'static) {
     if !is_in_place() {

@@ -1,9 +1,10 @@
 //! A copy of the whole store in one file, for `raftkv restore`.
 
-use std::io::{self, Write};
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_net::blocking::WriteFn;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -92,7 +93,13 @@ impl Backup {
             return receiver;
         }
         spawn_blocking(move || {
-            let outcome = copy.write(&mut ChunkWriter(&chunks, download.as_ref()));
+            let outcome = copy.write(&mut WriteFn(|bytes| {
+                if let Some(Download { service, caller, .. }) = &download {
+                    service.session(caller).check(Requirement::Root).map_err(io::Error::other)?;
+                }
+                chunks.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+                Ok(bytes.len())
+            }));
             if let Err(error) = outcome {
                 // The client may have disconnected.
                 chunks.blocking_send(Err(io::Error::other(error))).ok();
@@ -100,22 +107,5 @@ impl Backup {
             drop((download, permit));
         });
         receiver
-    }
-}
-
-struct ChunkWriter<'a>(&'a mpsc::Sender<io::Result<Bytes>>, Option<&'a Download>);
-
-impl Write for ChunkWriter<'_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if let Some(Download { service, caller, .. }) = self.1 {
-            service.session(caller).check(Requirement::Root).map_err(io::Error::other)?;
-        }
-        let chunk = Bytes::copy_from_slice(bytes);
-        self.0.blocking_send(Ok(chunk)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }

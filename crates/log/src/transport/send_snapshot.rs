@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
 use raft::eraftpb::{Message, MessageType};
+use raftkv_net::blocking::WriteFn;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::dial::{connect, drive, handshake};
@@ -101,7 +102,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     }
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     // The thread exits when the request body, which owns the receiver, is dropped.
-    drop(shared.tasks.spawn_blocking(move || write_blocks(snapshot.write, Blocks(blocks_in))));
+    drop(shared.tasks.spawn_blocking(move || write_blocks(snapshot.write, blocks_in)));
     let meter = peer.snapshots.start_sending(snapshot.about_bytes);
     let body = FileBody { frame: Some(frame.freeze()), blocks, meter: meter.clone() };
     let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
@@ -127,26 +128,17 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
 }
 
 /// Writes the file in blocks, until its end or until the receiver of the blocks is dropped.
-fn write_blocks(write: WriteSnapshot, blocks: Blocks) {
-    let mut out = BufWriter::with_capacity(BLOCK_BYTES, blocks);
+fn write_blocks(write: WriteSnapshot, blocks: mpsc::Sender<io::Result<Bytes>>) {
+    // A write waits while the queue to the connection is full.
+    let enqueue = WriteFn(|bytes| {
+        let block = &bytes[..bytes.len().min(BLOCK_BYTES)];
+        blocks.blocking_send(Ok(Bytes::copy_from_slice(block))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(block.len())
+    });
+    let mut out = BufWriter::with_capacity(BLOCK_BYTES, enqueue);
     if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
         // The transfer may have ended.
-        out.get_ref().0.blocking_send(Err(error)).ok();
-    }
-}
-
-/// The queue between the thread and the connection. A write waits while it is full.
-struct Blocks(mpsc::Sender<io::Result<Bytes>>);
-
-impl Write for Blocks {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let block = &bytes[..bytes.len().min(BLOCK_BYTES)];
-        self.0.blocking_send(Ok(Bytes::copy_from_slice(block))).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        Ok(block.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        blocks.blocking_send(Err(error)).ok();
     }
 }
 
