@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{Fuse, FutureExt};
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::{Method, StatusCode};
@@ -13,7 +14,7 @@ use raftkv_net::Connection;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::reconnect::Reconnect;
-use crate::transport::dial::{describe_error, dial, handshake, is_connection_refused, is_handshake_failure};
+use crate::transport::dial::{describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure};
 use crate::transport::events::Event;
 use crate::transport::exchange::{trusted_rejection, verify_response};
 use crate::transport::frame::{Decoder, FrameError};
@@ -111,20 +112,9 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     };
     // This task drives the connection itself. With a task for the connection, each message would
     // wake two tasks.
-    let mut connection = pin!(connection);
+    let mut connection = pin!(connection.fuse());
     let request = shared.identity.request(Method::GET, STREAM, peer.id, Bytes::new());
-    let mut is_connected = true;
-    let opening = async {
-        let mut response = pin!(sender.send_request(request));
-        tokio::select! {
-            biased;
-            response = &mut response => return response,
-            _ = &mut connection => is_connected = false,
-        }
-        // The peer closed the connection, possibly right after responding, so the request completes
-        // now.
-        response.await
-    };
+    let opening = drive(&mut connection, sender.send_request(request));
     let response = match timeout(IO_TIMEOUT, opening).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {}", describe_error(&error))),
@@ -148,7 +138,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
-    let reading = read_frames(shared, peer, response.into_body(), connection, is_connected);
+    let reading = read_frames(shared, peer, response.into_body(), connection);
     Ended::Broken(match route {
         Route::Direct(address) => tokio::select! {
             biased;
@@ -162,19 +152,13 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     })
 }
 
-/// Delivers all frames of an open stream, and drives its connection while `is_connected`. Returns
-/// why it ended.
-pub async fn read_frames<B, C>(
+/// Delivers all frames of an open stream, and drives its connection. Returns why it ended.
+pub async fn read_frames(
     shared: &Shared,
     peer: &Peer,
-    mut body: B,
-    mut connection: Pin<&mut C>,
-    mut is_connected: bool,
-) -> String
-where
-    B: Body<Data = Bytes, Error: Display> + Unpin,
-    C: Future,
-{
+    mut body: impl Body<Data = Bytes, Error: Display> + Unpin,
+    mut connection: Pin<&mut Fuse<impl Future>>,
+) -> String {
     let mut decoder = Decoder::default();
     let mut last_read = Instant::now();
     let mut last_event = last_read;
@@ -183,11 +167,8 @@ where
         let part = tokio::select! {
             biased;
             part = body.frame() => part,
-            _ = &mut connection, if is_connected => {
-                // The body still contains what the connection read before it ended.
-                is_connected = false;
-                continue;
-            }
+            // The body still contains what the connection read before it ended.
+            _ = &mut connection => continue,
             () = &mut deadline => {
                 if last_read.elapsed() >= IO_TIMEOUT {
                     return format!("the stream was silent for {} s", IO_TIMEOUT.as_secs());

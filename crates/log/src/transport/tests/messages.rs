@@ -215,8 +215,9 @@ async fn slowly_arriving_message_is_reported() {
             link.send_data(vec![*byte].into()).await.unwrap();
         }
     };
-    let (sender, connection) = (quiet_peer(1), std::pin::pin!(std::future::pending::<()>()));
-    tokio::join!(sending, stream::receive::read_frames(&reader, &sender, body, connection, true));
+    let (sender, connection) =
+        (quiet_peer(1), std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>())));
+    tokio::join!(sending, stream::receive::read_frames(&reader, &sender, body, connection));
     let reports = std::iter::from_fn(|| received.try_recv().ok());
     assert_eq!(reports.filter(|event| matches!(event, Event::PartialMessage { peer: 1 })).count(), 10, "one per 50 ms");
 }
@@ -225,8 +226,8 @@ async fn slowly_arriving_message_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn stream_without_messages_stays_open() {
     let (one, two) = (quiet_peer(1), quiet_peer(2));
-    let connection = std::pin::pin!(std::future::pending::<()>());
+    let connection = std::pin::pin!(futures_util::FutureExt::fuse(std::future::pending::<()>()));
     let reader = shared(2);
-    let reading = stream::receive::read_frames(&reader, &one, stream_of(1, &two), connection, true);
+    let reading = stream::receive::read_frames(&reader, &one, stream_of(1, &two), connection);
     assert!(timeout(Duration::from_secs(3600), reading).await.is_err(), "the reader closed the stream");
 }
