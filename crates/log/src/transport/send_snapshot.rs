@@ -1,12 +1,13 @@
 //! Sends a snapshot to a peer. A thread serializes the state, a few blocks ahead of the connection.
 
 use std::io::{self, BufWriter, Write};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use hyper::body::{Body, Frame};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use hyper::{Method, StatusCode};
 use raft::eraftpb::{Message, MessageType};
 use raftkv_net::blocking::WriteFn;
@@ -40,7 +41,7 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
         let shared = owned;
         let result = match slot {
             // Frees the slot. The node may send the next snapshot when it receives the event below.
-            Ok(slot) => send_in_slot(&shared, slot, &message, snapshot).await,
+            Ok(slot) => slot.send(&shared, &message, snapshot).await,
             Err(error) => Err(error.to_owned()),
         };
         let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
@@ -72,21 +73,13 @@ impl Slot {
         let _total_permit = permit.map_err(|_| "this member is sending too many snapshots to other peers")?;
         Ok(Slot { peer, _peer_permit, _total_permit })
     }
-}
 
-async fn send_in_slot(
-    shared: &Shared,
-    slot: Slot,
-    message: &Message,
-    snapshot: OutgoingSnapshot,
-) -> Result<(), String> {
-    let peer = &slot.peer;
-    let sent = peer.connections().run_until_cancelled_owned(send_file(shared, peer, message, snapshot)).await;
-    let sent = sent.unwrap_or_else(|| Err(peer.why_cancelled().to_owned()));
-    if let Err(error) = &sent {
-        peer.record_error(format!("send a snapshot: {error}"));
+    async fn send(self, shared: &Shared, message: &Message, snapshot: OutgoingSnapshot) -> Result<(), String> {
+        let peer = &self.peer;
+        let sent = peer.connections().run_until_cancelled_owned(send_file(shared, peer, message, snapshot)).await;
+        let sent = sent.unwrap_or_else(|| Err(peer.why_cancelled().to_owned()));
+        sent.inspect_err(|error| peer.record_error(format!("send a snapshot: {error}")))
     }
-    sent
 }
 
 async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: OutgoingSnapshot) -> Result<(), String> {
@@ -104,7 +97,8 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     // The thread exits when the request body, which owns the receiver, is dropped.
     drop(shared.tasks.spawn_blocking(move || write_blocks(snapshot.write, blocks_in)));
     let meter = peer.snapshots.start_sending(snapshot.about_bytes);
-    let body = FileBody { frame: Some(frame.freeze()), blocks, meter: meter.clone() };
+    let parts = stream::iter([Ok(frame.freeze())]).chain(metered(blocks, meter.clone()));
+    let body = StreamBody::new(parts.map_ok(Frame::data));
     let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
     request.headers_mut().insert(ABOUT_BYTES, snapshot.about_bytes.into());
     let exchanged = drive(connection, async {
@@ -142,27 +136,14 @@ fn write_blocks(write: WriteSnapshot, blocks: mpsc::Sender<io::Result<Bytes>>) {
     }
 }
 
-/// The body of the request: the frame, then the file.
-struct FileBody {
-    frame: Option<Bytes>,
-    blocks: mpsc::Receiver<io::Result<Bytes>>,
-    meter: Arc<Meter>,
-}
-
-impl Body for FileBody {
-    type Data = Bytes;
-    type Error = io::Error;
-
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        let this = self.get_mut();
-        if let Some(frame) = this.frame.take() {
-            return Poll::Ready(Some(Ok(Frame::data(frame))));
+/// Returns the blocks of the file, and records their progress.
+fn metered(mut blocks: mpsc::Receiver<io::Result<Bytes>>, meter: Arc<Meter>) -> impl Stream<Item = io::Result<Bytes>> {
+    stream::poll_fn(move |context| {
+        let block = ready!(blocks.poll_recv(context)).transpose()?;
+        match &block {
+            Some(block) => meter.add(block.len() as u64),
+            None => meter.complete(),
         }
-        let Some(block) = ready!(this.blocks.poll_recv(context)).transpose()? else {
-            this.meter.complete();
-            return Poll::Ready(None);
-        };
-        this.meter.add(block.len() as u64);
-        Poll::Ready(Some(Ok(Frame::data(block))))
-    }
+        Poll::Ready(block.map(Ok))
+    })
 }
