@@ -252,7 +252,12 @@ impl Peers for Transport {
     }
 
     fn set_leader(&self, leader: u64) {
-        self.supervisor.set_leader(leader);
+        self.supervisor.shared.set_leader(leader);
+        // A former leader drops its queued appends, because on a slow link they would keep its
+        // followers from electing the next one.
+        if leader != self.supervisor.shared.identity.id {
+            self.supervisor.peers().iter().for_each(|peer| peer.outbox.drop_appends());
+        }
     }
 
     fn set_log_summary(&self, log: Option<LogSummary>) {
@@ -272,11 +277,11 @@ impl Peers for Transport {
     }
 
     fn status(&self) -> Vec<PeerStatus> {
-        self.supervisor.status()
+        self.supervisor.peers().iter().map(|peer| peer.status()).collect()
     }
 
     fn system_clocks(&self) -> Vec<u64> {
-        let peers = self.supervisor.system_clocks();
+        let peers = self.supervisor.peers().into_iter().filter_map(|peer| peer.system_clock());
         std::iter::once(probe::system_clock()).chain(peers).map(|time| time.as_millis() as u64).collect()
     }
 

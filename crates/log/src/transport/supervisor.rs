@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -14,7 +13,6 @@ use super::shared::Shared;
 use super::{probe, stream};
 use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::metrics::{self, Metrics};
-use crate::status::PeerStatus;
 
 /// The maximum number of connected peers that the log does not list yet.
 const UNLISTED_PEERS_MAX: usize = 64;
@@ -34,24 +32,9 @@ impl Supervisor {
         self.peers.lock().get(&id).cloned()
     }
 
-    /// Returns the status of all peers, by ID.
-    pub fn status(&self) -> Vec<PeerStatus> {
-        let peers: Vec<_> = self.peers.lock().values().cloned().collect();
-        peers.iter().map(|peer| peer.status()).collect()
-    }
-
-    /// Returns the Unix time of each peer that has reported one.
-    pub fn system_clocks(&self) -> Vec<Duration> {
-        self.peers.lock().values().filter_map(|peer| peer.system_clock()).collect()
-    }
-
-    /// Records the leader. A former leader drops its queued appends, because on a slow link they would
-    /// keep its followers from electing the next one.
-    pub fn set_leader(&self, leader: u64) {
-        self.shared.set_leader(leader);
-        if leader != self.shared.identity.id {
-            self.peers.lock().values().for_each(|peer| peer.outbox.drop_appends());
-        }
+    /// Returns all peers, by ID.
+    pub fn peers(&self) -> Vec<Arc<Peer>> {
+        self.peers.lock().values().cloned().collect()
     }
 
     /// Makes `members` the listed peers.
