@@ -150,12 +150,9 @@ async fn route(
     match path {
         // Needs no headers, so that an operator can call it with curl. Error responses name the
         // same IDs.
-        PROBING => return Ok(probe(shared)),
+        PROBING => return Ok(json(&Probe::new(shared))),
         // A joining member does not know the cluster yet, so it cannot send the handshake headers.
-        DISCOVERY => {
-            let report = Report::Member(view(shared).await?);
-            return Ok(json(serde_json::to_vec(&report).expect("a report is plain data").into()));
-        }
+        DISCOVERY => return Ok(json(&Report::Member(view(shared).await?))),
         JOIN => {
             check_host_and_version(request.headers())?;
             return join(shared, request.into_body()).await;
@@ -201,13 +198,12 @@ async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>,
     let body = read_body(shared, body, CALL_BYTES_MAX).await?;
     let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
     let view = view(shared).await?;
-    let response = match verify_joiner(join_request, &view, |url| async move { discover(&shared.tls, &url).await })
-        .await
-    {
+    let discover = |url| async move { discover(&shared.tls, &url).await };
+    let response = match verify_joiner(join_request, &view, discover).await {
         Ok(change) => shared.events.ask(|reply| Event::Join { change, reply }).await.ok_or(RequestError::Timeout)?,
         Err(conflict) => Err(conflict.into()),
     };
-    Ok(json(serde_json::to_vec(&response).expect("a response is plain data").into()))
+    Ok(json(&response))
 }
 
 async fn view(shared: &Shared) -> Result<ClusterView, RequestError> {
@@ -217,11 +213,7 @@ async fn view(shared: &Shared) -> Result<ClusterView, RequestError> {
 async fn call(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, CALL_BYTES_MAX).await?;
     let response = shared.events.ask(|reply| Event::Call { body, reply }).await;
-    Ok(json(response.ok_or(RequestError::Timeout)?))
-}
-
-fn probe(shared: &Shared) -> Response<ResponseBody> {
-    json(serde_json::to_vec(&Probe::new(shared)).expect("numbers and a string are JSON").into())
+    Ok(encoded_json(response.ok_or(RequestError::Timeout)?))
 }
 
 /// Reads a body of at most `bytes_max`. All bodies in memory share one limit.
@@ -247,7 +239,11 @@ fn empty(status: StatusCode) -> Response<ResponseBody> {
     response
 }
 
-fn json(body: Bytes) -> Response<ResponseBody> {
+fn json(value: &impl serde::Serialize) -> Response<ResponseBody> {
+    encoded_json(serde_json::to_vec(value).expect("a response is plain data").into())
+}
+
+fn encoded_json(body: Bytes) -> Response<ResponseBody> {
     let mut response = Response::new(Either::Left(Full::new(body)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
