@@ -50,7 +50,10 @@ pub struct Peer {
     /// Limits the calls in flight, which must not delay forwarded writes.
     pub calling: Semaphore,
     pub snapshots: Transfers,
-    pub counters: Counters,
+    // These counters are looked up once, because they change with every message.
+    pub sent_bytes: Counter,
+    pub received_bytes: Counter,
+    pub dropped_messages: Counter,
     pub log_throttles: LogThrottles,
     /// Cancelled when the peer is removed. Stops its tasks.
     pub stop: CancellationToken,
@@ -84,13 +87,6 @@ pub enum Route {
     Direct(SocketAddr),
     /// The peer dials this member.
     Reverse,
-}
-
-/// The peer's counters in the metrics, looked up once because they change with every message.
-pub struct Counters {
-    pub sent_bytes: Counter,
-    pub received_bytes: Counter,
-    pub dropped_messages: Counter,
 }
 
 /// Limits for log lines that a peer can cause at any rate.
@@ -150,11 +146,9 @@ impl Peer {
             forwarding: Semaphore::new(FORWARDED_MAX),
             calling: Semaphore::new(FORWARDED_MAX),
             snapshots: Transfers::new(id, metrics),
-            counters: Counters {
-                sent_bytes: metrics.peer_sent_bytes.get_or_create(&label).clone(),
-                received_bytes: metrics.peer_received_bytes.get_or_create(&label).clone(),
-                dropped_messages: metrics.peer_dropped_messages.get_or_create(&label).clone(),
-            },
+            sent_bytes: metrics.peer_sent_bytes.get_or_create(&label).clone(),
+            received_bytes: metrics.peer_received_bytes.get_or_create(&label).clone(),
+            dropped_messages: metrics.peer_dropped_messages.get_or_create(&label).clone(),
             log_throttles: LogThrottles::default(),
             address: Mutex::new(Address {
                 urls: urls.into(),
@@ -341,12 +335,9 @@ impl Peer {
         if boot > received.incarnation.boot {
             *received = ReceivedFrames::new(Incarnation { boot, ..received.incarnation });
         }
-        match received.window.mark(sequence) {
-            Seen::New => Ok(true),
-            // A frame below the window counts as a duplicate: raft tolerates every lost message,
-            // but not every duplicate.
-            Seen::Duplicate | Seen::TooOld => Ok(false),
-        }
+        // A frame below the window counts as a duplicate: raft tolerates every lost message, but
+        // not every duplicate.
+        Ok(received.window.mark(sequence) == Seen::New)
     }
 
     /// Records the state of the stream, and logs it if it has changed.

@@ -111,7 +111,7 @@ impl Shared {
     /// Counts dropped messages to a peer. If there are any, reports the peer as unreachable.
     pub fn record_dropped(&self, peer: &Peer, messages: usize) {
         if messages > 0 {
-            peer.counters.dropped_messages.inc_by(messages as u64);
+            peer.dropped_messages.inc_by(messages as u64);
             self.events.report_unreachable(peer.id);
         }
     }

@@ -186,7 +186,7 @@ pub async fn read_frames(
             None if decoder.is_empty() => return "the peer ended the stream".to_owned(),
             None => return format!("the peer ended the stream: {}", FrameError::Truncated),
         };
-        peer.counters.received_bytes.inc_by(chunk.len() as u64);
+        peer.received_bytes.inc_by(chunk.len() as u64);
         decoder.push(chunk);
         loop {
             let delivered = match decoder.next() {

@@ -78,7 +78,7 @@ impl Body for MessageStream {
             }
         };
         this.last_write = Instant::now();
-        this.peer.counters.sent_bytes.inc_by(bytes.len() as u64);
+        this.peer.sent_bytes.inc_by(bytes.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(bytes))))
     }
 }

@@ -86,7 +86,7 @@ async fn restarted_peer_reconnects() {
     one.send(vec![heartbeat(1, 2, 1)]);
     one.unreachable(2).await;
     let peer = one.transport.supervisor.peer(2).unwrap();
-    one.until("the dropped message", |_| peer.counters.dropped_messages.get() == 1).await;
+    one.until("the dropped message", |_| peer.dropped_messages.get() == 1).await;
     hanging_up.abort();
     let mut two = Node::start(2, 2, reopen(), &url, vec![member(1, &one_url)]);
     two.connected(1).await;
