@@ -17,13 +17,11 @@ use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
 use tokio::io::{AsyncRead, ReadBuf};
 
-const PREFACE_BYTES: usize = 24;
-const FRAME_HEAD_BYTES: usize = 9;
+use super::http2::{CONTINUATION, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
+
 const PRIORITY_BYTES: usize = 5;
 
-// Frame types and flags (RFC 9113 §6.2).
-const HEADERS: u8 = 0x1;
-const CONTINUATION: u8 = 0x9;
+// Frame flags (RFC 9113 §6.2).
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
@@ -115,31 +113,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
         }
         buffer.put_slice(&this.output.split_to(this.output.len().min(buffer.remaining())));
         Poll::Ready(Ok(()))
-    }
-}
-
-#[derive(Clone, Copy)]
-struct FrameHead {
-    length: usize,
-    kind: u8,
-    flags: u8,
-    stream_id: u32,
-}
-
-impl FrameHead {
-    fn parse(input: &[u8]) -> Option<Self> {
-        let mut head = input.get(..FRAME_HEAD_BYTES)?;
-        let length = head.get_uint(3) as usize;
-        Some(FrameHead { length, kind: head.get_u8(), flags: head.get_u8(), stream_id: head.get_u32() })
-    }
-
-    fn with_payload(self, payload: &[u8]) -> Vec<u8> {
-        let mut frame = Vec::with_capacity(FRAME_HEAD_BYTES + payload.len());
-        frame.put_uint(payload.len() as u64, 3);
-        frame.put_slice(&[self.kind, self.flags]);
-        frame.put_u32(self.stream_id);
-        frame.put_slice(payload);
-        frame
     }
 }
 

@@ -16,6 +16,7 @@ pub mod blocking;
 mod budget;
 mod connection;
 mod encrypted;
+pub mod http2;
 mod keyed_locks;
 mod limits;
 mod log_throttle;

@@ -12,18 +12,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use bytes::Buf;
+use raftkv_net::http2::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
 use raftkv_net::{Account, Charge};
 
 use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 
-// RFC 9113, §3.4 and §4.1.
-const PREFACE_BYTES: usize = 24;
-const FRAME_HEAD_BYTES: usize = 9;
+// RFC 9113, §4.1.
 const STREAM_ID_MASK: u32 = u32::MAX >> 1;
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const CONTINUATION: u8 = 9;
 
 /// Without room, a batch is still read: it may have the frames that requests need to finish.
 const BATCH_BYTES_MIN: usize = 16 << 10;
@@ -91,18 +86,16 @@ impl ReceiveBuffer {
             let (head, payload) = rest.split_at(rest.len().min(FRAME_HEAD_BYTES - self.head.len()));
             self.head.extend_from_slice(head);
             rest = payload;
-            if self.head.len() == FRAME_HEAD_BYTES {
-                self.begin_frame();
+            if let Some(head) = FrameHead::parse(&self.head) {
+                self.begin_frame(head);
             }
         }
         self.received_bytes += bytes.len() - rest.len();
         bytes.len() - rest.len()
     }
 
-    fn begin_frame(&mut self) {
-        let mut head = &self.head[..];
-        let (length, kind, _flags) = (head.get_uint(3) as usize, head.get_u8(), head.get_u8());
-        let stream = head.get_u32() & STREAM_ID_MASK;
+    fn begin_frame(&mut self, FrameHead { length, kind, stream_id, .. }: FrameHead) {
+        let stream = stream_id & STREAM_ID_MASK;
         self.head.clear();
         self.skipped_bytes = length;
         if matches!(kind, HEADERS | CONTINUATION) {
