@@ -102,27 +102,16 @@ pub enum Standalone {
     Watch,
 }
 
-/// Which arguments are keys.
+/// Which arguments are keys: the positions of the first and the last key, and the step between two.
+/// -1 is the last argument.
 #[derive(Debug, Clone, Copy)]
-pub enum KeySpec {
-    None,
-    First,
-    All,
-    /// Every other one.
-    Pairs,
-}
+pub struct KeySpec([i64; 3]);
 
 impl KeySpec {
-    /// Returns the positions of the first and the last key, and the step between two. -1 is the last
-    /// argument.
-    pub fn positions(self) -> (i64, i64, i64) {
-        match self {
-            KeySpec::None => (0, 0, 0),
-            KeySpec::First => (1, 1, 1),
-            KeySpec::All => (1, -1, 1),
-            KeySpec::Pairs => (1, -1, 2),
-        }
-    }
+    const NONE: Self = KeySpec([0, 0, 0]);
+    const FIRST: Self = KeySpec([1, 1, 1]);
+    const ALL: Self = KeySpec([1, -1, 1]);
+    const PAIRS: Self = KeySpec([1, -1, 2]);
 }
 
 type Parse = for<'a> fn(&'a [Bytes]) -> Parsed<'a>;
@@ -134,7 +123,7 @@ const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static s
     Command {
         name,
         arguments,
-        keys: KeySpec::None,
+        keys: KeySpec::NONE,
         writes: false,
         summary,
         run,
@@ -152,7 +141,7 @@ const fn write(name: &'static str, arguments: i64, keys: KeySpec, parse: Parse, 
 }
 
 const fn expire(name: &'static str, unit: TimeUnit, summary: &'static str) -> Command {
-    other(name, -3, Run::Expire(unit), summary).writing(KeySpec::First)
+    other(name, -3, Run::Expire(unit), summary).writing(KeySpec::FIRST)
 }
 
 const fn eval(name: &'static str, kind: Optimistic, writes: bool, summary: &'static str) -> Command {
@@ -161,7 +150,7 @@ const fn eval(name: &'static str, kind: Optimistic, writes: bool, summary: &'sta
 
 /// Sorted by name.
 pub const COMMANDS: &[Command] = &[
-    write("APPEND", 3, KeySpec::First, strings::append, "Appends to a value"),
+    write("APPEND", 3, KeySpec::FIRST, strings::append, "Appends to a value"),
     other("AUTH", -2, Run::Standalone(Standalone::Auth), "Logs in")
         .counts_as(Operation::Auth)
         .with(&[Public, WithoutLeader]),
@@ -169,10 +158,10 @@ pub const COMMANDS: &[Command] = &[
     // Its reply is large, so it must not accumulate in a pipeline or a transaction.
     other("COMMAND", -1, Run::Client(|_, arguments| command(arguments)), "Lists the commands"),
     other("CONFIG", -2, Run::Stateless(server::config), "Shows settings"),
-    read("DBSIZE", 1, KeySpec::None, keys::dbsize, "Counts the keys of the database").counts_as(Operation::List),
-    write("DECR", 2, KeySpec::First, |args| strings::add(&args[1], -1), "Subtracts 1 from a number"),
-    write("DECRBY", 3, KeySpec::First, strings::decrby, "Subtracts from a number"),
-    write("DEL", -2, KeySpec::All, keys::del, "Deletes keys").counts_as(Operation::Delete),
+    read("DBSIZE", 1, KeySpec::NONE, keys::dbsize, "Counts the keys of the database").counts_as(Operation::List),
+    write("DECR", 2, KeySpec::FIRST, |args| strings::add(&args[1], -1), "Subtracts 1 from a number"),
+    write("DECRBY", 3, KeySpec::FIRST, strings::decrby, "Subtracts from a number"),
+    write("DEL", -2, KeySpec::ALL, keys::del, "Deletes keys").counts_as(Operation::Delete),
     other("DISCARD", 1, Run::Client(connection::discard), "Discards the queued commands").with(&[Unqueued, Pipelined]),
     other("ECHO", 2, Run::Stateless(server::echo), "Returns the text"),
     eval("EVAL", Optimistic::Eval, true, "Runs a Lua script atomically"),
@@ -180,54 +169,54 @@ pub const COMMANDS: &[Command] = &[
     eval("EVALSHA_RO", Optimistic::EvalSha, false, "Runs a cached script that only reads"),
     eval("EVAL_RO", Optimistic::Eval, false, "Runs a Lua script that only reads"),
     other("EXEC", 1, Run::Exec, "Runs the queued commands atomically").counts_as(Operation::Txn).with(&[Unqueued]),
-    read("EXISTS", -2, KeySpec::All, keys::exists, "Counts which of the keys exist"),
+    read("EXISTS", -2, KeySpec::ALL, keys::exists, "Counts which of the keys exist"),
     expire("EXPIRE", TimeUnit::SECONDS, "Sets a TTL in seconds"),
     expire("EXPIREAT", TimeUnit::UNIX_SECONDS, "Sets an expiry in Unix time"),
-    read("EXPIRETIME", 2, KeySpec::First, |args| keys::expire_time(args, 1000), "Returns a key's expiry in Unix time"),
-    write("FLUSHALL", -1, KeySpec::None, keys::flush, "Deletes all keys")
+    read("EXPIRETIME", 2, KeySpec::FIRST, |args| keys::expire_time(args, 1000), "Returns a key's expiry in Unix time"),
+    write("FLUSHALL", -1, KeySpec::NONE, keys::flush, "Deletes all keys")
         .counts_as(Operation::Delete)
         .with(&[FlushesAll]),
-    write("FLUSHDB", -1, KeySpec::None, keys::flush, "Deletes the keys of the database")
+    write("FLUSHDB", -1, KeySpec::NONE, keys::flush, "Deletes the keys of the database")
         .counts_as(Operation::Delete)
         .with(&[FlushesDatabase]),
-    read("GET", 2, KeySpec::First, strings::get, "Returns a value"),
-    write("GETDEL", 2, KeySpec::First, strings::getdel, "Returns a value and deletes the key")
+    read("GET", 2, KeySpec::FIRST, strings::get, "Returns a value"),
+    write("GETDEL", 2, KeySpec::FIRST, strings::getdel, "Returns a value and deletes the key")
         .counts_as(Operation::Delete),
-    write("GETEX", -2, KeySpec::First, strings::getex, "Returns a value and sets its expiry"),
-    read("GETRANGE", 4, KeySpec::First, strings::getrange, "Returns a part of a value"),
-    write("GETSET", 3, KeySpec::First, strings::getset, "Sets a key and returns its previous value"),
+    write("GETEX", -2, KeySpec::FIRST, strings::getex, "Returns a value and sets its expiry"),
+    read("GETRANGE", 4, KeySpec::FIRST, strings::getrange, "Returns a part of a value"),
+    write("GETSET", 3, KeySpec::FIRST, strings::getset, "Sets a key and returns its previous value"),
     other("HELLO", -1, Run::Standalone(Standalone::Hello), "Selects the protocol version, and logs in")
         .counts_as(Operation::Auth)
         .with(&[Public, WithoutLeader]),
-    write("INCR", 2, KeySpec::First, |args| strings::add(&args[1], 1), "Adds 1 to a number"),
-    write("INCRBY", 3, KeySpec::First, strings::incrby, "Adds to a number"),
+    write("INCR", 2, KeySpec::FIRST, |args| strings::add(&args[1], 1), "Adds 1 to a number"),
+    write("INCRBY", 3, KeySpec::FIRST, strings::incrby, "Adds to a number"),
     other("INCRBYFLOAT", 3, Run::Optimistic(Optimistic::IncrByFloat), "Adds to a floating-point number")
-        .writing(KeySpec::First),
+        .writing(KeySpec::FIRST),
     other("INFO", -1, Run::Standalone(Standalone::Info), "Returns server information")
         .counts_as(Operation::Status)
         .with(&[WithoutLeader]),
-    read("KEYS", 2, KeySpec::None, keys::keys, "Lists the keys that match a pattern").counts_as(Operation::List),
-    read("MGET", -2, KeySpec::All, strings::mget, "Returns several values"),
-    write("MSET", -3, KeySpec::Pairs, strings::mset, "Sets several keys"),
-    write("MSETNX", -3, KeySpec::Pairs, strings::msetnx, "Sets several keys if none of them exists"),
+    read("KEYS", 2, KeySpec::NONE, keys::keys, "Lists the keys that match a pattern").counts_as(Operation::List),
+    read("MGET", -2, KeySpec::ALL, strings::mget, "Returns several values"),
+    write("MSET", -3, KeySpec::PAIRS, strings::mset, "Sets several keys"),
+    write("MSETNX", -3, KeySpec::PAIRS, strings::msetnx, "Sets several keys if none of them exists"),
     other("MULTI", 1, Run::Client(connection::multi), "Begins a transaction").with(&[Unqueued, Pipelined]),
-    write("PERSIST", 2, KeySpec::First, keys::persist, "Removes a key's expiry"),
+    write("PERSIST", 2, KeySpec::FIRST, keys::persist, "Removes a key's expiry"),
     expire("PEXPIRE", TimeUnit::MILLIS, "Sets a TTL in milliseconds"),
     expire("PEXPIREAT", TimeUnit::UNIX_MILLIS, "Sets an expiry in Unix ms"),
-    read("PEXPIRETIME", 2, KeySpec::First, |args| keys::expire_time(args, 1), "Returns a key's expiry in Unix ms"),
+    read("PEXPIRETIME", 2, KeySpec::FIRST, |args| keys::expire_time(args, 1), "Returns a key's expiry in Unix ms"),
     other("PING", -1, Run::Stateless(server::ping), "Returns PONG, or the text")
         .counts_as(Operation::Status)
         .with(&[Pongs]),
-    write("PSETEX", 4, KeySpec::First, |args| strings::setex(args, TimeUnit::MILLIS), "Sets a key with a TTL in ms"),
+    write("PSETEX", 4, KeySpec::FIRST, |args| strings::setex(args, TimeUnit::MILLIS), "Sets a key with a TTL in ms"),
     other("PSUBSCRIBE", -2, Run::Client(failover::psubscribe), "Subscribes to Sentinel's channels by pattern")
         .with(&[Subscriber]),
-    read("PTTL", 2, KeySpec::First, |args| keys::ttl(args, 1), "Returns a key's TTL, in milliseconds"),
+    read("PTTL", 2, KeySpec::FIRST, |args| keys::ttl(args, 1), "Returns a key's TTL, in milliseconds"),
     other("PUNSUBSCRIBE", -1, Run::Client(failover::punsubscribe), "Unsubscribes from patterns").with(&[Subscriber]),
     other("QUIT", 1, Run::Client(connection::quit), "Closes the connection").with(ALWAYS_ALLOWED),
     other("RANDOMKEY", 1, Run::Standalone(Standalone::RandomKey), "Returns a random key").counts_as(Operation::List),
-    other("RENAME", 3, Run::Optimistic(Optimistic::Rename), "Renames a key").writing(KeySpec::All),
+    other("RENAME", 3, Run::Optimistic(Optimistic::Rename), "Renames a key").writing(KeySpec::ALL),
     other("RENAMENX", 3, Run::Optimistic(Optimistic::RenameNx), "Renames a key if the new name is free")
-        .writing(KeySpec::All),
+        .writing(KeySpec::ALL),
     other("RESET", 1, Run::Client(connection::reset), "Resets the connection").with(ALWAYS_ALLOWED),
     other("ROLE", 1, Run::Standalone(Standalone::Role), "Returns master if the member has a leader")
         .counts_as(Operation::Status),
@@ -237,20 +226,20 @@ pub const COMMANDS: &[Command] = &[
     other("SENTINEL", -2, Run::Standalone(Standalone::Sentinel), "Names the leader and the other members")
         .counts_as(Operation::Status)
         .with(&[WithoutLeader]),
-    write("SET", -3, KeySpec::First, strings::set, "Sets a key"),
-    write("SETEX", 4, KeySpec::First, |args| strings::setex(args, TimeUnit::SECONDS), "Sets a key with a TTL"),
-    write("SETNX", 3, KeySpec::First, strings::setnx, "Sets a key if it does not exist"),
-    read("STRLEN", 2, KeySpec::First, strings::strlen, "Returns the length of a value"),
+    write("SET", -3, KeySpec::FIRST, strings::set, "Sets a key"),
+    write("SETEX", 4, KeySpec::FIRST, |args| strings::setex(args, TimeUnit::SECONDS), "Sets a key with a TTL"),
+    write("SETNX", 3, KeySpec::FIRST, strings::setnx, "Sets a key if it does not exist"),
+    read("STRLEN", 2, KeySpec::FIRST, strings::strlen, "Returns the length of a value"),
     other("SUBSCRIBE", -2, Run::Client(failover::subscribe), "Subscribes to Sentinel's channels").with(&[Subscriber]),
     other("TIME", 1, Run::Keys(keys::time), "Returns the Unix time of the cluster").with(&[ShowsTime]),
-    read("TTL", 2, KeySpec::First, |args| keys::ttl(args, 1000), "Returns a key's TTL, in seconds"),
-    read("TYPE", 2, KeySpec::First, keys::kind, "Returns string, the only type, or none"),
-    write("UNLINK", -2, KeySpec::All, keys::del, "Deletes keys").counts_as(Operation::Delete),
+    read("TTL", 2, KeySpec::FIRST, |args| keys::ttl(args, 1000), "Returns a key's TTL, in seconds"),
+    read("TYPE", 2, KeySpec::FIRST, keys::kind, "Returns string, the only type, or none"),
+    write("UNLINK", -2, KeySpec::ALL, keys::del, "Deletes keys").counts_as(Operation::Delete),
     other("UNSUBSCRIBE", -1, Run::Client(failover::unsubscribe), "Unsubscribes from channels").with(&[Subscriber]),
     other("UNWATCH", 1, Run::Client(connection::unwatch), "Forgets the watched keys").with(&[Pipelined]),
     other("WAIT", 3, Run::Wait, "Returns how many other members have the last write, at least"),
     other("WATCH", -2, Run::Standalone(Standalone::Watch), "Aborts the next EXEC if one of these keys changes")
-        .with_keys(KeySpec::All)
+        .with_keys(KeySpec::ALL)
         .with(&[Unqueued]),
 ];
 
@@ -404,11 +393,10 @@ fn command(arguments: &[Bytes]) -> Frame {
 /// Returns the details of a command in the order of Redis 7: name, arguments, flags, positions of the
 /// keys, and four lists that are empty here.
 fn detail(command: &Command) -> Frame {
-    let (first, last, step) = command.keys.positions();
     let flag = Frame::Simple(if command.writes { "write" } else { "readonly" });
     let mut detail =
         vec![Frame::text(command.name.to_lowercase()), Frame::Integer(command.arguments), Frame::Array(vec![flag])];
-    detail.extend([first, last, step].map(Frame::Integer));
+    detail.extend(command.keys.0.map(Frame::Integer));
     detail.extend((0..4).map(|_| Frame::Array(Vec::new())));
     Frame::Array(detail)
 }
