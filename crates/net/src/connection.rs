@@ -28,7 +28,6 @@ const PAUSE_INTERVAL: Duration = Duration::from_millis(50);
 /// A connection whose writes time out if the peer stops reading.
 ///
 /// With TLS, written bytes may stay in a buffer until the connection is flushed.
-#[derive(Debug)]
 pub struct Connection {
     stream: Stream,
     /// What [`Connection::read_ahead`] has read.

@@ -1,10 +1,10 @@
 //! A TLS stream over a socket.
 
 use std::io::{self, IoSlice};
+use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
 use raftkv_tls::{MemberCredentials, Port, ROOT, Remote, annotate};
@@ -132,12 +132,6 @@ impl Encrypted {
             Trust::Lost => Err(io::Error::other("the CA of the remote certificate is no longer trusted")),
             _ => Ok(Pin::new(&mut self.stream)),
         }
-    }
-}
-
-impl fmt::Debug for Encrypted {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Encrypted").field("socket", self.socket()).finish_non_exhaustive()
     }
 }
 

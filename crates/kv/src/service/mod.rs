@@ -36,6 +36,7 @@ mod ticks;
 mod watch;
 mod writes;
 
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -132,7 +133,7 @@ pub struct Hashes {
 /// The key-value service of one member. [`Service::session`] returns the operations of a caller.
 ///
 /// Clones share the same member.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Service {
     id: u64,
     log: Handle<Store>,
@@ -151,6 +152,12 @@ pub struct Service {
     large_write_bytes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
     scheduler: Arc<script::Scheduler>,
+}
+
+impl fmt::Debug for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Service").field("id", &self.id).finish_non_exhaustive()
+    }
 }
 
 impl Service {

@@ -5,7 +5,7 @@
 //! its password when an operator enables it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::{self, Write};
+use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,12 +50,6 @@ pub(crate) struct Logins {
     tokens: Mutex<BTreeMap<TokenHash, Arc<Login>>>,
     /// Wakes the idle streams when a login may have ended.
     revoked: Notify,
-}
-
-impl fmt::Debug for Logins {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Logins")
-    }
 }
 
 impl Logins {

@@ -10,7 +10,6 @@ pub(super) mod context;
 mod queue;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -93,12 +92,6 @@ impl Default for Scheduler {
         let [fast_threads, slow_threads] =
             [FAST_THREADS_MAX, SLOW_THREADS_MAX].map(|max| Arc::new(Semaphore::new(max)));
         Scheduler { arrivals: Mutex::default(), fast_threads, slow_threads }
-    }
-}
-
-impl fmt::Debug for Scheduler {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Scheduler").finish_non_exhaustive()
     }
 }
 
