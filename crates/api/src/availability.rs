@@ -50,7 +50,7 @@ impl Period {
 pub struct Availability {
     period: watch::Sender<Period>,
     /// Cancelled when the member has caught up for the first time.
-    caught_up_once: CancellationToken,
+    pub(crate) caught_up_once: CancellationToken,
 }
 
 impl Availability {
@@ -62,15 +62,7 @@ impl Availability {
         availability
     }
 
-    /// Returns the availability of a member that never loses its cluster.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn always() -> Arc<Self> {
-        let availability = Availability::new();
-        availability.caught_up_once.cancel();
-        availability
-    }
-
-    fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         // Requests wait for the first election as for any other.
         let period = watch::Sender::new(Period { is_available: true, ended: CancellationToken::new() });
         Arc::new(Availability { period, caught_up_once: CancellationToken::new() })

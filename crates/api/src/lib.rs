@@ -9,6 +9,9 @@
 
 mod availability;
 pub mod metrics;
+#[cfg(any(test, feature = "testing"))]
+#[path = "../testing/constructors.rs"]
+mod testing;
 
 use std::io;
 use std::sync::{Arc, OnceLock};

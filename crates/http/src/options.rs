@@ -9,9 +9,3 @@ pub struct Options {
     /// Returns the field `backup` of `/status`, which is `null` without scheduled backups.
     pub backup_status: Box<dyn Fn() -> serde_json::Value + Send + Sync>,
 }
-
-impl Default for Options {
-    fn default() -> Self {
-        Options { origins: OriginPolicy::default(), backup_status: Box::new(|| serde_json::Value::Null) }
-    }
-}

@@ -101,3 +101,9 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let bodies = ["http://a:1", "http://[0:0::1]:80+http://B:2", "http://a:1+http://a:1", &many.join("+"), &long];
     [targets.map(Vec::from).into(), bodies.map(Vec::from).into()]
 }
+
+impl Default for crate::Options {
+    fn default() -> Self {
+        Self { origins: Default::default(), backup_status: Box::new(|| serde_json::Value::Null) }
+    }
+}

@@ -13,7 +13,7 @@ use crate::state_machine::Store;
 use crate::store::{Results, State};
 use raftkv_net::Budget;
 
-use crate::{Caller, Leadership, Service, Session};
+use crate::{Caller, Leadership, Membership, Service, Session};
 
 /// Returns a caller with a memory budget of its own.
 pub fn caller() -> Caller {
@@ -98,5 +98,19 @@ impl Member {
         let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
         let commit = Commit::Apply { index, term: 1, writes, replies: vec![reply] };
         self.applier.apply([commit]).expect("the command is valid");
+    }
+}
+
+impl Service {
+    /// Returns a copy of the local state.
+    pub fn state(&self) -> State {
+        self.log.read_stale(|store| store.state.clone())
+    }
+}
+
+impl<'a> Session<'a> {
+    /// Like [`Session::membership`], without the read barrier, so that a change can arrive at any time.
+    pub fn membership_unchecked(self) -> Membership<'a> {
+        Membership(self)
     }
 }

@@ -154,12 +154,6 @@ fn to_text_format(registry: &Registry) -> String {
     text
 }
 
-impl Default for Metrics {
-    fn default() -> Self {
-        Metrics::new(Registry::default())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use raftkv_log::metrics::Peer;

@@ -71,12 +71,6 @@ impl Service {
     pub(super) fn backup_bytes_max(&self) -> u64 {
         self.quota_bytes() / 2
     }
-
-    /// Returns a copy of the local state.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn state(&self) -> State {
-        self.log.read_stale(|store| store.state.clone())
-    }
 }
 
 impl Backup {

@@ -79,17 +79,11 @@ impl<'a> Session<'a> {
         self.authorize(Requirement::Root).await?;
         Ok(Membership(self))
     }
-
-    /// Like [`Session::membership`], without the read barrier, so that a change can arrive at any time.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn membership_unchecked(self) -> Membership<'a> {
-        Membership(self)
-    }
 }
 
 /// A session that may change the members.
 #[derive(Debug, Clone, Copy)]
-pub struct Membership<'a>(Session<'a>);
+pub struct Membership<'a>(pub(crate) Session<'a>);
 
 impl Membership<'_> {
     /// Changes the membership or the leader. Returns the ID of the affected member.

@@ -136,7 +136,7 @@ pub struct Hashes {
 #[derive(Clone)]
 pub struct Service {
     id: u64,
-    log: Handle<Store>,
+    pub(crate) log: Handle<Store>,
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,

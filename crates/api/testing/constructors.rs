@@ -1,0 +1,23 @@
+//! Constructors for the tests of the front ends.
+
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
+
+use crate::Availability;
+use crate::metrics::Metrics;
+
+impl Availability {
+    /// Returns the availability of a member that never loses its cluster.
+    pub fn always() -> Arc<Self> {
+        let availability = Availability::new();
+        availability.caught_up_once.cancel();
+        availability
+    }
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        Metrics::new(Registry::default())
+    }
+}
