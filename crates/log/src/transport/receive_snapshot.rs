@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::Incoming;
@@ -132,14 +133,9 @@ async fn send_block(blocks: &mpsc::Sender<Bytes>, block: BytesMut) -> Result<boo
 
 /// Returns the next bytes of a body, or `None` at its end.
 async fn read_chunk(body: &mut Incoming) -> Result<Option<Bytes>, RequestError> {
-    let timed_out = |_| RequestError::Malformed("timed out reading the body");
-    while let Some(part) = timeout(STALL_TIMEOUT, body.frame()).await.map_err(timed_out)? {
-        let part = part.map_err(|_| RequestError::Malformed("the body is incomplete"))?;
-        if let Ok(bytes) = part.into_data() {
-            return Ok(Some(bytes));
-        }
-    }
-    Ok(None)
+    let chunk = timeout(STALL_TIMEOUT, body.into_data_stream().try_next()).await;
+    let chunk = chunk.map_err(|_| RequestError::Malformed("timed out reading the body"))?;
+    chunk.map_err(|_| RequestError::Malformed("the body is incomplete"))
 }
 
 /// Writes all blocks. The file may be incomplete when the channel closes.

@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::future::{Fuse, FutureExt};
 use http_body_util::BodyExt;
 use hyper::body::Body;
@@ -156,9 +157,10 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
 pub async fn read_frames(
     shared: &Shared,
     peer: &Peer,
-    mut body: impl Body<Data = Bytes, Error: Display> + Unpin,
+    body: impl Body<Data = Bytes, Error: Display> + Unpin,
     mut connection: Pin<&mut Fuse<impl Future>>,
 ) -> String {
+    let mut chunks = body.into_data_stream();
     let mut decoder = Decoder::default();
     let mut last_read = Instant::now();
     let mut last_event = last_read;
@@ -166,7 +168,7 @@ pub async fn read_frames(
     loop {
         let part = tokio::select! {
             biased;
-            part = body.frame() => part,
+            part = chunks.next() => part,
             // The body still contains what the connection read before it ended.
             _ = &mut connection => continue,
             () = &mut deadline => {
@@ -178,10 +180,7 @@ pub async fn read_frames(
             }
         };
         let chunk = match part {
-            Some(Ok(part)) => match part.into_data() {
-                Ok(chunk) => chunk,
-                Err(_trailers) => continue,
-            },
+            Some(Ok(chunk)) => chunk,
             Some(Err(error)) => return format!("the stream broke: {error}"),
             None if decoder.is_empty() => return "the peer ended the stream".to_owned(),
             None => return format!("the peer ended the stream: {}", FrameError::Truncated),
