@@ -98,10 +98,7 @@ pub async fn serve<P: Protocol>(
                     warn!(%error, "cannot accept connections; retrying");
                     accepting = false;
                 }
-                tokio::select! {
-                    () = shutdown.cancelled() => break,
-                    () = sleep(ACCEPT_PAUSE) => {}
-                }
+                shutdown.run_until_cancelled(sleep(ACCEPT_PAUSE)).await;
             }
         }
     }

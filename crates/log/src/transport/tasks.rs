@@ -30,11 +30,7 @@ impl Tasks {
 
     /// Runs a task until it ends or `stop` is cancelled. `stop` must be a child of [`Tasks::stop`].
     pub fn spawn_until(&self, stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = stop.clone();
-        self.spawn_stopping(async move {
-            // `None` means cancelled. A task has no result either way.
-            stop.run_until_cancelled(task).await;
-        });
+        self.tracker.spawn_on(stop.clone().run_until_cancelled_owned(task), &self.runtime);
     }
 
     /// Runs blocking work on a thread of its own.
