@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::range::Range;
 
 /// A request before it is sent. It lacks `Debug`, because its body may hold a password.
+#[derive(Default)]
 pub(crate) struct Request {
     pub method: Method,
     pub target: String,
@@ -58,16 +59,8 @@ impl Response {
 impl Request {
     pub fn new(method: Method, path: &str) -> Self {
         let writes = method != Method::GET;
-        let (headers, body) = (HeaderMap::new(), Bytes::new());
-        Request {
-            method,
-            target: path.to_owned(),
-            headers,
-            body,
-            writes,
-            has_idempotency_key: writes,
-            needs_leader: true,
-        }
+        let target = path.to_owned();
+        Request { method, target, writes, has_idempotency_key: writes, needs_leader: true, ..Request::default() }
     }
 
     pub fn key(method: Method, key: &[u8]) -> Self {
