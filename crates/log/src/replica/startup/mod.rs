@@ -43,8 +43,7 @@ const LISTEN_PERIOD: Duration = Duration::from_secs(3);
 /// Former peers that a member tracks. Any one of them is enough to block a bootstrap.
 const FORMER_PEERS_MAX: usize = 64;
 
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
-const RETRY_DELAY_MAX: Duration = Duration::from_millis(250);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A member that is ready to run raft.
@@ -385,11 +384,7 @@ struct Retry {
 
 impl Retry {
     fn new() -> Self {
-        Retry {
-            backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
-            reason: String::new(),
-            logged_at: Instant::now(),
-        }
+        Retry { backoff: BACKOFF, reason: String::new(), logged_at: Instant::now() }
     }
 
     async fn after(&mut self, reason: String) {

@@ -5,9 +5,8 @@ use std::time::Duration;
 use raftkv_net::Backoff;
 use tokio::time::{Instant, sleep};
 
-/// The first delay. It doubles with each attempt.
-const DELAY_MIN: Duration = Duration::from_millis(20);
-const DELAY_MAX: Duration = Duration::from_secs(1);
+/// The delay doubles with each attempt.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// The rate limit. It also applies after [`Reconnect::reset`].
 const ATTEMPTS_PER_SECOND_MAX: f64 = 5.0;
 
@@ -21,11 +20,7 @@ pub struct Reconnect {
 
 impl Reconnect {
     pub fn new() -> Self {
-        Reconnect {
-            backoff: Backoff::new(DELAY_MIN, DELAY_MAX),
-            tokens: ATTEMPTS_PER_SECOND_MAX,
-            refilled: Instant::now(),
-        }
+        Reconnect { backoff: BACKOFF, tokens: ATTEMPTS_PER_SECOND_MAX, refilled: Instant::now() }
     }
 
     /// Waits until the rate limit allows an attempt.
@@ -80,12 +75,12 @@ mod tests {
         let mut reconnect = Reconnect::new();
         let start = Instant::now();
         reconnect.wait().await;
-        assert!(start.elapsed() <= DELAY_MIN + Duration::from_millis(1));
+        assert!(start.elapsed() <= Duration::from_millis(21));
         for _ in 0..10 {
             reconnect.wait().await;
         }
         let last = Instant::now();
         reconnect.wait().await;
-        assert!(last.elapsed() >= DELAY_MAX / 2 && last.elapsed() <= DELAY_MAX + Duration::from_millis(1));
+        assert!((Duration::from_millis(500)..=Duration::from_millis(1001)).contains(&last.elapsed()));
     }
 }
