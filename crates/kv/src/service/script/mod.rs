@@ -31,14 +31,8 @@ pub(super) struct Scheduler {
     /// The jobs that each queue has not seen yet. A task serves each queue, and removes it from
     /// here once it is empty.
     arrivals: Mutex<BTreeMap<QueueId, Vec<Job>>>,
-    fast_threads: Arc<Semaphore>,
-    slow_threads: Arc<Semaphore>,
-}
-
-impl Scheduler {
-    fn threads(&self, lane: Lane) -> Arc<Semaphore> {
-        if lane == Lane::Fast { self.fast_threads.clone() } else { self.slow_threads.clone() }
-    }
+    /// The threads of each [`Lane`].
+    threads: [Arc<Semaphore>; 2],
 }
 
 impl Session<'_> {
@@ -89,9 +83,8 @@ impl Session<'_> {
 
 impl Default for Scheduler {
     fn default() -> Self {
-        let [fast_threads, slow_threads] =
-            [FAST_THREADS_MAX, SLOW_THREADS_MAX].map(|max| Arc::new(Semaphore::new(max)));
-        Scheduler { arrivals: Mutex::default(), fast_threads, slow_threads }
+        let threads = [FAST_THREADS_MAX, SLOW_THREADS_MAX].map(|max| Arc::new(Semaphore::new(max)));
+        Scheduler { arrivals: Mutex::default(), threads }
     }
 }
 

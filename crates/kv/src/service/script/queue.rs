@@ -141,7 +141,7 @@ impl Queue {
                 return Vec::new();
             }
         };
-        let threads = self.service.scheduler.threads(self.id.lane);
+        let threads = self.service.scheduler.threads[self.id.lane as usize].clone();
         let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Vec::new() };
         let service = self.service.clone();
         let started = Instant::now();
