@@ -87,10 +87,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         self.or_stalled(written, cx)
     }
 
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
     /// TCP has nothing to flush.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))

@@ -91,7 +91,8 @@ impl Sender {
     /// Parses the sender's profile and returns its process.
     pub fn process(&self) -> Result<Process, RequestError> {
         let Incarnation { directory_id, boot } = self.incarnation;
-        Ok(Process { directory_id, boot, profile: parse_profile(&self.profile)? })
+        let profile = serde_json::from_slice(self.profile.as_bytes());
+        Ok(Process { directory_id, boot, profile: profile.map_err(|_| RequestError::Malformed("X-Raft-Profile"))? })
     }
 }
 
@@ -322,10 +323,6 @@ fn format_profile(profile: &Profile) -> HeaderValue {
     // JSON escapes all other characters that are invalid in a header.
     json.retain(|byte| *byte != 0x7f);
     HeaderValue::try_from(json).expect("the control characters are escaped")
-}
-
-fn parse_profile(header: &HeaderValue) -> Result<Profile, RequestError> {
-    serde_json::from_slice(header.as_bytes()).map_err(|_| RequestError::Malformed("X-Raft-Profile"))
 }
 
 fn format_urls(urls: &[PeerUrl]) -> HeaderValue {

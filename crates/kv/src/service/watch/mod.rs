@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use raftkv_net::blocking;
 use raftkv_net::rare_paths::{Threshold, mark_reached};
 use raftkv_net::{Account, Charge};
@@ -152,17 +152,13 @@ impl Watchers {
 
     /// Returns the number of current watchers.
     pub fn count(&self) -> usize {
-        self.lock().watchers.len()
+        self.interests.lock().watchers.len()
     }
 
     /// Makes each watcher check whether it is still permitted.
     pub(super) fn wake_all(&self) {
-        let interests = self.lock();
+        let interests = self.interests.lock();
         interests.watchers.values().for_each(|(_, signal)| signal.wake(interests.position.revision));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Interests> {
-        self.interests.lock()
     }
 }
 
@@ -255,7 +251,7 @@ pub async fn dispatch(log: &Handle<Store>, watchers: &Watchers) {
 /// Dispatches some changes. Returns whether more are left.
 fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     let from = {
-        let interests = watchers.lock();
+        let interests = watchers.interests.lock();
         if interests.watchers.is_empty() {
             return false;
         }
@@ -273,7 +269,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
         });
         (scan, state.compacted(), state.auth().version())
     });
-    let mut interests = watchers.lock();
+    let mut interests = watchers.interests.lock();
     let has_auth_changed = interests.auth_version != auth_version;
     interests.auth_version = auth_version;
     if has_auth_changed || scan == Scan::Gap {
@@ -354,7 +350,7 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
             continue;
         }
         checked_revision = newest;
-        let interests = watchers.lock();
+        let interests = watchers.interests.lock();
         let slowest = interests.slowest(|revision| revision >= oldest || backlog.find(revision).is_some());
         let dispatched = interests.position.revision;
         let mut needed = None;
@@ -416,7 +412,7 @@ struct Gap {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.watchers.lock().remove(self.id);
+        self.watchers.interests.lock().remove(self.id);
     }
 }
 
@@ -438,7 +434,7 @@ impl Watcher {
         let reading = AtomicU64::new(next.revision);
         let signal = Arc::new(Signal { revision, waker, reading, account: account.clone() });
         let id = {
-            let mut interests = watchers.lock();
+            let mut interests = watchers.interests.lock();
             backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
             interests.add(&keys, newest, signal.clone())
         };
@@ -575,7 +571,7 @@ impl Watcher {
     /// fail after a compaction, although it has missed no event.
     fn skip_unrelated_changes(&mut self) {
         if self.is_caught_up {
-            let interests = self.watchers.lock();
+            let interests = self.watchers.interests.lock();
             let signaled = self.signal.revision.swap(0, Ordering::AcqRel);
             let next = if signaled == 0 { interests.position } else { WatchPosition::start_of(signaled) };
             self.next = self.next.max(next);

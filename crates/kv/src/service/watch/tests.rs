@@ -108,7 +108,7 @@ async fn change_wakes_watchers_of_its_key_only() {
     }
     assert!(others.iter().all(|watcher| watcher.signal.revision.load(Ordering::Relaxed) == 0));
     drop(others);
-    let interests = store.watchers.lock();
+    let interests = store.watchers.interests.lock();
     assert!(interests.keys.is_empty() && interests.prefixes.is_empty());
 }
 
@@ -133,7 +133,7 @@ async fn change_is_not_lost_as_watcher_begins_to_wait() {
     for revision in 2..1000 {
         let mut watcher = store.watch(KeyRange::One(text("a")));
         let waiting = {
-            let mut interests = store.watchers.lock();
+            let mut interests = store.watchers.interests.lock();
             let waiting = tokio::spawn(async move {
                 watcher.changed().await;
                 watcher.position().revision
