@@ -9,7 +9,7 @@ use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::Incoming;
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::events::Event;
@@ -71,7 +71,11 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
     // connection breaks, so the rest runs in a task of its own.
     let (reply, finished) = oneshot::channel();
     let owned = shared.clone();
-    shared.tasks.spawn(async move { channel::respond(reply, finish_file(&owned, sink, message, meter, permit).await) });
+    shared.tasks.spawn(async move {
+        let finished = finish_file(&owned, sink, message).await;
+        drop((meter, permit));
+        channel::respond(reply, finished);
+    });
     finished.await.unwrap_or(Err(RequestError::Busy))
 }
 
@@ -150,13 +154,7 @@ fn write_file(files: &dyn SnapshotFiles, mut blocks: mpsc::Receiver<Bytes>) -> i
 }
 
 /// Verifies the file, makes it durable and sends the message to the node.
-async fn finish_file(
-    shared: &Shared,
-    sink: Sink,
-    message: Message,
-    _meter: Arc<Meter>,
-    _permit: OwnedSemaphorePermit,
-) -> Result<(), RequestError> {
+async fn finish_file(shared: &Shared, sink: Sink, message: Message) -> Result<(), RequestError> {
     let finished = shared.tasks.spawn_blocking(move || sink.finish()).await.map_err(io::Error::other).flatten();
     let LogPosition { index, term } = finished.map_err(|error| store_error(&error))?;
     let metadata = message.get_snapshot().get_metadata();
