@@ -35,6 +35,17 @@ impl From<Error> for ScriptError {
     }
 }
 
+/// Why a library function has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum Stop<M> {
+    /// An error that the script can catch.
+    #[error("{0}")]
+    Invalid(M),
+    /// The script has reached a limit.
+    #[error(transparent)]
+    Limit(#[from] Error),
+}
+
 /// Replaces line breaks, which would end a RESP error or status early.
 pub fn one_line(text: &str) -> String {
     text.replace(['\r', '\n'], " ")

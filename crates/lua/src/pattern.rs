@@ -30,7 +30,7 @@ pub fn search(
     let mut values = match found {
         Ok(Some((start, end))) => (start + 1, end).into_lua_multi(lua)?,
         Ok(None) => return Value::Nil.into_lua_multi(lua),
-        Err(Stop::Malformed(message)) => return (false, message).into_lua_multi(lua),
+        Err(Stop::Invalid(message)) => return (false, message).into_lua_multi(lua),
         Err(Stop::Limit(error)) => return Err(error),
     };
     for capture in matcher.captures {
@@ -43,10 +43,7 @@ pub fn search(
     Ok(values)
 }
 
-enum Stop {
-    Malformed(&'static str),
-    Limit(mlua::Error),
-}
+type Stop = crate::limits::Stop<&'static str>;
 
 #[derive(Clone, Copy)]
 enum Capture {
@@ -80,7 +77,7 @@ impl Matcher<'_> {
     /// Matches all of `pattern` at the offset `at`.
     fn sequence(&mut self, mut pattern: &[u8], mut at: usize, depth: usize) -> Outcome {
         if depth > DEPTH_MAX {
-            return Err(Stop::Malformed("pattern too complex"));
+            return Err(Stop::Invalid("pattern too complex"));
         }
         loop {
             self.spend(1)?;
@@ -91,14 +88,14 @@ impl Matcher<'_> {
                 [b'(', rest @ ..] => return self.open(Capture::Open(at), rest, at, depth + 1),
                 [b')', rest @ ..] => return self.close(rest, at, depth + 1),
                 [b'%', b'b', open, close, rest @ ..] => (self.balanced(*open, *close, at)?, rest),
-                [b'%', b'b', ..] => return Err(Stop::Malformed("unbalanced pattern")),
+                [b'%', b'b', ..] => return Err(Stop::Invalid("unbalanced pattern")),
                 [b'%', b'f', b'[', ..] => {
                     let (set, rest) = self.split_class(&pattern[2..])?;
                     let before = at.checked_sub(1).map_or(0, |index| self.subject[index]);
                     let after = self.subject.get(at).copied().unwrap_or(0);
                     ((!in_class(set, before) && in_class(set, after)).then_some(at), rest)
                 }
-                [b'%', b'f', ..] => return Err(Stop::Malformed("missing '[' after '%f' in pattern")),
+                [b'%', b'f', ..] => return Err(Stop::Invalid("missing '[' after '%f' in pattern")),
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.back_reference(*digit, at)?, rest),
                 _ => match self.split_class(pattern)? {
                     (class, [quantifier @ (b'*' | b'+' | b'?' | b'-'), rest @ ..]) => {
@@ -136,7 +133,7 @@ impl Matcher<'_> {
 
     fn open(&mut self, capture: Capture, rest: &[u8], at: usize, depth: usize) -> Outcome {
         if self.captures.len() == CAPTURES_MAX {
-            return Err(Stop::Malformed("too many captures"));
+            return Err(Stop::Invalid("too many captures"));
         }
         self.captures.push(capture);
         let found = self.sequence(rest, at, depth)?;
@@ -151,7 +148,7 @@ impl Matcher<'_> {
             Capture::Open(start) => Some((index, *start)),
             _ => None,
         });
-        let (index, start) = innermost.ok_or(Stop::Malformed("invalid pattern capture"))?;
+        let (index, start) = innermost.ok_or(Stop::Invalid("invalid pattern capture"))?;
         self.captures[index] = Capture::Closed(start, at);
         let found = self.sequence(rest, at, depth)?;
         if found.is_none() {
@@ -180,20 +177,20 @@ impl Matcher<'_> {
                 Ok(self.subject[at..].starts_with(&self.subject[start..end]).then_some(at + end - start))
             }
             Some(Capture::Position(_)) => Ok(None),
-            _ => Err(Stop::Malformed("invalid capture index")),
+            _ => Err(Stop::Invalid("invalid capture index")),
         }
     }
 
     /// Splits a pattern that is not empty after its first character class.
     fn split_class<'p>(&mut self, pattern: &'p [u8]) -> Result<(&'p [u8], &'p [u8]), Stop> {
         let length = match pattern {
-            [b'%'] => return Err(Stop::Malformed("malformed pattern (ends with '%')")),
+            [b'%'] => return Err(Stop::Invalid("malformed pattern (ends with '%')")),
             [b'%', ..] => 2,
             [b'[', ..] => {
                 // The first member of a set can be `]`.
                 let mut end = if pattern.get(1) == Some(&b'^') { 2 } else { 1 };
                 loop {
-                    let byte = pattern.get(end).ok_or(Stop::Malformed("malformed pattern (missing ']')"))?;
+                    let byte = pattern.get(end).ok_or(Stop::Invalid("malformed pattern (missing ']')"))?;
                     end += if *byte == b'%' { 2 } else { 1 };
                     if pattern.get(end) == Some(&b']') {
                         break end + 1;
@@ -215,7 +212,7 @@ impl Matcher<'_> {
         self.steps += steps;
         if self.steps >= STEPS_PER_CHECK {
             self.steps = 0;
-            check_deadline(self.lua).map_err(Stop::Limit)?;
+            check_deadline(self.lua)?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@
 mod decode;
 mod encode;
 
-use mlua::{Error, Lua, LuaString, Result, Value};
+use mlua::{Lua, LuaString, Result, Value};
 
 /// The nesting of arrays and objects. It also ends the encoding of a cyclic table.
 pub const DEPTH_MAX: usize = 1000;
@@ -22,17 +22,7 @@ pub fn decode(lua: &Lua, text: LuaString) -> Result<(Value, Option<String>)> {
     to_lua(decode::decode(lua, &text.as_bytes()))
 }
 
-enum Stop {
-    /// An error that the script can catch.
-    Invalid(String),
-    Limit(Error),
-}
-
-impl From<Error> for Stop {
-    fn from(error: Error) -> Self {
-        Stop::Limit(error)
-    }
-}
+type Stop = crate::limits::Stop<String>;
 
 fn to_lua(result: std::result::Result<Value, Stop>) -> Result<(Value, Option<String>)> {
     match result {
