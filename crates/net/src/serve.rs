@@ -144,12 +144,12 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::connection::{Connection, Stream, dial};
+    use crate::connection::{Connection, Secured, dial};
     use crate::encrypted::Encrypted;
 
     async fn connect_tls(address: SocketAddr, host: &str, config: Arc<ClientConfig>) -> io::Result<Connection> {
         let name = raftkv_tls::server_name(host).map_err(io::Error::other)?;
-        Ok(Connection::dialed(Stream::Tls(Encrypted::connect(dial(address).await?, name, config).await?)))
+        Ok(Connection::dialed(Secured(Encrypted::connect(dial(address).await?, name, config).await?)))
     }
 
     /// Authenticates a client that sends `t`, and echoes each byte.
