@@ -15,8 +15,11 @@ story(async ({ page, see, click, check }) => {
   const title = await member(1).locator('i.stored').last().getAttribute('title');
   const [, index, oldTerm] = title.match(/Index (\d+), term (\d+)/);
   const committedTerm = async (id) => +(await member(id).locator(`i.committed[title^="Index ${index},"]`).innerText());
+  // Retries may have made the uncommitted tail longer than the majority's log.
+  for (let left = await member(1).locator('i.stored').count(); left > 0; left--) await request('PUT', '/v1/kv/k', 'v');
   const newTerm = await committedTerm(2);
   assert(newTerm > oldTerm, `the majority has term ${newTerm} instead of: ${title}`);
+  await see('in the demo to end the partition');
   await check('demo-partition');
 
   await order('reconnect', 1);

@@ -1,6 +1,7 @@
 //! Tests `raftkv demo`, in a terminal and in the browser.
 
 use std::io::{BufRead, BufReader, Lines, Write};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::process::{ChildStdout, Stdio};
 
@@ -59,7 +60,7 @@ impl Demo {
         });
     }
 
-    fn quit(mut self) {
+    fn quit(&mut self) {
         self.enter("quit");
         assert!(self.process.0.wait().unwrap().success());
     }
@@ -82,6 +83,7 @@ fn demo_survives_each_fault_and_cleans_up() {
     let unknown = format!("member {deposed}: outcome unknown");
     assert!(demo.writes.iter().any(|write| write.starts_with(&unknown)), "{:?}", demo.writes);
     demo.wait_for_status(1, 1);
+    stdout_of(&mut raftkv(&["put", "during", "the partition", "--endpoints", &endpoints, "--timeout=30s"]));
     demo.enter("reconnect");
 
     for (fault, state, repair) in [("freeze", "frozen", "reconnect"), ("kill", "down", "start")] {
@@ -96,8 +98,9 @@ fn demo_survives_each_fault_and_cleans_up() {
         );
     }
 
-    demo.act("freeze 2", "frozen");
+    demo.act("freeze 1", "frozen");
     demo.quit();
+    assert!(TcpStream::connect(format!("127.0.0.1:{redis_port}")).is_err(), "the frozen member still has its port");
     assert!(!directory.exists());
 }
 

@@ -117,7 +117,7 @@ function describe(status, positions) {
     // `raftkv demo` also reports the positions beyond a partition.
     isUp:
       id in positions
-        ? !positions[id].is_cut_off
+        ? id === status.id || !positions[id].is_cut_off
         : followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in)),
   }));
   const voters = members.filter((member) => member.votes);

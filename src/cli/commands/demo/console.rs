@@ -13,6 +13,8 @@ use tokio::net::TcpStream;
 
 use super::network::Network;
 
+/// The positions, or the response of a member.
+type Body = Either<String, Incoming>;
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Serves a browser's connection through one member. It closes the connection when another member
@@ -27,17 +29,10 @@ pub async fn serve(network: Arc<Network>, socket: TcpStream) {
     }
 }
 
-async fn respond(
-    network: &Network,
-    id: usize,
-    request: Request<Incoming>,
-) -> Result<Response<Either<String, Incoming>>, Error> {
+async fn respond(network: &Network, id: usize, request: Request<Incoming>) -> Result<Response<Body>, Error> {
     // A member would report only the positions on its own side of a partition.
     if request.uri().path() == "/v1/positions" {
-        let mut positions = network.positions().await;
-        for (other, position) in &mut positions {
-            position["is_cut_off"] = network.separates(id, *other).into();
-        }
+        let positions = network.positions().await;
         // The members tell the demo nothing once the user has turned on authentication.
         if positions.contains_key(&id) {
             return Ok(Response::new(Either::Left(json!({ "positions": positions }).to_string())));

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::{env, io};
 
 use rustix::process::{Pid, Signal, kill_process};
-use tokio_util::task::AbortOnDropHandle;
 
-use super::network::{Addresses, IDS, Network};
+use super::network::{Addresses, IDS, Network, Server};
+use crate::cli::error::warn;
 use crate::cli::process_group::ProcessGroup;
 
 /// Three times the default, so that a person can follow an election.
@@ -19,9 +19,9 @@ pub struct Member {
     pub id: usize,
     data_dir: PathBuf,
     network: Arc<Network>,
-    /// The task is the proxy of the peer port. It ends with the process, because a refused
+    /// The server is the proxy of the peer port. It ends with the process, because a refused
     /// connection tells the other members that the process is dead.
-    process: Option<(ProcessGroup, Child, AbortOnDropHandle<()>)>,
+    process: Option<(ProcessGroup, Child, Server)>,
 }
 
 impl Member {
@@ -56,6 +56,7 @@ impl Member {
     /// Marks the member as down if its process has exited without a command of the demo.
     pub fn notice_exit(&mut self) {
         if self.process.as_mut().is_some_and(|(_, child, _)| !matches!(child.try_wait(), Ok(None))) {
+            warn(format_args!("member {} has exited; see {}.log", self.id, self.data_dir.display()));
             self.kill();
         }
     }

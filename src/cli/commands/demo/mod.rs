@@ -22,6 +22,7 @@ use self::member::Member;
 use self::network::{Faults, IDS, Network, listen};
 use super::{CommandError, Result};
 use crate::cli::client::block_on;
+use crate::cli::error::warn;
 use crate::server::Signals;
 
 const COMMANDS: &str = "Commands, where N is 1, 2, 3 or leader:
@@ -57,16 +58,17 @@ impl Demo {
 }
 
 async fn run() -> Result<()> {
-    let mut signals = Signals::listen().and_then(|signals| signals.and(SignalKind::hangup())).map_err(cannot_start)?;
-    let mut exits = signal(SignalKind::child()).map_err(cannot_start)?;
+    let failed = |error: io::Error| CommandError::File(format!("cannot start the demo: {error}"));
+    let mut signals = Signals::listen().and_then(|signals| signals.and(SignalKind::hangup())).map_err(failed)?;
+    let mut exits = signal(SignalKind::child()).map_err(failed)?;
     // The members are dropped first, so they stop before their directory is deleted.
-    let directory = TempDir::with_prefix("raftkv-demo-").map_err(cannot_start)?;
-    let network = Arc::new(Network::new().map_err(cannot_start)?);
+    let directory = TempDir::with_prefix("raftkv-demo-").map_err(failed)?;
+    let network = Arc::new(Network::new().map_err(failed)?);
     let (console, shared) = (network.console, network.clone());
-    let _console = listen(console, move |socket| console::serve(shared.clone(), socket)).await.map_err(cannot_start)?;
+    let _console = listen(console, move |socket| console::serve(shared.clone(), socket)).await.map_err(failed)?;
     let mut members = IDS.map(|id| Member::new(id, directory.path().join(id.to_string()), network.clone()));
     for member in &mut members {
-        member.start().await.map_err(cannot_start)?;
+        member.start().await.map_err(failed)?;
     }
     let endpoints = IDS.map(|id| network.url(id)).join(",");
     let client = Client::new(&endpoints)?.timeout(START_TIMEOUT);
@@ -110,15 +112,12 @@ async fn run() -> Result<()> {
     }
 }
 
-fn cannot_start(error: io::Error) -> CommandError {
-    CommandError::File(format!("cannot start the demo: {error}"))
-}
-
 /// Runs a command on one member, and returns the text to print.
 async fn act(action: &str, name: &str, members: &mut [Member], network: &Network) -> Result<String> {
     let id = if name == "leader" { leader(network).await } else { name.parse().ok() };
     let Some(member) = members.iter_mut().find(|member| Some(member.id) == id) else {
-        return Ok(format!("cannot find member \"{name}\"; use 1, 2 or 3"));
+        let missing = if name == "leader" { "leader at the moment" } else { "such member" };
+        return Ok(format!("there is no {missing}; use 1, 2 or 3"));
     };
     match action {
         "partition" => {
@@ -131,7 +130,7 @@ async fn act(action: &str, name: &str, members: &mut [Member], network: &Network
         "freeze" => member.set_frozen(true),
         "reconnect" => member.reconnect(),
         "kill" => member.kill(),
-        "start" => member.start().await.map_err(cannot_start)?,
+        "start" => member.start().await.unwrap_or_else(|error| warn(format_args!("cannot start it: {error}"))),
         _ => return Ok(COMMANDS.to_owned()),
     }
     Ok(format!("member {} is {}", member.id, describe(network.faults(member.id))))

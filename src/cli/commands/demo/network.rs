@@ -9,14 +9,22 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use raftkv_client::Client;
 use serde_json::Value;
-use tokio::io::{AsyncBufReadExt, BufReader, copy, copy_bidirectional, sink};
+use tokio::io::{AsyncBufReadExt, BufReader, copy, sink};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub const IDS: [usize; 3] = [1, 2, 3];
 
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The sender of a discovery request, which names none. It never has a fault.
+const ANONYMOUS: usize = 0;
+
+/// How long a member may take to accept a connection, or to report its status.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A listening port, which closes when this is dropped.
+pub type Server = AbortOnDropHandle<()>;
 
 pub struct Network {
     pub console: SocketAddr,
@@ -80,8 +88,8 @@ impl Network {
         while !condition() && changes.changed().await.is_ok() {}
     }
 
-    pub fn separates(&self, from: usize, to: usize) -> bool {
-        from != to && (self.faults(from).is_cut_off || self.faults(to).is_cut_off)
+    fn separates(&self, from: usize, to: usize) -> bool {
+        self.faults(from).is_cut_off || self.faults(to).is_cut_off
     }
 
     /// Returns the IDs of the members that can respond to clients.
@@ -92,44 +100,46 @@ impl Network {
     /// Asks each member for its position, on its client port, which no partition affects.
     pub async fn positions(&self) -> BTreeMap<usize, Value> {
         let requests = self.running().map(|id| async move {
-            let mut status = Client::new(&self.url(id)).ok()?.timeout(STATUS_TIMEOUT).status(0).await.ok()?;
-            Some((id, status.get_mut("position")?.take()))
+            let mut status = Client::new(&self.url(id)).ok()?.timeout(TIMEOUT).status(0).await.ok()?;
+            status["position"]["is_cut_off"] = self.faults(id).is_cut_off.into();
+            Some((id, status["position"].take()))
         });
         join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Relays the peer connections to a member, until the handle is dropped.
-    pub async fn start_proxy(self: &Arc<Self>, id: usize) -> io::Result<AbortOnDropHandle<()>> {
+    pub async fn start_proxy(self: &Arc<Self>, id: usize) -> io::Result<Server> {
         let network = self.clone();
         listen(self.addresses(id).proxy, move |connection| network.clone().relay(connection, id)).await
     }
 
     async fn relay(self: Arc<Self>, inbound: TcpStream, to: usize) -> io::Result<()> {
-        // Members write the head of a request at once. Only discovery requests name no sender.
-        let mut inbound = BufReader::new(inbound);
-        let head = String::from_utf8_lossy(inbound.fill_buf().await?);
-        let from = head.lines().find_map(|line| line.strip_prefix("x-raft-from: ")?.parse().ok()).unwrap_or(0);
-        let mut outbound = TcpStream::connect(self.addresses(to).peer).await?;
-        outbound.set_nodelay(true)?;
+        let (requests, mut client) = inbound.into_split();
+        let mut requests = BufReader::new(requests);
+        // Members write the head of a request at once.
+        let head = String::from_utf8_lossy(requests.fill_buf().await?);
+        let from = head.lines().find_map(|line| line.strip_prefix("x-raft-from: ")?.parse().ok()).unwrap_or(ANONYMOUS);
+        let (mut responses, mut server) =
+            timeout(TIMEOUT, TcpStream::connect(self.addresses(to).peer)).await??.into_split();
+        server.as_ref().set_nodelay(true)?;
+        // Either end closes both sockets. A frozen member would never close its own.
         tokio::select! {
             biased;
             () = self.until(|| self.separates(from, to)) => {}
-            copied = copy_bidirectional(&mut inbound, &mut outbound) => return copied.map(drop),
+            copied = copy(&mut responses, &mut client) => return copied.map(drop),
+            copied = copy(&mut requests, &mut server) => return copied.map(drop),
         }
         // A partition is silent: both sockets stay open, and nothing arrives. The connection has
         // lost data, so it closes when the partition ends.
         tokio::select! {
             () = self.until(|| !self.separates(from, to)) => Ok(()),
-            discarded = async { copy(&mut inbound, &mut sink()).await } => discarded.map(drop),
+            discarded = async { copy(&mut requests, &mut sink()).await } => discarded.map(drop),
         }
     }
 }
 
 /// Serves each connection in a task of its own. An error closes only that connection.
-pub async fn listen<F>(
-    address: SocketAddr,
-    serve: impl Fn(TcpStream) -> F + Send + 'static,
-) -> io::Result<AbortOnDropHandle<()>>
+pub async fn listen<F>(address: SocketAddr, serve: impl Fn(TcpStream) -> F + Send + 'static) -> io::Result<Server>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -139,7 +149,7 @@ where
             match listener.accept().await.and_then(|(socket, _)| socket.set_nodelay(true).map(|()| socket)) {
                 Ok(socket) => drop(tokio::spawn(serve(socket))),
                 // For example, the process has no free file descriptor until a connection closes.
-                Err(_) => tokio::time::sleep(raftkv_net::RETRY_INTERVAL).await,
+                Err(_) => sleep(raftkv_net::RETRY_INTERVAL).await,
             }
         }
     })))
