@@ -47,6 +47,7 @@ const FIRST_POLL_TIME: Duration = Duration::from_secs(1);
 const WAIT_MARGIN: Duration = Duration::from_secs(3);
 /// How long a message may wait for the description of the holder.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
+const HOLDER_CHARS_MAX: usize = 200;
 const LEFTOVER_GRACE_MAX: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -153,8 +154,9 @@ impl Lock {
     /// its value is an application's data, which must not end up in a log.
     async fn holder(&self, client: &Client) -> String {
         let holder = client.clone().timeout(HOLDER_TIMEOUT).on_retry(|_| {}).lock_holder(&self.name).await;
-        let holder = holder.ok().filter(|holder| holder.key.ends_with(&format!("/{:x}", holder.lease)));
-        escape(holder.and_then(|holder| holder.value).as_deref().unwrap_or("another client").as_bytes(), &[])
+        let holder = holder.ok().filter(|holder| holder.key == format!("{}/{:x}", self.name, holder.lease));
+        let description = holder.and_then(|holder| holder.value).unwrap_or_else(|| "another client".to_owned());
+        escape(format!("{description:.HOLDER_CHARS_MAX$}").as_bytes(), &[])
     }
 
     /// Runs the command until it exits or the lease is `lost`, and forwards signals to it.
