@@ -144,7 +144,7 @@ impl ApiError {
                 "; reads and deletes still work. Delete keys, then send POST /v1/compact?revision=N with the revision \
                  of the last delete: the history keeps deleted values until then"
             }
-            kv::Error::Unknown => "; read the key before writing it again",
+            kv::Error::Unknown => "; a retry is safe only with the same Idempotency-Key",
             _ => "",
         };
         // Errors shared with reads do not state the outcome themselves.
