@@ -77,18 +77,20 @@ impl<S: StateMachine> Checker<S> {
 
     fn on_commit(&mut self, member: &Applier<S>, commit: Commit<S::Output>) {
         let unchecked = copy_entry(&commit).filter(|(index, _)| *index > self.checked && self.mistake.is_none());
-        let Some((index, entry)) = unchecked else { return apply(member, commit) };
+        let Some((index, same_commit)) = unchecked else { return apply(member, commit) };
         self.checked = index;
 
-        let copy = self.round_trip(member, index - 1);
-        let delayed = snapshot(member);
+        let before = self.round_trip(member, index - 1);
+        let write_later = snapshot(member);
         apply(member, commit);
-        let result = copy.and_then(|copy| {
+        let result = before.and_then(|copy| {
+            // The new state survives a snapshot.
             self.round_trip(member, index)?;
-            // The same snapshot has just passed, so only the entry can have broken it.
-            let delayed = restore(delayed, index - 1).map_err(|error| format!("{SNAPSHOT_IS_LIVE}.\nSo {error}"))?;
-            self.compare(&copy.view().state(), &delayed.view().state(), SNAPSHOT_IS_LIVE)?;
-            apply(&copy, entry);
+            // A snapshot from before the entry is not affected by it.
+            let late = restore(write_later, index - 1).map_err(|error| format!("{SNAPSHOT_IS_LIVE}.\nSo {error}"))?;
+            self.compare(&copy.view().state(), &late.view().state(), SNAPSHOT_IS_LIVE)?;
+            // The entry has the same effect on a restored copy.
+            apply(&copy, same_commit);
             self.compare(&member.view().state(), &copy.view().state(), APPLY_DIFFERS)
         });
         self.mistake = result.err().map(|mistake| format!("at log entry {index}, {mistake}"));

@@ -119,7 +119,7 @@ async function revisionsPage({ prefix, at }, undo) {
 }
 
 /** Like `revisionsPage`, for the changes of one revision. */
-async function revisionPage({ prefix, revision, cursor }, undo) {
+async function singleRevision({ prefix, revision, cursor }, undo) {
   const page = await read('v1/history', { prefix, at: revision, cursor, limit: PAGE_CHANGES });
   const changes = page.changes.filter((change) => String(change.revision) === revision);
   const hasOlder = page.cursor && changes.length === page.changes.length;
@@ -189,7 +189,7 @@ export function changesView(parameters, signal) {
   }
 
   async function readPage() {
-    const { rows, older } = await (revision ? revisionPage : revisionsPage)(parameters, undo);
+    const { rows, older } = await (revision ? singleRevision : revisionsPage)(parameters, undo);
     return [
       rows.length > 0
         ? table('table.changes', ['Time', 'Revision', 'User', 'Type', 'Key', 'Value', 'Action'], rows)

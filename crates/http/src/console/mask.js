@@ -8,6 +8,7 @@ import { button, h } from './dom.js';
 const STORAGE_KEY = 'raftkv-hide-values';
 
 const toggle = document.querySelector('#mask');
+/** Returns the saved setting. Reveal unmasks one view without changing it. */
 const isHiding = () => localStorage.getItem(STORAGE_KEY) !== null;
 /** The key that the current view is about, if any. */
 let viewedKey;
