@@ -270,11 +270,13 @@ impl<S: StateMachine> TestCluster<S> {
         }
     }
 
-    /// Asserts that the members that are neither crashed nor isolated reach equal states. No write
-    /// may be in progress.
+    /// Asserts that the members that are not crashed, isolated or removed reach equal states. No
+    /// write may be in progress.
     pub async fn assert_equal_states(&mut self) {
-        self.leader().await;
-        let handles = self.connected();
+        let leader = self.leader().await;
+        let members = self.handle(leader).status().await.expect("the leader is running").members;
+        let mut handles = self.connected();
+        handles.retain(|handle| members.iter().any(|member| member.id == handle.id()));
         for handle in &handles {
             handle.barrier().await.expect("the member catches up");
         }

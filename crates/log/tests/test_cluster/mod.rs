@@ -225,6 +225,5 @@ async fn removed_member_does_not_fail_the_test() {
     let leader = cluster.leader().await;
     let removed = cluster.handle(leader).reconfigure(Change::Remove(leader % 3 + 1)).await.unwrap();
     assert!(cluster.handle(removed).barrier().await.is_err());
-    cluster.crash(removed).await;
     cluster.assert_equal_states().await;
 }
