@@ -8,7 +8,7 @@ use std::{env, io};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::network::{Addresses, IDS, Network, Server};
+use super::network::{Addresses, IDS, Network, Server, listen};
 use crate::cli::error::warn;
 use crate::cli::process_group::ProcessGroup;
 
@@ -34,19 +34,19 @@ impl Member {
         if self.process.is_some() {
             return Ok(());
         }
-        let Addresses { client, redis, peer, .. } = self.network.addresses(self.id);
-        let cluster = IDS.map(|id| format!("http://{}", self.network.addresses(id).proxy)).join(",");
+        let (id, network) = (self.id, self.network.clone());
+        let Addresses { client, redis, proxy, peer } = *network.addresses(id);
+        let cluster = IDS.map(|id| format!("http://{}", network.addresses(id).proxy)).join(",");
         let flags = format!(
-            "--id={} --cluster={cluster} --listen={client} --listen-redis={redis} --listen-peer={peer} \
-             --election-ticks={ELECTION_TICKS} --wal-segment-bytes=16MiB --data-dir",
-            self.id
+            "--id={id} --cluster={cluster} --listen={client} --listen-redis={redis} --listen-peer={peer} \
+             --election-ticks={ELECTION_TICKS} --wal-segment-bytes=16MiB --data-dir"
         );
         let log = File::options().create(true).append(true).open(self.data_dir.with_extension("log"))?;
         let mut command = Command::new(env::current_exe()?);
         command.args(flags.split(' ')).arg(&self.data_dir).stdin(Stdio::null()).stderr(log);
         // The user's variables may name the data, the secret or the backups of a real cluster.
         command.env_clear();
-        let proxy = self.network.start_proxy(self.id).await?;
+        let proxy = listen(proxy, move |socket| network.clone().relay(socket, id)).await?;
         let (group, child) = ProcessGroup::spawn(command)?;
         self.process = Some((group, child, proxy));
         self.network.change(self.id, |faults| faults.is_down = false);

@@ -88,10 +88,6 @@ impl Network {
         while !condition() && changes.changed().await.is_ok() {}
     }
 
-    fn separates(&self, from: usize, to: usize) -> bool {
-        self.faults(from).is_cut_off || self.faults(to).is_cut_off
-    }
-
     /// Returns the IDs of the members that can respond to clients.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         IDS.into_iter().filter(|id| !self.faults(*id).is_down && !self.faults(*id).is_frozen)
@@ -107,32 +103,28 @@ impl Network {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Relays the peer connections to a member, until the handle is dropped.
-    pub async fn start_proxy(self: &Arc<Self>, id: usize) -> io::Result<Server> {
-        let network = self.clone();
-        listen(self.addresses(id).proxy, move |connection| network.clone().relay(connection, id)).await
-    }
-
-    async fn relay(self: Arc<Self>, inbound: TcpStream, to: usize) -> io::Result<()> {
+    /// Relays a connection to the peer port of the member `to`, unless a partition is in the way.
+    pub async fn relay(self: Arc<Self>, inbound: TcpStream, to: usize) -> io::Result<()> {
         let (requests, mut client) = inbound.into_split();
         let mut requests = BufReader::new(requests);
         // Members write the head of a request at once.
         let head = String::from_utf8_lossy(requests.fill_buf().await?);
         let from = head.lines().find_map(|line| line.strip_prefix("x-raft-from: ")?.parse().ok()).unwrap_or(ANONYMOUS);
-        let (mut responses, mut server) =
-            timeout(TIMEOUT, TcpStream::connect(self.addresses(to).peer)).await??.into_split();
-        server.as_ref().set_nodelay(true)?;
+        let is_blocked = || self.faults(from).is_cut_off || self.faults(to).is_cut_off;
+        let outbound = timeout(TIMEOUT, TcpStream::connect(self.addresses(to).peer)).await??;
+        outbound.set_nodelay(true)?;
+        let (mut responses, mut server) = outbound.into_split();
         // Either end closes both sockets. A frozen member would never close its own.
         tokio::select! {
             biased;
-            () = self.until(|| self.separates(from, to)) => {}
+            () = self.until(is_blocked) => {}
             copied = copy(&mut responses, &mut client) => return copied.map(drop),
             copied = copy(&mut requests, &mut server) => return copied.map(drop),
         }
         // A partition is silent: both sockets stay open, and nothing arrives. The connection has
         // lost data, so it closes when the partition ends.
         tokio::select! {
-            () = self.until(|| !self.separates(from, to)) => Ok(()),
+            () = self.until(|| !is_blocked()) => Ok(()),
             discarded = async { copy(&mut requests, &mut sink()).await } => discarded.map(drop),
         }
     }
