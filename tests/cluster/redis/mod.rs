@@ -329,13 +329,16 @@ fn long_ttl_is_reported_as_set() {
     let (_cluster, ports) = start(1);
     let mut connection = connect(ports[0]);
     for ttl in [2_147_483_647, 9_000_000_000_000_000_i64] {
+        let (before, _): (i64, u32) = redis::cmd("TIME").query(&mut connection).unwrap();
         let mut transaction = redis::pipe();
         transaction.atomic().cmd("SET").arg("k").arg("v").arg("EX").arg(ttl).ignore();
         transaction.ttl("k").cmd("TIME").cmd("EXPIRETIME").arg("k").cmd("PEXPIRETIME").arg("k");
         let (left, (now, _), at, at_millis): (i64, (i64, u32), i64, i64) = transaction.query(&mut connection).unwrap();
         assert_eq!(left, ttl);
         assert!(now.abs_diff(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs().cast_signed()) < 10, "{now}");
-        assert!([at, at_millis / 1000].iter().all(|at| (0..10).contains(&(at - now - ttl))), "{now} {at} {at_millis}");
+        // EXPIRETIME rounds to the nearest second.
+        let expected = before + ttl..=now + ttl + 1;
+        assert!(expected.contains(&at) && expected.contains(&(at_millis / 1000)), "{expected:?} {at} {at_millis}");
     }
 }
 
