@@ -10,6 +10,7 @@ use raftkv_log::status::FindingKind;
 use tokio::time::sleep;
 
 use super::{COMPARED_MILLIS_MAX, Fault, OBSERVATION, Scenario};
+use crate::process::Process;
 use crate::startup::{Defect, wait_for};
 use crate::users::caller;
 use crate::world::{Millis, Shared, World, lock, sleep_random};
@@ -103,6 +104,12 @@ impl Scenario {
             }
         }
         sleep_random(&self.world, 200..2000).await;
+        // A leader remembers what the others had acknowledged. If it returned before it has stepped
+        // down, it would prove their rollback to them, and they would stop instead.
+        let leads = |process: &Process| process.handle.leadership().leader == process.member;
+        let has_no_leader =
+            |world: &World| !minority.iter().any(|host| world.hosts[host].process.as_ref().is_some_and(leads));
+        wait_for(&self.world, "the minority has no leader", has_no_leader).await;
         (minority, majority)
     }
 
