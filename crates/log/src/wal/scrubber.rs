@@ -44,7 +44,9 @@ impl Scrubber {
         // The next snapshot needs its directory.
         self.disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR))?;
         if let Err(error) = dirs.iter().try_for_each(|dir| self.verify_identity(dir)) {
-            dirs.iter().try_for_each(|dir| self.identity.save(self.disk.as_ref(), dir))?;
+            // The finding must name the fault, even if its repair fails. The next verification retries.
+            let saved = dirs.iter().try_for_each(|dir| self.identity.save(self.disk.as_ref(), dir));
+            saved.unwrap_or_else(|error| tracing::warn!(%error, "cannot replace the identity file"));
             return Err(error);
         }
         self.verify_snapshot(snapshot)?;
