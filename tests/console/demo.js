@@ -37,6 +37,11 @@ story(async ({ page, see, click, check }) => {
     await member(1).locator('.log.frozen i.committed').first().waitFor();
     await order(repair, 1);
   }
+  // The member may also change between the two requests of one poll.
+  await page.route('**/v1/positions', (route) => route.fulfill({ json: { positions: {} } }));
+  await member(3).locator('.log.frozen').waitFor();
+  await page.unrouteAll({ behavior: 'wait' });
+
   await click('Keys');
   await see('greeting');
 }, /Failed to load resource|did not respond/);

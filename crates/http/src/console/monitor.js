@@ -103,7 +103,8 @@ const lastSeen = new Map();
 
 /** Combines the member's status with the positions that all members report. */
 function describe(status, positions) {
-  const own = positions[status.id];
+  // Behind a proxy, the positions may come from another member, which has not reached this one.
+  const own = (positions[status.id] ??= status.position);
   for (const [id, position] of Object.entries(positions)) lastSeen.set(id, { position, time: Date.now() });
   const followers = positions[own.leader]?.followers ?? [];
   const members = status.members.map(({ id, name, votes, client_urls, connection }) => ({
