@@ -1,6 +1,6 @@
 //! The node's side of the write-ahead log: in-flight appends, their waiters, and free space.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::path::Path;
 
 use raft::eraftpb::HardState;
@@ -45,9 +45,7 @@ pub struct DurableLog {
     /// The number of the last append with directory IDs.
     last_directory_ids: u64,
     free_space: FreeSpace,
-    /// The followers of this leader whose disks are full.
-    full_followers: BTreeSet<u64>,
-    /// Whether every quorum includes one of them.
+    /// Whether this member leads, and every quorum includes a follower whose disk is full.
     needs_full_followers: bool,
     /// Space reserved for terms and votes.
     reserve_bytes: u64,
@@ -99,7 +97,6 @@ impl DurableLog {
             last_number: 0,
             last_directory_ids: 0,
             free_space: FreeSpace::Ok,
-            full_followers: BTreeSet::new(),
             needs_full_followers: false,
             reserve_bytes,
             staged_bytes: 0,
@@ -146,28 +143,17 @@ impl DurableLog {
         self.free_space = free_space;
     }
 
-    /// Records whether a follower's disk is full.
+    /// Records which of the `voters` follow this member and have a full disk.
     ///
     /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
     /// store. They would block a later deletion.
-    pub fn note_follower(&mut self, id: u64, is_full: bool, voters: &[u64]) {
-        let has_changed = if is_full { self.full_followers.insert(id) } else { self.full_followers.remove(&id) };
-        if !has_changed {
-            return;
-        }
-        let full = voters.iter().filter(|id| self.full_followers.contains(id)).count();
-        let needs_full_followers = 2 * full >= voters.len();
+    pub fn note_full_followers(&mut self, voters: &[u64], is_full_follower: impl Fn(u64) -> bool) {
+        let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
+        let needs_full_followers = !members.is_empty() && 2 * members.len() >= voters.len();
         if needs_full_followers && !self.needs_full_followers {
-            let members = &self.full_followers;
             error!(?members, "the disks of these members are full: only writes that free space are accepted");
         }
         self.needs_full_followers = needs_full_followers;
-    }
-
-    /// Resets the follower state after a leader change.
-    pub fn leader_changed(&mut self) {
-        self.full_followers = BTreeSet::new();
-        self.needs_full_followers = false;
     }
 
     /// Queues raft's writes in order.
@@ -339,13 +325,11 @@ mod tests {
     #[tokio::test]
     async fn full_majority_keeps_writes_out() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
-        for (follower, is_full, blocks) in [(2, true, false), (3, true, true), (2, false, false), (2, true, true)] {
-            log.note_follower(follower, is_full, &[1, 2, 3]);
-            assert_eq!(log.is_full_for(|| Space::Takes), blocks, "{follower} {is_full}");
+        for (full, blocks) in [(&[2][..], false), (&[2, 3], true), (&[3], false)] {
+            log.note_full_followers(&[1, 2, 3], |id| full.contains(&id));
+            assert_eq!(log.is_full_for(|| Space::Takes), blocks, "{full:?}");
             assert!(!log.is_full_for(|| Space::Frees));
         }
-        log.leader_changed();
-        assert!(!log.is_full_for(|| Space::Takes));
     }
 
     /// A node that cannot write its vote has to stop, so entries never take the last bytes.
@@ -415,13 +399,13 @@ mod tests {
 
     #[test]
     fn full_followers_block_from_half_of_the_voters() {
-        for (count, tolerated) in [(2, 0), (3, 1), (4, 1), (5, 2), (7, 3)] {
+        for (count, tolerated) in [(0, 0), (2, 0), (3, 1), (4, 1), (5, 2), (7, 3)] {
             let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
             let voters: Vec<u64> = (1..=count).collect();
-            log.note_follower(9, true, &voters);
+            log.note_full_followers(&voters, |id| id == 9);
             assert!(!log.is_full_for(|| Space::Takes), "a learner does not count");
             for full in 1..count {
-                log.note_follower(1 + full, true, &voters);
+                log.note_full_followers(&voters, |id| id <= full);
                 assert_eq!(log.is_full_for(|| Space::Takes), full > tolerated, "{full} of {count}");
             }
         }

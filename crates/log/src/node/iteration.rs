@@ -38,6 +38,7 @@ impl<A: Send + 'static> Node<A> {
         self.election.campaign_at_start(&mut self.core, &self.members, false);
         // The next steps forward requests to the leader.
         self.note_leadership();
+        self.note_full_followers();
         self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
         self.changes.propose(&mut self.core, &self.members, &self.election, &*self.peers, now);
         // Reads wait for the cluster ID, because a reader may need it.

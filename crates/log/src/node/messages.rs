@@ -26,10 +26,6 @@ fn is_from_leader(message: &Message) -> bool {
     matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgReadIndexResp | MsgTimeoutNow)
 }
 
-fn is_response_to_leader(message: &Message) -> bool {
-    matches!(message.get_msg_type(), MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse)
-}
-
 impl<A: Send + 'static> Node<A> {
     pub(super) fn send(&self, messages: Vec<Message>) {
         if messages.is_empty() {
@@ -204,11 +200,6 @@ impl<A: Send + 'static> Node<A> {
             && message.term >= self.core.status().term
         {
             self.clock.follow(message.term, time);
-        }
-        // A former leader would never hear that these disks have space again.
-        if is_response_to_leader(&message) && self.core.is_leader() {
-            let is_full = self.election.succession.health_of(message.from).is_full;
-            self.wal.note_follower(message.from, is_full, &self.core.conf_state().voters);
         }
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.members.may_vote() => {

@@ -462,6 +462,13 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
+    fn note_full_followers(&mut self) {
+        // Only the leader hears when the disks of all others have space again.
+        let is_follower = |id| self.core.is_leader() && id != self.settings.id;
+        let is_full = |id| self.election.succession.health_of(id).is_full;
+        self.wal.note_full_followers(&self.core.conf_state().voters, |id| is_follower(id) && is_full(id));
+    }
+
     fn note_leadership(&mut self) {
         let Some(Leadership { term, leader, is_transferred }) = self.election.publish_change(&self.core) else {
             return;
@@ -482,7 +489,6 @@ impl<A: Send + 'static> Node<A> {
         }
         self.peers.set_leader(leader);
         self.changes.leader_changed();
-        self.wal.leader_changed();
         self.proposals.leader_changed(leader);
         if leader != 0 {
             self.reads.leader_changed();
