@@ -228,9 +228,12 @@ impl Core {
     pub fn tick(&mut self) {
         // A sole voter wins immediately, and raft asserts that a new leader's log is durable.
         let would_win_too_early = self.is_only_voter() && !self.log_is_durable();
+        // Raft has restarted the timeout, but a vote or a request for votes leaves only after its
+        // fsync. On slow disks, each candidate would give up before it could get a response.
+        let is_writing_vote = self.durable_write < self.vote_write;
         // Before an election, raft reads the entries that it has not applied. A snapshot that is
         // being restored has replaced them.
-        if self.is_leader() || !(would_win_too_early || self.is_restoring()) {
+        if self.is_leader() || !(would_win_too_early || is_writing_vote || self.is_restoring()) {
             self.replace_election_timeout();
             self.raw.tick();
         }

@@ -23,7 +23,7 @@ const SLOW_FACTOR: u32 = 5;
 const SLOW_MILLIS_MIN: u32 = 50;
 
 /// A leader that can serve stays unless its successor and a majority append within this time. An
-/// election needs two fsyncs in a row within its timeout, so on slower disks it may never end.
+/// election pauses writes for several fsyncs, and may never end if one exceeds its timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
 /// Election timeouts for which a healthy or slow leader must be outranked.
