@@ -196,7 +196,9 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
     let voters = lock(&world).oracle.voters().clone();
     let may_run = |host: &Host| host.process.is_some() || host.state == State::Healthy && voters.contains(&host.id);
     let old = lock(&world).hosts.values().find(|host| host.is_old && may_run(host)).map(|host| host.id);
-    if let Some(id) = old {
+    // The old version must bootstrap the cluster first, and restarts would keep it from doing so.
+    let is_bootstrapped = lock(&world).oracle.cluster_id.is_some();
+    if let Some(id) = old.filter(|_| is_bootstrapped) {
         let mut world = lock(&world);
         world.kill(id);
         world.start(id);
@@ -206,6 +208,9 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
     down.iter().for_each(|id| lock(&world).start(*id));
     if !down.is_empty() {
         return Err(format!("hosts {down:?} are down"));
+    }
+    if old.is_some() {
+        return Err("the old version has not bootstrapped the cluster".to_owned());
     }
     for id in &expected {
         let value = format!("last.{id}.{}", lock(&world).now());
