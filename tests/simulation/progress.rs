@@ -162,11 +162,12 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     let newest = |world: &World| {
         members.iter().filter_map(|id| leadership(world, *id)).max_by_key(|known| (known.term, known.leader))
     };
-    // No election ends on such disks, so a transfer that is due must come first.
+    // A transfer that is due must come first. Its target may be a voter whose removal has failed.
     let is_outranked = |world: &World| {
         let priority = |id: &u64| world.hosts.get(id).map(|host| host.settings.leader_priority);
         let own = newest(world).and_then(|known| priority(&known.leader));
-        members.iter().any(|id| priority(id) > own)
+        let running_voters = world.running().into_iter().filter(|id| world.oracle.voters().contains(id));
+        members.iter().copied().chain(running_voters).any(|id| priority(&id) > own)
     };
     if is_outranked(&lock(world)) {
         let end = lock(world).now() + SETTLE_MILLIS;
