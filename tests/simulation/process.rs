@@ -44,6 +44,8 @@ use crate::{costs, findings};
 /// Delay before the log retries preparing a spare segment.
 const SPARE_RETRY: Duration = Duration::from_secs(1);
 pub const VALUE_BYTES_MAX: usize = 4096;
+/// Decides who wins the elections in scripts. Each node mixes in its own ID.
+const SCRIPT_SEED: u64 = 104;
 
 /// The newest command format of the older simulated version, which only supports plain writes.
 pub const OLD_FORMAT: u32 = Store::FORMAT;
@@ -211,7 +213,7 @@ impl World {
         let command_format = self.hosts[&id].command_format();
         let profile = Profile { name: format!("host-{id}"), command_format, ..Profile::default() };
         let generation = self.hosts[&id].generation + 1;
-        let seed = if self.scripted { id << 32 | generation } else { self.rng.u64(..) };
+        let seed = if self.scripted { SCRIPT_SEED + generation } else { self.rng.u64(..) };
         let gate = self.new_gate(id);
         let host = self.host(id);
         let settings = host.settings.clone();
