@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use protobuf::Message as _;
-use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
+use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use raftkv_kv::store::{CommandResult, Page, State};
 use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use raftkv_log::internal::channel::Commit;
@@ -210,7 +210,11 @@ impl Oracle {
                     (before, index) = (entry.term, entry.index);
                 }
             }
-            MessageType::MsgHeartbeat | MessageType::MsgSnapshot => self.check_leader(from, term),
+            MessageType::MsgHeartbeat => self.check_leader(from, term),
+            MessageType::MsgSnapshot => {
+                self.check_leader(from, term);
+                self.learn_promotions(message.get_snapshot().get_metadata());
+            }
             _ => {}
         }
     }
@@ -364,6 +368,16 @@ impl Oracle {
             } else {
                 self.voters.remove(&id);
             }
+        }
+    }
+
+    /// A single voter commits a promotion alone, and the others may only see it in a snapshot.
+    fn learn_promotions(&mut self, snapshot: &SnapshotMetadata) {
+        let voters = &snapshot.get_conf_state().voters;
+        if self.voters.len() == 1 && voters.len() > 1 && snapshot.index > self.voters_since {
+            self.voters.extend(voters);
+            self.members.extend(voters);
+            self.voters_since = snapshot.index;
         }
     }
 
