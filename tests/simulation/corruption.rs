@@ -16,7 +16,7 @@ use raftkv_log::internal::wal::{Options, Recovered, Wal};
 
 pub const IDENTITY: &str = "/data/identity";
 /// Offset of the first frame in a segment.
-const FIRST_FRAME: usize = 4096;
+pub const FIRST_FRAME: usize = 4096;
 
 /// A bit that was flipped.
 pub struct Flip {

@@ -11,6 +11,7 @@ use raftkv_net::rare_paths::mark_reached;
 use tokio::task::JoinHandle;
 
 use crate::clients::{read, write};
+use crate::corruption::FIRST_FRAME;
 use crate::faults::{self, Parameters};
 use crate::process::Process;
 use crate::reached::mark_exempt;
@@ -165,7 +166,9 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         // A leader keeps the log that slow members need until its next snapshot. A large state
         // waits until the log has four times its size, and the last member twice as long.
         let log_bytes_max = 8 * (host.settings.snapshot_log_bytes + host.settings.segment_bytes);
-        let is_long = size("/data/wal", &log) > log_bytes_max + 8 * size("/data/snap", &snapshots);
+        // Headers take up to a third of such small segments, and are no growth of the log.
+        let log_bytes = size("/data/wal", &log).saturating_sub((log.len() * FIRST_FRAME) as u64);
+        let is_long = log_bytes > log_bytes_max + 8 * size("/data/snap", &snapshots);
         let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.rsplit('-').next()?, 16).ok();
         let newest = snapshots.iter().filter_map(index).max().unwrap_or(0);
         let is_small = size("/data/snap", &snapshots) <= SMALL_STATE_BYTES.get();
