@@ -1,6 +1,7 @@
 //! The client and the monitoring of each process in the cluster with the data.
 
 use raftkv_kv::Store;
+use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::{Handle, Rejection};
 
 use super::Defect;
@@ -34,7 +35,9 @@ pub async fn check_read(world: &Shared, host: u64, handle: &Handle<Store>) -> Re
 /// Keeps the directory's view of the cluster up to date.
 pub async fn record_views(world: Shared, host: u64) {
     loop {
-        if let Some(view) = describe(&world, host).await.filter(|view| view.cluster_id.is_some()) {
+        // A joiner knows the cluster ID while its directory is still empty.
+        let view = describe(&world, host).await;
+        if let Some(view) = view.filter(|view| view.cluster_id.is_some() && view.commit > BOOTSTRAP.index) {
             lock(&world).host(host).directory.view = Some(view);
         }
         sleep_random(&world, 100..500).await;
