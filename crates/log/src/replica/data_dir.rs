@@ -105,9 +105,11 @@ impl DataDir {
             return Err(wal::Error::Marked(marked).into());
         }
         match Identity::load(disk, &self.path)? {
-            // The member may have crashed after creating the log and before recording that.
+            Some(identity) if identity.has_log && Wal::exists(disk, &log.dir)? => Ok(Some(identity)),
+            // The member has crashed while creating the log, perhaps before its name was durable.
             Some(identity) if Wal::exists(disk, &log.dir)? => {
-                Ok(Some(if identity.has_log { identity } else { identity.record_log(disk, &self.path)? }))
+                disk.sync_dir(&log.dir).map_err(wal::Error::from)?;
+                Ok(Some(identity.record_log(disk, &self.path)?))
             }
             Some(Identity { has_log: true, .. }) => Err(wal::Error::LogMissing { log: log.dir }.into()),
             Some(_) | None => Ok(None),

@@ -27,3 +27,19 @@ fn missing_log_is_noticed_after_interrupted_start() {
         }
     }
 }
+
+/// A disk error ends the first start, and the second one finds files that are not durable yet.
+#[test]
+fn power_cut_after_failed_start_loses_no_recorded_log() {
+    for fail_at in 0.. {
+        let disk = MemoryDisk::new();
+        let data_dir = data_dir(&disk, Policy::default(), &Arc::default());
+        disk.fail_at(fail_at);
+        if data_dir.create::<Counter>(7, 1, None, &[member(1)], 1).is_ok() && disk.has_pending_fault() {
+            return;
+        }
+        data_dir.identity().unwrap();
+        disk.crash(&mut || false);
+        assert!(data_dir.identity().is_ok(), "operation {fail_at} has failed");
+    }
+}
