@@ -120,7 +120,11 @@ impl DataDir {
     /// the member has `seen`, so that a restart does not forget that one exists.
     pub fn provisional_identity(&self, seen: Option<ClusterId>) -> Result<Identity, wal::Error> {
         match Identity::load(self.disk.as_ref(), &self.path)? {
-            Some(identity) if identity.cluster_id.is_some() || seen.is_none() => Ok(identity),
+            Some(identity) if identity.cluster_id.is_some() || seen.is_none() => {
+                // The start that wrote it may have failed before its name was durable.
+                self.disk.sync_dir(&self.path)?;
+                Ok(identity)
+            }
             _ => Identity::create(self.disk.as_ref(), &self.path, 0, 0, seen),
         }
     }

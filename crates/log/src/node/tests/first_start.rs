@@ -43,3 +43,19 @@ fn power_cut_after_failed_start_loses_no_recorded_log() {
         assert!(data_dir.identity().is_ok(), "operation {fail_at} has failed");
     }
 }
+
+/// The second start may already have sent the directory ID in a join request.
+#[test]
+fn power_cut_after_failed_start_keeps_the_directory_id() {
+    for fail_at in 0.. {
+        let disk = MemoryDisk::new();
+        let data_dir = data_dir(&disk, Policy::default(), &Arc::default());
+        disk.fail_at(fail_at);
+        if data_dir.provisional_identity(None).is_ok() {
+            return;
+        }
+        let sent = data_dir.provisional_identity(None).unwrap().directory_id;
+        disk.crash(&mut || false);
+        assert_eq!(data_dir.provisional_identity(None).unwrap().directory_id, sent, "operation {fail_at} has failed");
+    }
+}
