@@ -89,9 +89,13 @@ pub fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) ->
 }
 
 /// Creates a directory that other users cannot read. An existing directory keeps its permissions.
+///
+/// Also creates missing parents, and makes their names durable.
 pub fn create_private_dir(dir: &Path) -> io::Result<()> {
-    if let Some(parent) = dir.parent() {
+    if let Some(parent) = std::path::absolute(dir)?.parent() {
+        let missing = parent.ancestors().take_while(|ancestor| !ancestor.exists()).count();
         fs::create_dir_all(parent)?;
+        parent.ancestors().skip(1).take(missing).try_for_each(|ancestor| File::open(ancestor)?.sync_all())?;
     }
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
