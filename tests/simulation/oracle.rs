@@ -375,6 +375,10 @@ impl Oracle {
     fn learn_promotions(&mut self, snapshot: &SnapshotMetadata) {
         let voters = &snapshot.get_conf_state().voters;
         if self.voters.len() == 1 && voters.len() > 1 && snapshot.index > self.voters_since {
+            let is_valid = voters.iter().all(|id| !self.removed.contains(id) && !self.rejected.contains(id));
+            self.expect(is_valid, || {
+                format!("a snapshot has a removed or rejected member among its voters {voters:?}")
+            });
             self.voters.extend(voters);
             self.members.extend(voters);
             self.voters_since = snapshot.index;
