@@ -133,6 +133,8 @@ impl Network {
 pub struct PeerTable {
     /// Peers to connect to, with their addresses.
     pub peers: BTreeMap<u64, Vec<PeerUrl>>,
+    /// The members at their URLs in the log.
+    logged: Vec<Member>,
     /// Peers that connected without being on the list, with the hosts that they have announced.
     unlisted: BTreeMap<u64, u64>,
     /// The accepted process of each peer.
@@ -228,11 +230,12 @@ impl Peers for SimulatedPeers {
         });
     }
 
-    fn set_peers(&self, peers: Vec<Member>) {
+    fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>) {
         self.with(|world| {
             let listed: BTreeMap<u64, Vec<PeerUrl>> =
                 peers.into_iter().filter(|peer| peer.id != self.member).map(|peer| (peer.id, peer.urls)).collect();
             let known = world.peer_table(self.id);
+            known.logged = logged;
             known.unlisted.retain(|peer, _| !listed.contains_key(peer));
             let before = std::mem::replace(&mut known.peers, listed.clone());
             for peer in before.keys().filter(|peer| !listed.contains_key(peer)) {
@@ -567,7 +570,10 @@ impl World {
             return self.admit(caller, peer);
         }
         // A new process is a copy if another one with its directory responds at its address.
-        let urls = responding.peer_table.peers.get(&caller.member).cloned().unwrap_or_default();
+        let PeerTable { peers, logged, .. } = &responding.peer_table;
+        let mut urls = peers.get(&caller.member).cloned().unwrap_or_default();
+        let logged = logged.iter().filter(|member| member.id == caller.member).flat_map(|member| &member.urls);
+        urls.extend(Vec::from_iter(logged.filter(|url| !urls.contains(url)).cloned()));
         let world = self.shared();
         tokio::spawn(async move {
             let discover = |url| startup::discover(world.clone(), peer.host, url);

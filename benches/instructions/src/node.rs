@@ -166,7 +166,7 @@ impl Peers for NoPeers {
 
     fn set_cluster_id(&self, _store: ClusterId) {}
 
-    fn set_peers(&self, _peers: Vec<Member>) {}
+    fn set_peers(&self, _peers: Vec<Member>, _logged: Vec<Member>) {}
 
     fn drop_peer(&self, _id: u64) {}
 

@@ -389,7 +389,7 @@ impl Peers for MemoryPeers {
 
     fn set_cluster_id(&self, _: ClusterId) {}
 
-    fn set_peers(&self, _: Vec<Member>) {}
+    fn set_peers(&self, _: Vec<Member>, _: Vec<Member>) {}
 
     fn drop_peer(&self, _: u64) {}
 

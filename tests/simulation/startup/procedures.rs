@@ -37,8 +37,7 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
     };
     match choice {
         0 => serve_without_being_dialed(world, host).await,
-        // If the original is unreachable, a copy looks like a move. See docs/guarantees.md.
-        1 if is_reached_by_all(&lock(world), host) => start_copy(world, host).await,
+        1 => start_copy(world, host).await,
         2 => restore_beside_cluster(world, host).await,
         3 => recover(world, host, other).await,
         4 if !is_leader => join_full_cluster(world, host).await,
@@ -68,15 +67,6 @@ async fn serve_without_being_dialed(world: &Shared, host: u64) {
         world.restart(host);
     }
     wait_until_all_serve(world).await;
-}
-
-/// Whether the address that each peer dials for the member on `host` leads there.
-fn is_reached_by_all(world: &World, host: u64) -> bool {
-    let Some(target) = &world.hosts[&host].process else { return false };
-    world.hosts.values().all(|peer| {
-        let urls = peer.process.as_ref().and_then(|process| process.peer_table.peers.get(&target.member));
-        urls.is_none_or(|urls| urls.iter().any(|url| world.resolve(peer.id, url) == Some(host)))
-    })
 }
 
 /// A copy of the directory starts on another machine with the same flags. The original keeps

@@ -595,7 +595,7 @@ impl<A: Send + 'static> Node<A> {
     /// Connects the transport to all members and disconnects removed ones.
     fn connect_members(&mut self) {
         self.members.take_newly_listed().into_iter().for_each(|id| self.peers.drop_peer(id));
-        self.peers.set_peers(self.members.addresses());
+        self.peers.set_peers(self.members.addresses(), self.members.list());
         self.members.removed().for_each(|id| self.peers.drop_peer(id));
     }
 

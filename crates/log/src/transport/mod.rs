@@ -193,7 +193,10 @@ pub trait Peers: Send {
     ///
     /// Connects to new members, and reconnects immediately if a member's URLs have changed. Removes
     /// peers that are no longer listed. Peers that were never listed stay.
-    fn set_peers(&self, peers: Vec<Member>);
+    ///
+    /// `peers` has the URLs to dial, and `logged` those in the log. They differ if discovery has found
+    /// a member elsewhere. Either may be stale, so the check for a copy of a member tries both.
+    fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>);
 
     /// Closes all connections with a member. The node must accept it again at its next attempt.
     ///
@@ -268,7 +271,8 @@ impl Peers for Transport {
         self.supervisor.set_cluster_id(cluster_id);
     }
 
-    fn set_peers(&self, peers: Vec<Member>) {
+    fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>) {
+        *self.supervisor.logged.lock() = logged;
         self.supervisor.set_members(peers);
     }
 

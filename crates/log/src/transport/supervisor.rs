@@ -21,11 +21,13 @@ const UNLISTED_PEERS_MAX: usize = 64;
 pub struct Supervisor {
     pub shared: Arc<Shared>,
     peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
+    /// The members at their URLs in the log, which may not be the dialed ones.
+    pub logged: Mutex<Vec<Member>>,
 }
 
 impl Supervisor {
     pub fn new(shared: Arc<Shared>) -> Arc<Self> {
-        Arc::new(Supervisor { shared, peers: Mutex::default() })
+        Arc::new(Supervisor { shared, peers: Mutex::default(), logged: Mutex::default() })
     }
 
     pub fn peer(&self, id: u64) -> Option<Arc<Peer>> {
@@ -98,10 +100,12 @@ impl Supervisor {
     }
 
     /// Rejects a new process of a peer if another one with its data directory responds at the
-    /// peer's address.
+    /// peer's dialed or logged URLs.
     async fn reject_copy(&self, id: u64, Incarnation { directory_id, boot }: Incarnation) -> Result<(), PeerRejection> {
         let Some(peer) = self.peer(id) else { return Ok(()) };
-        let urls = Vec::from_iter(peer.urls().into_iter().map(|(_, url)| url));
+        let mut urls = Vec::from_iter(peer.urls().into_iter().map(|(_, url)| url));
+        let logged = self.logged.lock().iter().find(|member| member.id == id).map(|member| member.urls.clone());
+        urls.extend(Vec::from_iter(logged.into_iter().flatten().filter(|url| !urls.contains(url))));
         let discover = async |url| discover(&self.shared.tls, &url).await;
         let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
         if peer.log_throttles.superseded.is_due() {

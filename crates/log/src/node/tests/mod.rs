@@ -259,7 +259,7 @@ impl Peers for FakePeers {
 
     fn set_cluster_id(&self, _: ClusterId) {}
 
-    fn set_peers(&self, peers: Vec<Member>) {
+    fn set_peers(&self, peers: Vec<Member>, _: Vec<Member>) {
         self.state().listed = peers;
     }
 

@@ -35,7 +35,7 @@ async fn proposal_to_unreachable_leader_is_not_sent() {
     // A leader that rejects this member has not accepted the proposal either.
     let two = Node::alone(2);
     two.peer_checks.lock().unwrap().insert(1, Err(PeerRejection::NotAMember));
-    one.transport.set_peers(vec![member(2, &two.url)]);
+    one.set_peers(vec![member(2, &two.url)]);
     let outcome = one.transport.propose(2, proposals()).await;
     assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "{outcome:?}");
 }
@@ -82,7 +82,7 @@ async fn membership_change_returns_the_leaders_response() {
 #[tokio::test]
 async fn membership_change_too_large_or_undeliverable_fails() {
     let (one, two) = pair().await;
-    one.transport.set_peers(vec![member(2, &two.url), member(3, &dead_url())]);
+    one.set_peers(vec![member(2, &two.url), member(3, &dead_url())]);
     for (leader, bytes) in [(2, CALL_BYTES_MAX + 1), (3, 1), (4, 1)] {
         let outcome = one.transport.call(leader, vec![0; bytes].into()).await;
         assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "leader {leader}: {outcome:?}");
@@ -92,7 +92,7 @@ async fn membership_change_too_large_or_undeliverable_fails() {
 #[tokio::test(start_paused = true)]
 async fn call_behind_too_many_others_is_not_sent() {
     let one = Node::alone(1);
-    one.transport.set_peers(vec![member(2, &dead_url())]);
+    one.set_peers(vec![member(2, &dead_url())]);
     let peer = one.transport.supervisor.peer(2).unwrap();
     let _others = peer.calling.try_acquire_many(peer.calling.available_permits() as u32).unwrap();
     let outcome = one.transport.call(2, Bytes::new()).await;

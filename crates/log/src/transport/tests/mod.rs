@@ -132,6 +132,11 @@ impl Node {
         Node::start(id, 1, listener, &url, Vec::new())
     }
 
+    /// Sets peers that run at their logged URLs.
+    fn set_peers(&self, peers: Vec<Member>) {
+        self.transport.set_peers(peers.clone(), peers);
+    }
+
     /// Waits for an event that `wanted` accepts. Returns the result of `wanted`.
     async fn event<T>(&mut self, what: &str, mut wanted: impl FnMut(Event) -> Option<T>) -> T {
         let found = timeout(DEADLINE, async {

@@ -117,11 +117,11 @@ async fn unlisted_member_that_connects_becomes_a_peer() {
     two.connected(1).await;
     one.send(vec![heartbeat(1, 2, 1)]);
     assert_eq!(two.message().await.index, 1);
-    one.transport.set_peers(vec![]);
+    one.set_peers(vec![]);
     assert_eq!(one.transport.status().len(), 1, "a peer that was never listed stays");
-    one.transport.set_peers(vec![member(1, &one.url), member(2, &url)]);
+    one.set_peers(vec![member(1, &one.url), member(2, &url)]);
     one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::Removed));
-    one.transport.set_peers(vec![member(1, &one.url)]);
+    one.set_peers(vec![member(1, &one.url)]);
     assert!(one.transport.status().is_empty());
     assert_eq!(two.rejected().await, (1, PeerRejection::Removed), "the removed member learns it at its next attempt");
     one.close().await;
@@ -136,7 +136,7 @@ async fn peer_that_moved_is_reached_at_its_new_url() {
     let (listener, moved) = listen();
     // Member 2 has no peers and does not connect. Member 1 knows its new URL only from `set_peers`.
     let mut two = Node::start(2, 2, listener, &moved, vec![]);
-    one.transport.set_peers(vec![member(1, &one.url), member(2, &moved)]);
+    one.set_peers(vec![member(1, &one.url), member(2, &moved)]);
     one.connected(2).await;
     one.send(vec![heartbeat(1, 2, 1)]);
     assert_eq!(two.message().await.index, 1);
@@ -166,7 +166,7 @@ async fn probe_measures_round_trip_and_clock_drift() {
 async fn removed_peer_is_disconnected_and_rejected() {
     let (mut one, mut two) = pair().await;
     one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::Removed));
-    one.transport.set_peers(vec![member(1, &one.url)]);
+    one.set_peers(vec![member(1, &one.url)]);
     two.unreachable(1).await;
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
     assert_eq!(two.rejected().await, (1, PeerRejection::Removed));
@@ -228,7 +228,7 @@ async fn connections_to_a_peers_old_url_are_closed() {
     }
     one.event("the old stream", |event| matches!(event, Event::Accepted { peer: 2, .. }).then_some(())).await;
     let two = Node::alone(2);
-    one.transport.set_peers(vec![member(2, &two.url)]);
+    one.set_peers(vec![member(2, &two.url)]);
     for mut stream in connections {
         // Before the timeout for a silent connection.
         let ended = timeout(IO_TIMEOUT / 2, stream.read_to_end(&mut Vec::new())).await;
@@ -250,7 +250,7 @@ async fn new_url_skips_the_backoff() {
     for _ in 0..8 {
         drop(timeout(DEADLINE, old.accept()).await.unwrap().unwrap());
     }
-    one.transport.set_peers(vec![member(2, &new_url)]);
+    one.set_peers(vec![member(2, &new_url)]);
     timeout(Duration::from_millis(400), new.accept()).await.expect("the peer is dialed immediately").unwrap();
 }
 

@@ -115,7 +115,7 @@ async fn peer_with_wiped_directory_is_not_used() {
     let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![]);
     one.peer_checks.lock().unwrap().insert(2, Err(PeerRejection::OtherDirectory));
-    one.transport.set_peers(vec![member(2, &wiped.url)]);
+    one.set_peers(vec![member(2, &wiped.url)]);
     one.until_rejected("other-directory").await;
     while let Ok(event) = one.events.try_recv() {
         assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
@@ -165,7 +165,7 @@ async fn copy_is_rejected_while_the_original_responds() {
     let original = Report::Loading { directory_id: directory_id(2), boot: 5 };
     let port = StartupPort::serve(vec![listener], Tls::default(), original, InboundPeers::default()).unwrap();
     let mut one = Node::alone(1);
-    one.transport.set_peers(vec![member(2, &url)]);
+    one.set_peers(vec![member(2, &url)]);
     let mut copy = Node::start(2, 6, copy_listener, &copy_url, vec![member(1, &one.url)]);
     assert_eq!(copy.rejected().await, (1, PeerRejection::Superseded));
 
@@ -179,6 +179,21 @@ async fn copy_is_rejected_while_the_original_responds() {
     assert_eq!(early.rejected().await, (1, PeerRejection::Superseded));
 }
 
+/// Discovery has found the member elsewhere, for example through a stale DNS record.
+#[tokio::test]
+async fn copy_is_rejected_if_the_dialed_or_the_logged_url_is_stale() {
+    let (listener, url) = listen();
+    let original = Report::Loading { directory_id: directory_id(2), boot: 5 };
+    let _port = StartupPort::serve(vec![listener], Tls::default(), original, InboundPeers::default()).unwrap();
+    for (dialed, logged) in [(&dead_url(), &url), (&url, &dead_url())] {
+        let one = Node::alone(1);
+        one.transport.set_peers(vec![member(2, dialed)], vec![member(2, logged)]);
+        let (listener, copy_url) = listen();
+        let mut copy = Node::start(2, 6, listener, &copy_url, vec![member(1, &one.url)]);
+        assert_eq!(copy.rejected().await, (1, PeerRejection::Superseded));
+    }
+}
+
 /// The older process responds at the peer's listed address, after the newer one has connected.
 #[tokio::test]
 async fn response_of_an_older_boot_is_not_used() {
@@ -187,7 +202,7 @@ async fn response_of_an_older_boot_is_not_used() {
     let mut one = Node::alone(1);
     let late = identity_at(2, 6, &dead_url()).request(Method::GET, STREAM, 1, Bytes::new());
     let _stream = call(&one.url, late).await;
-    one.transport.set_peers(vec![member(2, &url)]);
+    one.set_peers(vec![member(2, &url)]);
     one.until_rejected("superseded").await;
     while let Ok(event) = one.events.try_recv() {
         assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
@@ -257,7 +272,7 @@ async fn chunked_body_too_large_or_broken_is_rejected() {
 #[tokio::test]
 async fn unlisted_peers_are_limited_and_expire() {
     let one = Node::alone(1);
-    one.transport.set_peers(vec![member(2, &dead_url())]);
+    one.set_peers(vec![member(2, &dead_url())]);
     // The transport admits the sender before it reads the malformed body.
     let request = |id| identity(id, &dead_url()).request(Method::POST, PROPOSE, 1, Bytes::from_static(b"\x02"));
     for id in 100..164 {

@@ -406,7 +406,7 @@ async fn fifth_concurrent_snapshot_fails() {
     }
     assert_eq!(sent(&mut one).await, (6, false));
     // The peers are removed while their snapshots are being sent.
-    one.transport.set_peers(vec![]);
+    one.set_peers(vec![]);
     let mut ended = Vec::new();
     for _ in 2..=5 {
         ended.push(sent(&mut one).await);
@@ -427,7 +427,7 @@ async fn snapshot_that_cannot_be_sent_is_reported() {
     }
     // The receiver cannot store the file.
     let two = Node::alone(2);
-    one.transport.set_peers(vec![member(2, &two.url)]);
+    one.set_peers(vec![member(2, &two.url)]);
     one.connected(2).await;
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(sent(&mut one).await, (2, false));
@@ -441,7 +441,7 @@ async fn removal_of_the_receiver_ends_the_transfer() {
     files.writing.close();
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
     one.until("bytes in flight", |_| files.in_flight.load(Ordering::SeqCst) > 1 << 20).await;
-    one.transport.set_peers(vec![]);
+    one.set_peers(vec![]);
     assert_eq!(sent(&mut one).await, (2, false));
     files.writing.open();
     two.until("the removal of the file", |_| files.has_no_received_file()).await;
@@ -475,7 +475,7 @@ async fn snapshot_is_delivered_after_sender_disconnects() {
     files.finishing.close();
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
     two.until("the whole file", |_| files.finished_sinks.load(Ordering::SeqCst) == 1).await;
-    one.transport.set_peers(vec![]);
+    one.set_peers(vec![]);
     assert_eq!(sent(&mut one).await, (2, false));
     one.close().await;
     files.finishing.open();
