@@ -59,7 +59,7 @@ pub enum Finished {
     /// The state for a member, ready to be sent.
     Copied(Box<Message>, OutgoingSnapshot),
     Purged(Result<(), wal::Error>),
-    /// Unused received snapshots were deleted.
+    /// Unused snapshots were deleted.
     Removed(Result<(), wal::Error>),
     /// A received snapshot, ready to be installed.
     Opened(Box<Message>, Result<Received, wal::Error>),
@@ -106,8 +106,8 @@ pub struct Snapshotter {
     error: Option<String>,
     /// A received snapshot that was passed to raft but is not durable in the log yet.
     received: Option<Received>,
-    /// Received snapshots that raft may not use.
-    opened: Vec<LogPosition>,
+    /// Received snapshots that raft may not use, and local ones that a received one has overtaken.
+    maybe_unused: Vec<LogPosition>,
     /// Files of such snapshots are being removed.
     is_removing: bool,
     /// The members that are missing entries.
@@ -163,7 +163,7 @@ impl Snapshotter {
             replace_through: None,
             error: None,
             received: None,
-            opened: Vec::new(),
+            maybe_unused: Vec::new(),
             is_removing: false,
             lagging: BTreeMap::new(),
             failed: BTreeMap::new(),
@@ -312,6 +312,8 @@ impl Snapshotter {
                     // Usually the entries in memory stay on disk, for slow followers after a restart.
                     let in_memory = if is_repair || wal.is_full() { self.newest } else { core.compacted_to() };
                     self.compact(self.newest.min(in_memory), wal);
+                } else {
+                    self.maybe_unused.push(position);
                 }
             }
             Err(error) => {
@@ -384,7 +386,7 @@ impl Snapshotter {
     pub fn open(&mut self, message: Message) {
         let metadata = message.get_snapshot().get_metadata();
         let (index, term) = (metadata.index, metadata.term);
-        self.opened.push(LogPosition { term, index });
+        self.maybe_unused.push(LogPosition { term, index });
         if self.is_removing {
             // This file may be among those being removed. The leader will resend it.
             return;
@@ -410,7 +412,7 @@ impl Snapshotter {
         self.received = Some(received);
     }
 
-    /// Removes received snapshots that raft ignored.
+    /// Removes received snapshots that raft ignored, and overtaken local ones.
     ///
     /// Waits until no snapshot task is running, so that none of the files is about to be installed
     /// or replaced by a local snapshot at the same position.
@@ -422,12 +424,12 @@ impl Snapshotter {
         if !self.work.is_empty() {
             return;
         }
-        let mut unused = std::mem::take(&mut self.opened);
+        let mut unused = std::mem::take(&mut self.maybe_unused);
         unused.retain(|snapshot| snapshot.index != self.retention.index());
         if unused.is_empty() {
             return;
         }
-        mark_reached("snapshot: raft ignores a received one");
+        mark_reached("snapshot: an unused one is removed");
         self.is_removing = true;
         let files = self.files.clone();
         self.work.spawn(async move { Finished::Removed(blocking::run(move || files.remove(&unused)).await) });

@@ -347,3 +347,21 @@ async fn unused_received_snapshot_is_removed() {
         "it is in use"
     );
 }
+
+/// The leader's snapshot is installed while this member still writes an older one.
+#[tokio::test(start_paused = true)]
+async fn overtaken_snapshot_is_removed() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 1, files: 1, ..Policy::default() });
+    let mut leader = Leader::of(&node);
+    let write = |counter| [(RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"x"))];
+    blocking::in_place_with_delay(|| 3 * TICK);
+    leader.write(&write(1));
+    leader.commit();
+    sleep(TICK).await;
+    blocking::in_place();
+    leader.write(&write(2));
+    leader.send_snapshot(&node.disk, &Counter::default());
+    sleep(9 * TICK).await;
+    let files = Snapshots::open(Arc::new(node.disk.clone()), "/data".as_ref()).unwrap().list().unwrap();
+    assert_eq!(Vec::from_iter(files.iter().map(|file| file.index)), [leader.last()]);
+}
