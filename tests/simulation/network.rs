@@ -364,7 +364,8 @@ impl World {
         let Some(process) = process.filter(|process| process.generation == generation) else { return };
         let mut stalled = false;
         while let Some((since, event)) = process.peer_table.queued_events.pop_front() {
-            if since + STALLED_MILLIS < now {
+            // The transport always reports the end of a transfer. See `Peers::send_snapshot`.
+            if since + STALLED_MILLIS < now && !matches!(event, Event::SnapshotSent { .. }) {
                 stalled = true;
                 continue;
             }
