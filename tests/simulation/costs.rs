@@ -30,7 +30,7 @@ const LOADS: [Load; 2] = [Load { clients: 4, reads: false }, Load { clients: 1, 
 const WRITES: u64 = 25;
 const VALUE_BYTES: usize = 100;
 
-const TICK_MILLIS: Millis = 100;
+pub const TICK_MILLIS: Millis = 100;
 
 /// An unfinished membership change may disturb one attempt, but not all of them.
 const ATTEMPTS: u32 = 3;

@@ -10,6 +10,7 @@ use raftkv_net::rare_paths::mark_reached;
 use tokio::time::sleep;
 
 use crate::clients::write;
+use crate::costs::TICK_MILLIS;
 use crate::faults;
 use crate::host::State;
 use crate::network::FORWARD_TIMEOUT_MILLIS;
@@ -108,6 +109,8 @@ fn demand_write(world: &mut World, majority: Majority) {
     // The store may lag with this write and with the one before it.
     let store_lag = 2 * world.store_lag_millis;
     let has_leader = before.is_some_and(|before| majority.processes.contains_key(&before.leader));
+    let leader = before.filter(|_| has_leader).map(|before| before.leader);
+    let failed_transfer = leader.map_or(0, |leader| failed_transfer_millis(world, &majority, leader));
     // Returns whether the client can stop.
     let check = move |world: &mut World, outcome: Result<(), Error>| {
         update_majority(world);
@@ -117,7 +120,7 @@ fn demand_write(world: &mut World, majority: Majority) {
         let mut limit = ELECTION_MILLIS_MAX;
         if is_healthy && has_stable_leader && !needed_snapshot(world, &majority, id, began) {
             mark_reached("probe: a write under a stable leader");
-            limit = WRITE_MILLIS_MAX + store_lag;
+            limit = WRITE_MILLIS_MAX + store_lag + failed_transfer;
         } else if is_healthy && has_stable_leader && took > WRITE_MILLIS_MAX + store_lag {
             mark_exempt("exempt: a slow write has needed a snapshot");
         }
@@ -151,6 +154,15 @@ fn needed_snapshot(world: &World, majority: &Majority, id: u64, began: Millis) -
     let mut undelayed = majority.processes.clone();
     undelayed.retain(|id, _| world.net.snapshot_received_at.get(id) < Some(&began));
     !undelayed.contains_key(&id) || !is_majority(world, &undelayed)
+}
+
+/// Returns how long a failed leadership transfer may delay a write. A voter with a higher priority
+/// can fail just before the leader picks it, and raft waits for one election timeout.
+fn failed_transfer_millis(world: &World, majority: &Majority, leader: u64) -> Millis {
+    let own = &world.hosts[&leader].settings;
+    let mut others = world.oracle.voters().iter().filter(|id| !majority.processes.contains_key(id));
+    let is_preferred = |id| world.hosts.get(id).is_some_and(|host| host.settings.leader_priority > own.leader_priority);
+    if others.any(is_preferred) { own.election_ticks as Millis * TICK_MILLIS } else { 0 }
 }
 
 /// Makes all disks equally slow. No other leader would be faster, so the current one must stay, and
