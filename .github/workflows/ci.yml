@@ -37,11 +37,6 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      # raft-proto bundles no protoc for Apple silicon, and it only accepts version 3.x.
-      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
-        with:
-          environment-name: protoc
-          create-args: libprotobuf=3.21.12
       - run: rustup default "$RUST_VERSION"
-      - run: PROTOC="$MAMBA_ROOT_PREFIX/envs/protoc/bin/protoc" cargo build --locked
+      - run: cargo build --locked
       - run: target/debug/raftkv --version

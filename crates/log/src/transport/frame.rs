@@ -326,6 +326,17 @@ mod tests {
     }
 
     #[test]
+    fn unknown_message_type_is_undecodable() {
+        let with_type = |number| {
+            let mut message = Message::default();
+            message.mut_unknown_fields().add_varint(1, number);
+            decode_one(&frame(&message)).map(|frame| frame.packet.message.msg_type)
+        };
+        assert_eq!(with_type(MessageType::MsgHeartbeat as u64), Ok(MessageType::MsgHeartbeat));
+        assert_eq!(with_type(99), Err(FrameError::Undecodable));
+    }
+
+    #[test]
     fn truncated_or_extended_frame_is_rejected() {
         let bytes = frame(&append(2, b"data"));
         for cut in 0..bytes.len() {
