@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use raftkv_kv::{Caller, Login, Service, Session};
+use raftkv_log::Rejection;
 use raftkv_net::{Budget, Connection, PortLimits};
 
 pub use self::availability::{Availability, Period};
@@ -73,6 +74,18 @@ impl Api {
             elected = leadership.wait_for(|now| now.leader != 0) => elected.is_ok(),
             () = period.until_unavailable() => false,
         }
+    }
+
+    /// Checks that there is a leader, that this member has caught up with it, and that its disk
+    /// works. Returns `false` if the member is a learner that waits for its promotion.
+    pub async fn is_ready(&self) -> Result<bool, raftkv_kv::Error> {
+        if self.service.status().await?.node.wal.hung {
+            return Err(raftkv_kv::Error::NotApplied(Rejection::DiskHung));
+        }
+        self.service.caught_up().await?;
+        // A rolling replacement must not continue while the new member is still a learner.
+        let node = self.service.status().await?.node;
+        Ok(node.members.iter().any(|member| member.id == node.id && (member.votes || member.stays_learner)))
     }
 
     /// Starts to measure a request.

@@ -4,7 +4,7 @@
 use hyper::http::HeaderValue;
 use hyper::{Method, StatusCode};
 use raftkv_api::{Api, ETCD_VERSION};
-use raftkv_kv::{self as kv, Rejection, Session};
+use raftkv_kv::Session;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -86,18 +86,9 @@ async fn unhealthy_reason(api: &Api, query: &str) -> &'static str {
     }
 }
 
-/// Checks that there is a leader, that this member has caught up with it, and that its disk works.
+/// Fails with the reason unless the member is ready within the probe timeout.
 async fn ready(api: &Api) -> Result<(), ApiError> {
-    let checks = async {
-        if api.service.status().await?.node.wal.hung {
-            return Err(kv::Error::NotApplied(Rejection::DiskHung));
-        }
-        api.service.caught_up().await?;
-        // A rolling replacement must not continue while the new member is still a learner.
-        let node = api.service.status().await?.node;
-        Ok(node.members.iter().any(|member| member.id == node.id && (member.votes || member.stays_learner)))
-    };
-    let why = match timeout(api.limits.probe_timeout, checks).await {
+    let why = match timeout(api.limits.probe_timeout, api.is_ready()).await {
         Ok(Ok(true)) => return Ok(()),
         Ok(Ok(false)) => "this member is a learner, and waits for its promotion".to_owned(),
         Ok(Err(error)) => ApiError::read_failed(error).reason.into(),
