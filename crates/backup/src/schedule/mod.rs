@@ -59,15 +59,21 @@ pub struct Schedule {
 impl Schedule {
     /// Runs the schedule on a thread and a runtime of its own, so that hashing, encryption and a
     /// hung target never hold up clients. Awaiting the returned future stops the schedule.
+    ///
+    /// Dropping the future ends the thread without archiving the last writes, because the member may
+    /// have stopped for a corrupt state.
     pub fn start(
         self,
         source: BackupSource,
         log: DiskUsage,
         metrics: Arc<Metrics>,
-    ) -> io::Result<impl Future<Output = ()>> {
+    ) -> io::Result<impl Future<Output = ()> + use<>> {
         metrics.show(self.status(&source, &metrics, Record::default()));
         let (stop, stopped) = (CancellationToken::new(), CancellationToken::new());
-        let run = self.run(source, log, metrics, stop.clone());
+        let abort = CancellationToken::new();
+        // Boxed, because copies of this large future would overflow the stack of a debug build.
+        let run = Box::pin(self.run(source, log, metrics, stop.clone()));
+        let run = abort.clone().run_until_cancelled_owned(run);
         let running = stopped.clone().drop_guard();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
@@ -75,9 +81,11 @@ impl Schedule {
             // This comes first, because dropping the runtime waits for a hung disk.
             drop(running);
         })?;
+        let abort = abort.drop_guard();
         Ok(async move {
             stop.cancel();
             stopped.cancelled().await;
+            drop(abort);
         })
     }
 
