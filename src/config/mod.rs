@@ -350,6 +350,7 @@ impl Config {
                 rejoins_manually: !self.auto_rejoin,
             },
             data_dir: self.data_dir(),
+            durability: raftkv_log::Durability::Durable,
             segment_bytes: self.wal_segment_bytes,
             tick: self.tick,
             election_ticks: self.election_ticks,
@@ -364,6 +365,7 @@ impl Config {
                 memory_bytes_max,
             },
             tls,
+            peer_listener: None,
         }
     }
 

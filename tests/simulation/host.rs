@@ -228,7 +228,6 @@ impl World {
 
     pub fn data_dir(&self, id: u64) -> DataDir {
         DataDir {
-            _lock: None,
             disk: Arc::new(self.hosts[&id].disk.clone()),
             path: "/data".into(),
             segment_bytes: self.hosts[&id].settings.segment_bytes,

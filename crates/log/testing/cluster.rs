@@ -82,7 +82,6 @@ impl Machine {
             // Even in a short test, members restart and catch up from snapshots.
             policy: Policy { writes: 10, log_bytes: 4 << 10, ..Policy::default() },
             metrics: Arc::default(),
-            _lock: None,
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::metrics::Metrics;
 use crate::node::{Policy, Replay, Stopped};
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
-use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, Lock, SNAPSHOT_DIR};
+use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
 use crate::wal::mark::{Mark, Marked, clear_reloaded, set_reloaded};
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Options, Recovered, Wal};
@@ -39,8 +39,6 @@ pub struct DataDir {
     pub segment_bytes: u64,
     pub policy: Policy,
     pub metrics: Arc<Metrics>,
-    /// Keeps the directory locked while a thread still reads it after a canceled start.
-    pub _lock: Option<Arc<Lock>>,
 }
 
 /// An open data directory, with the state as of the last entry that is known to be committed.
@@ -149,7 +147,7 @@ impl DataDir {
     /// exit before.
     pub async fn mark(&self, mark: Mark, details: String) {
         loop {
-            let (DataDir { disk, path, _lock, .. }, text) = (self.clone(), format!("{details}\n"));
+            let (DataDir { disk, path, .. }, text) = (self.clone(), format!("{details}\n"));
             let Err(cause) = blocking::run(move || mark.set(disk.as_ref(), &path, &text)).await else { return };
             error!(%cause, "cannot mark the data directory as unsafe; retrying. Do not restart this member: {details}");
             sleep(MARK_RETRY_DELAY).await;

@@ -41,8 +41,8 @@ use crate::node;
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal;
-use crate::wal::disk::RealDisk;
 use crate::wal::identity::{Identity, Lock};
+use crate::wal::locked_disk::LockedDisk;
 use crate::wal::writer::Writer;
 
 /// Why a running member stopped on its own.
@@ -139,8 +139,6 @@ async fn run(
 /// A member that is ready to start: its data directory is open, and its peers can connect.
 pub struct Prepared<S> {
     options: Options,
-    /// Nothing else may use the directory until the last task of this member has ended.
-    lock: Arc<Lock>,
     data_dir: DataDir,
     started: Started<S>,
     environment: RealEnvironment,
@@ -165,23 +163,22 @@ impl<S: StateMachine> Prepared<S> {
     /// # Panics
     ///
     /// Panics outside of a Tokio runtime with I/O and timers enabled.
-    pub async fn new(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
+    pub async fn new(mut options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
         options.validate()?;
-        let lock = Arc::new(lock(&options).await?);
+        let lock = lock(&options).await?;
         let data_dir = DataDir {
-            disk: Arc::new(RealDisk),
+            disk: Arc::new(LockedDisk::new(lock, options.durability)),
             path: options.data_dir.clone(),
             segment_bytes: options.segment_bytes,
             policy: options.snapshots.clone(),
             metrics,
-            _lock: Some(lock.clone()),
         };
-        let environment = RealEnvironment::new(&options.startup, options.tls.clone());
+        let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());
         let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
         let name = format!("member-{}", started.opened.identity.member);
         let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
         let raft_runtime = runtime::Handle::current();
-        Ok(Prepared { options, lock, data_dir, started, environment, profile, raft_runtime })
+        Ok(Prepared { options, data_dir, started, environment, profile, raft_runtime })
     }
 
     /// Returns the ID of this member, which the cluster may have chosen.
@@ -220,7 +217,7 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
-        let Prepared { options, lock, data_dir, started, environment, profile, raft_runtime } = self;
+        let Prepared { options, data_dir, started, environment, profile, raft_runtime } = self;
         let Started { opened, members, own_urls, monitor } = started;
         let Identity { member: id, bootstrap_hash, .. } = opened.identity;
         info!(
@@ -256,15 +253,8 @@ impl<S: StateMachine> Prepared<S> {
         let Wired { handle, node, commits, applier } = wire(
             opened,
             WireOptions { node, own_urls, tls, ..defaults },
-            |wal, events| {
-                // The node may be gone before its log, if the disk hangs. Then the events go
-                // nowhere, and the directory stays locked.
-                let lock = lock.clone();
-                Writer::spawn(wal, move |event| {
-                    let _held = &lock;
-                    drop(events.send(event));
-                })
-            },
+            // The node may be gone before its log, if the disk hangs. Then the events go nowhere.
+            |wal, events| Writer::spawn(wal, move |event| drop(events.send(event))),
             |_, events| {
                 let _entered = raft_runtime.enter();
                 let listeners = environment.take_listeners();
@@ -282,17 +272,10 @@ impl<S: StateMachine> Prepared<S> {
             }
             outcome
         };
-        let node = tokio::spawn(holding(lock.clone(), node));
-        let applier = tokio::spawn(holding(lock, applier.run(commits)));
+        let node = tokio::spawn(node);
+        let applier = tokio::spawn(applier.run(commits));
         Ok(Replica { handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
     }
-}
-
-/// Runs a task and keeps the data directory locked until it has ended.
-async fn holding<T>(lock: Arc<Lock>, task: impl Future<Output = T>) -> T {
-    let outcome = task.await;
-    drop(lock);
-    outcome
 }
 
 /// Locks the data directory. A process that was just killed may hold it a moment longer.

@@ -1,7 +1,9 @@
 //! Startup options and errors.
 
 use std::io;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_net::Tls;
@@ -13,6 +15,7 @@ use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::node::{self, Policy};
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::{Identity, LOG_DIR};
+use crate::wal::locked_disk::Durability;
 use crate::wal::mark::Mark;
 use crate::wal::{self, SEGMENT_BYTES_MIN, Wal};
 
@@ -23,6 +26,8 @@ pub struct Options {
     pub startup: Startup,
     /// The directory for the log and the snapshots. The first start creates it.
     pub data_dir: PathBuf,
+    /// Whether the directory must outlive this process, which is the default.
+    pub durability: Durability,
     /// The size of a log segment, at least [`SEGMENT_BYTES_MIN`].
     pub segment_bytes: u64,
     /// The heartbeat interval, at least 1 ms. Use the same on all members.
@@ -40,6 +45,10 @@ pub struct Options {
     pub leader_priority: u8,
     /// How members authenticate each other. The default is plain text without authentication.
     pub tls: Tls,
+    /// A socket for the peer port, which the member then does not bind itself.
+    ///
+    /// To use a free port, bind port 0, and put the socket's address in [`Startup::advertise`].
+    pub peer_listener: Option<Arc<TcpListener>>,
 }
 
 /// How a member finds its address and its cluster. The default is a single node on loopback.
@@ -92,6 +101,7 @@ impl Options {
         Options {
             startup,
             data_dir,
+            durability: Durability::Durable,
             segment_bytes: 64 << 20,
             tick: Duration::from_millis(100),
             election_ticks: 10,
@@ -100,6 +110,7 @@ impl Options {
             snapshots: Policy::default(),
             leader_priority: 1,
             tls: Tls::default(),
+            peer_listener: None,
         }
     }
 

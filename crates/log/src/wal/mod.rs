@@ -32,6 +32,7 @@ mod frame_reader;
 #[path = "../../testing/wal/fuzzing.rs"]
 pub mod fuzzing;
 pub mod identity;
+pub mod locked_disk;
 mod log;
 pub mod mark;
 pub mod record;

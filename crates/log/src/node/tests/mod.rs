@@ -351,14 +351,7 @@ fn member(id: u64) -> Member {
 /// Returns the data directory of member 1.
 fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDir {
     let metrics = metrics.clone();
-    DataDir {
-        _lock: None,
-        disk: Arc::new(disk.clone()),
-        path: "/data".into(),
-        segment_bytes: 64 << 10,
-        policy,
-        metrics,
-    }
+    DataDir { disk: Arc::new(disk.clone()), path: "/data".into(), segment_bytes: 64 << 10, policy, metrics }
 }
 
 /// A running member 1.

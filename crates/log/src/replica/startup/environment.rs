@@ -6,10 +6,11 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
+use tracing::info;
 
 use super::address::Machine;
 use super::decision::WaitsFor;
-use super::listen::{listen, local_urls, routed_url};
+use super::listen::{adopt, listen, local_urls, routed_url};
 use crate::channel::{ChangeFailure, JoinRequest};
 use crate::cluster::{Member, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
@@ -63,12 +64,23 @@ pub struct RealEnvironment {
     flags: Startup,
     tls: Tls,
     pub inbound_peers: InboundPeers,
+    /// The socket from the options, until it becomes the peer port.
+    given: Arc<Mutex<Option<Arc<std::net::TcpListener>>>>,
+    /// Whether the peer port stays the same when this member's URLs change.
+    has_fixed_port: bool,
     bound: Arc<Mutex<Bound>>,
 }
 
 impl RealEnvironment {
-    pub fn new(flags: &Startup, tls: Tls) -> Self {
-        RealEnvironment { flags: flags.clone(), tls, inbound_peers: InboundPeers::default(), bound: Arc::default() }
+    pub fn new(flags: &Startup, tls: Tls, listener: Option<Arc<std::net::TcpListener>>) -> Self {
+        RealEnvironment {
+            flags: flags.clone(),
+            tls,
+            inbound_peers: InboundPeers::default(),
+            has_fixed_port: flags.listen.is_some() || listener.is_some(),
+            given: Arc::new(Mutex::new(listener)),
+            bound: Arc::default(),
+        }
     }
 
     /// Passes the peer port on to the transport.
@@ -84,13 +96,20 @@ impl Environment for RealEnvironment {
     }
 
     async fn listen(&self, own_urls: &[PeerUrl], report: Report) -> Result<(), StartError> {
-        let bound = self.bound.lock().take().filter(|(urls, _)| urls == own_urls || self.flags.listen.is_some());
+        let bound = self.bound.lock().take().filter(|(urls, _)| urls == own_urls || self.has_fixed_port);
         let port = match bound {
             Some((_, port)) => port,
             None => {
-                let listeners = listen(self.flags.listen.as_deref(), own_urls).await?;
+                let failed = |source| StartError::Bind { address: own_urls[0].authority(), source };
+                let given = self.given.lock().take();
+                let listeners = match given {
+                    Some(listener) => vec![adopt(&listener).map_err(failed)?],
+                    None => listen(self.flags.listen.as_deref(), own_urls).await?,
+                };
+                let addresses = Vec::from_iter(listeners.iter().filter_map(|listener| listener.local_addr().ok()));
+                info!(?addresses, "listening for peers");
                 let port = StartupPort::serve(listeners, self.tls.clone(), report.clone(), self.inbound_peers.clone());
-                port.map_err(|source| StartError::Bind { address: own_urls[0].authority(), source })?
+                port.map_err(failed)?
             }
         };
         port.set_report(report);

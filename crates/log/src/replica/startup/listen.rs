@@ -1,6 +1,7 @@
 //! Finds this machine's addresses, and binds the peer port.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
@@ -40,9 +41,13 @@ pub async fn listen(address: Option<&str>, own_urls: &[PeerUrl]) -> Result<Vec<T
             }
         }
     }
-    let addresses: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
-    info!(?addresses, "listening for peers");
     Ok(listeners)
+}
+
+/// Registers a socket that is already bound with the current runtime.
+pub fn adopt(listener: &std::net::TcpListener) -> io::Result<TcpListener> {
+    listener.set_nonblocking(true)?;
+    TcpListener::from_std(listener.try_clone()?)
 }
 
 /// Returns the addresses of a URL, or none if the lookup fails.
