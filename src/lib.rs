@@ -2,12 +2,17 @@
 //! HTTP, the etcd v3 API or the Redis protocol.
 //!
 //! ```text
-//!   client ──▶ front end ──▶ raftkv_kv ──proposals──▶ raftkv_log ⇄ other members
-//!                                                         │
-//!                                store ◀────commits───────┘
+//!   client ──▶ front end ──propose channel──▶ raft node ◀──HTTP──▶ other members
+//!                  │                           │     │
+//!                reads                         │     └──▶ write-ahead log (WAL)
+//!                  ▼                           │
+//!                store ◀────commit channel─────┘
+//!                  │
+//!                  └──▶ backups
 //! ```
 //!
-//! `ARCHITECTURE.md` follows one write and one read through all of these.
+//! [`Server::start`] starts these parts, in the `raftkv` program or in one of your own.
+//! `ARCHITECTURE.md` follows one write and one read through all of them.
 //!
 //! # Security
 //!
@@ -19,10 +24,18 @@
 //!
 //! [`raftkv_http`] and [`raftkv_redis`] translate the protocols, [`raftkv_kv`] implements the
 //! operations, [`raftkv_log`] replicates them, and [`raftkv_backup`] takes and restores backups.
-//! This crate has the rest: [`server`] wires them together with the settings in [`config`], and
-//! [`cli`] has a file for each command.
+//! This crate has the rest:
+//!
+//! - [`server`] starts and stops a member, with the settings in [`config`].
+//! - [`daemon`] adds what belongs to the process: signals, [`logging`], limits and systemd.
+//! - [`cli`] parses the command line, and has a file for each other command.
 
 pub mod cli;
 pub mod config;
+pub mod daemon;
 pub mod logging;
 pub mod server;
+mod watchdog;
+
+pub use self::config::Config;
+pub use self::server::{Addresses, Error, Server};

@@ -1,8 +1,13 @@
 //! The `raftkv` program: the server, a client, and the load generator.
+//!
+//! To see how a member works, follow [`daemon::run`] to [`raftkv::Server::start`].
 
+use std::env;
 use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
+use raftkv::cli::{self, Next};
+use raftkv::daemon;
 
 /// A write's memory is mostly allocated on one thread and freed on another, which mimalloc handles
 /// well.
@@ -10,5 +15,8 @@ use mimalloc::MiMalloc;
 static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
-    raftkv::cli::main(std::env::args_os())
+    match cli::run(env::args_os()) {
+        Next::Serve(config) => daemon::run(*config),
+        Next::Exit(code) => code,
+    }
 }

@@ -17,17 +17,18 @@ mod source;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use self::commands::Command;
+use self::commands::{Command, Serve};
 use self::error::CommandError;
-use crate::config::sources;
+use crate::config::{Config, sources};
 
 const EXAMPLES: &str = "\
 Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
 
 Examples:
   raftkv                          start one member, with its data in ./raftkv-1
+  raftkv --temporary              start a throwaway member on free ports, for a test
   raftkv put greeting hello       write a key
   raftkv get greeting             print its value
   raftkv watch user/ --prefix     watch all keys with a prefix
@@ -44,13 +45,28 @@ Examples:
 #[command(args_override_self = true, max_term_width = 120)]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    invocation: Invocation,
 }
 
-/// Runs the command in `args`, which start with the program name, and returns its exit code.
-pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
+#[derive(Debug, Subcommand)]
+enum Invocation {
+    Serve(Box<Serve>),
+    #[command(flatten)]
+    Command(Box<Command>),
+}
+
+/// What the program does after [`run`].
+pub enum Next {
+    Serve(Box<Config>),
+    Exit(ExitCode),
+}
+
+/// Runs the command in `args`, which start with the program name. For a server, it only parses the
+/// settings.
+pub fn run(args: impl Iterator<Item = OsString>) -> Next {
     let outcome = match parse(args) {
-        Ok(command) => command.run(Cli::command),
+        Ok(Invocation::Serve(serve)) => return Next::Serve(Box::new(serve.config)),
+        Ok(Invocation::Command(command)) => command.run(Cli::command),
         // clap also returns the help and the version as errors.
         Err(help) if !help.use_stderr() => error::printed(help.print()),
         Err(invalid) => {
@@ -59,6 +75,10 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
             Err(CommandError::Reported(error::USAGE))
         }
     };
+    Next::Exit(exit_code(outcome))
+}
+
+fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(CommandError::Reported(code)) => ExitCode::from(code),
@@ -69,15 +89,23 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-fn parse(args: impl Iterator<Item = OsString>) -> Result<Command, clap::Error> {
+fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error> {
     let typed = Vec::from_iter(args);
-    let parsed = sources::parse(Cli::command(), arguments::normalize(typed.iter().cloned()));
+    let args = arguments::normalize(typed.iter().cloned());
+    let reads_variables = sources::reads_variables(&args);
+    let parsed = sources::parse(Cli::command(), args);
     let (matches, settings) = parsed.map_err(|error| arguments::restore_single_dash(error, &typed))?;
-    let mut command = Cli::from_arg_matches(&matches)?.command;
-    if let Command::Config(show) = &mut command {
-        show.settings = settings;
+    let mut invocation = Cli::from_arg_matches(&matches)?.invocation;
+    match &mut invocation {
+        Invocation::Serve(serve) => serve.config.tls.reads_secret_variable = reads_variables,
+        Invocation::Command(command) => {
+            if let Command::Config(show) = command.as_mut() {
+                show.config.tls.reads_secret_variable = reads_variables;
+                show.settings = settings;
+            }
+        }
     }
-    Ok(command)
+    Ok(invocation)
 }
 
 #[cfg(test)]

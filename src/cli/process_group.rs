@@ -3,7 +3,7 @@
 use std::io::{self, PipeWriter, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
-use std::process::{self, Child, Command, Stdio};
+use std::process::{self, Child, Command};
 use std::time::Duration;
 
 use rustix::io::retry_on_intr;
@@ -12,32 +12,28 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::error::warn;
+use crate::watchdog::Watchdog;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Reads the ID of a process group, and kills it when stdin ends, which it does even if `raftkv`
-/// gets SIGKILL.
+/// Reads the ID of a process group, and kills it when stdin ends.
 const WATCHDOG: &str = "read group && { read _; kill -s KILL -- \"-$group\"; }";
 
 /// A command with its descendants. They are killed when this is dropped, or when this process dies.
 pub struct ProcessGroup {
     id: Pid,
-    /// `None` on a system without a shell, such as the container image.
-    watchdog: Option<Child>,
+    _watchdog: Option<Watchdog>,
 }
 
 impl ProcessGroup {
     /// The command leads the group. Otherwise `timeout` and shells would start one of their own.
     pub fn spawn(mut command: Command) -> io::Result<(Self, Child)> {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", WATCHDOG]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        let watchdog = shell.process_group(0).spawn().ok();
+        let watchdog = Watchdog::spawn(WATCHDOG, &[]);
         if let Some(watchdog) = &watchdog {
-            let pipe = watchdog.stdin.as_ref().expect("stdin is piped");
-            report_id_before_exec(&mut command, pipe.as_fd().try_clone_to_owned()?.into());
+            report_id_before_exec(&mut command, watchdog.stdin().as_fd().try_clone_to_owned()?.into());
         }
         let child = command.process_group(0).spawn()?;
-        Ok((ProcessGroup { id: Pid::from_child(&child), watchdog }, child))
+        Ok((ProcessGroup { id: Pid::from_child(&child), _watchdog: watchdog }, child))
     }
 
     /// Waits until the command exits, and returns its exit code as a shell would.
@@ -85,8 +81,5 @@ fn report_id_before_exec(command: &mut Command, mut pipe: PipeWriter) {
 impl Drop for ProcessGroup {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
-        if let Some(watchdog) = &mut self.watchdog {
-            watchdog.kill().and_then(|()| watchdog.wait()).ok();
-        }
     }
 }

@@ -6,11 +6,10 @@ use std::time::Duration;
 use raftkv_log::{Options, PeerUrl, Startup};
 
 use super::*;
-use crate::config::Config;
 use crate::logging::LogFormat;
 
 /// Parses the words after the program name. An error is the text that the user sees.
-fn parse(line: &str) -> Result<Command, String> {
+fn parse(line: &str) -> Result<Invocation, String> {
     let words = ["raftkv"].into_iter().chain(line.split(' ').filter(|word| !word.is_empty()));
     super::parse(words.map(OsString::from)).map_err(|error| {
         assert!(error.use_stderr(), "{error}");
@@ -20,7 +19,7 @@ fn parse(line: &str) -> Result<Command, String> {
 
 fn serve(line: &str) -> Result<Config, String> {
     match parse(line)? {
-        Command::Serve(serve) => Ok(serve.config),
+        Invocation::Serve(serve) => Ok(serve.config),
         other => panic!("{line}: {other:?}"),
     }
 }
@@ -137,8 +136,9 @@ fn client_flags_may_precede_the_command() {
         let get = parse(line).unwrap();
         assert_eq!(format!("{get:?}"), format!("{:?}", parse("get k --output json --timeout 2s").unwrap()), "{line}");
     }
-    assert!(matches!(parse("--timeout 2s lease list").unwrap(), Command::Lease(_)));
-    assert!(matches!(parse("-id 1 --data-dir get").unwrap(), Command::Serve(_)), "a directory can have any name");
+    let lease = parse("--timeout 2s lease list").unwrap();
+    assert!(matches!(lease, Invocation::Command(command) if matches!(*command, Command::Lease(_))));
+    assert!(matches!(parse("-id 1 --data-dir get").unwrap(), Invocation::Serve(_)), "a directory can have any name");
 }
 
 /// The error names the flag, the invalid value and a valid one.

@@ -5,12 +5,10 @@ use std::time::Duration;
 use clap::Args;
 use raftkv_backup::{Location, Recipients, Schedule};
 
+use super::ranges;
 use super::values::{duration, number, value};
 
-const INTERVAL_MIN: Duration = Duration::from_secs(1);
-const RETENTION_MAX: Duration = Duration::from_secs(3660 * 24 * 3600);
-const INTERVAL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-
+/// Where and how often the leader takes backups. Without `backup_to`, it takes none.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Backups")]
 pub struct BackupFlags {
@@ -22,33 +20,33 @@ pub struct BackupFlags {
     // `schedule` checks the value. An error from clap would quote the value, including any
     // credentials.
     #[arg(long, value_name = "URL", value_parser = value(|text| Ok(text.to_owned())))]
-    backup_to: Option<String>,
+    pub backup_to: Option<String>,
 
     /// Time between full backups
-    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration(INTERVAL_MIN..=INTERVAL_MAX))]
-    backup_interval: Duration,
+    #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration(ranges::BACKUP_INTERVAL))]
+    pub backup_interval: Duration,
 
     /// How far back a moment can be restored. Older files are deleted
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration(INTERVAL_MIN..=RETENTION_MAX))]
-    backup_retention: Duration,
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration(ranges::BACKUP_RETENTION))]
+    pub backup_retention: Duration,
 
     /// Maximum number of full backups to keep, even if that shortens the retention [default: none]
-    #[arg(long, value_name = "BACKUPS", value_parser = number(1..=100_000_usize))]
-    backup_keep: Option<usize>,
+    #[arg(long, value_name = "BACKUPS", value_parser = number(ranges::BACKUP_KEEP))]
+    pub backup_keep: Option<usize>,
 
     /// Encrypt backups for these public keys from `age-keygen` [default: none]
     ///
     /// Each of their private keys can decrypt the backups. Keep those away from the members.
     // `schedule` checks the value, too. It may be a private key.
     #[arg(long, value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
-    backup_recipients: Option<String>,
+    pub backup_recipients: Option<String>,
 
     /// End the encryption of backups
     ///
     /// Once a cluster encrypts its backups, a member without --backup-recipients writes none,
     /// unless it has this flag.
     #[arg(long)]
-    backup_allow_plaintext: bool,
+    pub backup_allow_plaintext: bool,
 }
 
 impl BackupFlags {

@@ -5,6 +5,7 @@
 
 mod backups;
 mod file;
+mod ranges;
 pub mod sources;
 mod tls;
 pub mod values;
@@ -12,13 +13,13 @@ pub mod values;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgAction, Args};
-use raftkv_api::TXN_OPS_MAX;
-use raftkv_http::origin::Origin;
-use raftkv_log::{ClientUrl, Member, Options, PeerUrl, SnapshotPolicy, Startup, Tls};
+use clap::{ArgAction, Args, FromArgMatches};
+pub use raftkv_http::origin::Origin;
+pub use raftkv_log::{ClientUrl, Member, PeerUrl};
+use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
-use self::backups::BackupFlags;
-use self::tls::TlsFlags;
+pub use self::backups::BackupFlags;
+pub use self::tls::TlsFlags;
 pub use self::values::Join;
 use self::values::{
     advertised_address, bytes, client_urls, duration, host_port, id, join, members, name, number, origins, own_urls,
@@ -36,20 +37,8 @@ pub const HISTORY_BYTES_DEFAULT: u64 = 64 << 20;
 /// With less memory, the fixed buffers leave no space for a store.
 pub const MEMORY_BYTES_MIN: u64 = 128 << 20;
 
-/// The WAL also keeps a spare segment of the same size.
-const WAL_SEGMENT_BYTES_MAX: u64 = 1 << 30;
-
 /// The default of `--cluster`: a single node.
 pub const CLUSTER_DEFAULT: &str = "http://127.0.0.1:9021";
-
-const TICK_MIN: Duration = Duration::from_millis(1);
-const TICK_MAX: Duration = Duration::from_secs(10);
-/// With fewer than three ticks, one delayed heartbeat would start an election.
-const ELECTION_TICKS_MIN: usize = 3;
-const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-const DEAD_VOTER_TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(100);
-const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 // clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
 type Members = Vec<Member>;
@@ -58,6 +47,9 @@ type ClientUrls = Vec<ClientUrl>;
 type Origins = Vec<Origin>;
 
 /// Everything that a server needs to start.
+///
+/// A program begins with [`Config::default`] or [`Config::temporary`], and sets the fields that it
+/// needs. Neither reads the command line, the environment or a file.
 #[derive(Debug, Clone, Args)]
 pub struct Config {
     /// TOML file whose keys are the names of these flags, for example: data-dir = "/var/lib/raftkv"
@@ -65,6 +57,14 @@ pub struct Config {
     /// Flags and environment variables override the file. `raftkv config` prints the result.
     #[arg(id = "config", long = "config", value_name = "FILE")]
     pub file: Option<PathBuf>,
+
+    /// Start a throwaway member for a test, and print its addresses as one line of JSON when it is ready
+    ///
+    /// It picks free ports, including one for Redis clients, and ignores all RAFTKV_ variables. Its
+    /// data is in a temporary directory and is never synced. It deletes that directory when it
+    /// stops, and it stops when its parent process exits.
+    #[arg(long)]
+    pub temporary: bool,
 
     /// This member's position in --cluster, from 1 [default: found by host name or address]
     ///
@@ -104,7 +104,7 @@ pub struct Config {
     /// The leader removes it only while the number of voters is even and at least four, so three
     /// voters never shrink to two. Use the same value on all members.
     #[arg(long, value_name = "TIME", default_value = "5m", help_heading = "Membership")]
-    #[arg(value_parser = duration(Duration::ZERO..=DEAD_VOTER_TIMEOUT_MAX))]
+    #[arg(value_parser = duration(ranges::DEAD_VOTER_TIMEOUT))]
     pub dead_voter_timeout: Duration,
 
     /// Preference for this member as the leader, 0 to 255. The healthy voter with the highest value leads
@@ -134,7 +134,7 @@ pub struct Config {
     /// The server listens on all interfaces, or only on loopback if all its peer URLs are on
     /// loopback.
     #[arg(long, value_name = "PORT", default_value = "9121", value_parser = number(0..=u16::MAX))]
-    #[arg(help_heading = "Addresses")]
+    #[arg(default_value_if("temporary", "true", "0"), help_heading = "Addresses")]
     pub port: u16,
 
     /// Address to listen on for clients, instead of --port, for example 0.0.0.0:9121
@@ -143,6 +143,7 @@ pub struct Config {
 
     /// Address to listen on for Redis clients, for example 127.0.0.1:6379 [default: none]
     #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
+    #[arg(default_value_if("temporary", "true", "127.0.0.1:0"))]
     pub listen_redis: Option<String>,
 
     /// Allow the Redis commands FLUSHALL, and FLUSHDB on database 0
@@ -189,55 +190,55 @@ pub struct Config {
     ///
     /// Never share or copy it.
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
-    data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
 
     /// Size of a WAL segment file, 16MiB to 1GiB
     #[arg(long, value_name = "BYTES", default_value = "64MiB", help_heading = "Storage")]
-    #[arg(value_parser = bytes(raftkv_log::SEGMENT_BYTES_MIN..=WAL_SEGMENT_BYTES_MAX))]
+    #[arg(default_value_if("temporary", "true", "16MiB"), value_parser = bytes(ranges::WAL_SEGMENT_BYTES))]
     pub wal_segment_bytes: u64,
 
     /// Memory that this member may use [default: the limit of its machine, container or service]
     ///
     /// The defaults of --quota-bytes and --client-memory-bytes follow from it.
-    #[arg(long, value_name = "BYTES", value_parser = bytes(MEMORY_BYTES_MIN..=1 << 50), help_heading = "Storage")]
+    #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::MEMORY_BYTES), help_heading = "Storage")]
     pub memory_bytes: Option<u64>,
 
     /// Reject writes while keys and values use more memory than this [default: a third of the memory
     /// above 64MiB]
-    #[arg(long, value_name = "BYTES", value_parser = bytes(1 << 20..=1 << 50), help_heading = "Storage")]
+    #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::QUOTA_BYTES), help_heading = "Storage")]
     pub quota_bytes: Option<u64>,
 
     /// Size limit for the history of changes, which serves watches and historical reads [default: 64MiB]
     ///
     /// The default is a quarter of --quota-bytes if that is less. The leader's value applies to all
     /// members.
-    #[arg(long, value_name = "BYTES", value_parser = bytes(0..=1 << 50), help_heading = "Storage")]
+    #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::HISTORY_BYTES), help_heading = "Storage")]
     pub history_bytes: Option<u64>,
 
     /// Take a snapshot after this many writes
-    #[arg(long, value_name = "WRITES", default_value = "10000", value_parser = number(1..=u64::MAX))]
+    #[arg(long, value_name = "WRITES", default_value = "10000", value_parser = number(ranges::SNAPSHOT_COUNT))]
     #[arg(help_heading = "Snapshots")]
     pub snapshot_count: u64,
 
     /// Take a snapshot after this many bytes of log
     ///
     /// An eighth of this size is retained, so that lagging followers can catch up.
-    #[arg(long, value_name = "BYTES", default_value = "64MiB", value_parser = bytes(8 << 10..=1 << 40))]
+    #[arg(long, value_name = "BYTES", default_value = "64MiB", value_parser = bytes(ranges::SNAPSHOT_LOG_BYTES))]
     #[arg(help_heading = "Snapshots")]
     pub snapshot_log_bytes: u64,
 
     /// Take a snapshot at this interval, if anything was written; 0s disables it
     #[arg(long, value_name = "TIME", default_value = "0s", help_heading = "Snapshots")]
-    #[arg(value_parser = duration(Duration::ZERO..=SNAPSHOT_INTERVAL_MAX))]
+    #[arg(value_parser = duration(ranges::SNAPSHOT_INTERVAL))]
     pub snapshot_interval: Duration,
 
     /// Number of snapshot files to keep
-    #[arg(long, value_name = "FILES", default_value = "2", value_parser = number(1..=1000_usize))]
+    #[arg(long, value_name = "FILES", default_value = "2", value_parser = number(ranges::SNAPSHOT_KEEP))]
     #[arg(help_heading = "Snapshots")]
     pub snapshot_keep: usize,
 
     /// Heartbeat interval. Use the same value on all members
-    #[arg(long, value_name = "TIME", default_value = "100ms", value_parser = duration(TICK_MIN..=TICK_MAX))]
+    #[arg(long, value_name = "TIME", default_value = "100ms", value_parser = duration(ranges::TICK))]
     #[arg(help_heading = "Timing")]
     pub tick: Duration,
 
@@ -245,24 +246,24 @@ pub struct Config {
     ///
     /// Each follower adds random jitter of up to the same length. While heartbeats are regular, a
     /// silent leader is replaced after two fifths of the timeout, but at least 400ms.
-    #[arg(long, value_name = "TICKS", default_value = "10", value_parser = number(ELECTION_TICKS_MIN..=1000))]
+    #[arg(long, value_name = "TICKS", default_value = "10", value_parser = number(ranges::ELECTION_TICKS))]
     #[arg(help_heading = "Timing")]
     pub election_ticks: usize,
 
     /// How long a request may wait for a leader and for its commit
     #[arg(long, value_name = "TIME", default_value = "5s", help_heading = "Timing")]
-    #[arg(value_parser = duration(REQUEST_TIMEOUT_MIN..=REQUEST_TIMEOUT_MAX))]
+    #[arg(value_parser = duration(ranges::REQUEST_TIMEOUT))]
     pub request_timeout: Duration,
 
     /// Largest value that this member accepts from clients, up to 4MiB
     ///
     /// The keys and values in a transaction may total 4MiB.
-    #[arg(long, value_name = "BYTES", default_value = "1536KiB", value_parser = bytes(1..=VALUE_BYTES_MAX))]
+    #[arg(long, value_name = "BYTES", default_value = "1536KiB", value_parser = bytes(ranges::MAX_VALUE_BYTES))]
     #[arg(help_heading = "Limits and logs")]
     pub max_value_bytes: u64,
 
     /// Most conditions, or operations in one branch, of an etcd transaction, up to 10000
-    #[arg(long, value_name = "OPS", default_value = "128", value_parser = number(1..=TXN_OPS_MAX))]
+    #[arg(long, value_name = "OPS", default_value = "128", value_parser = number(ranges::MAX_TXN_OPS))]
     #[arg(help_heading = "Limits and logs")]
     pub max_txn_ops: usize,
 
@@ -271,14 +272,14 @@ pub struct Config {
     ///
     /// When it is short, large requests wait. Slow clients and the heaviest user are disconnected
     /// last.
-    #[arg(long, value_name = "BYTES", value_parser = bytes(16 << 20..=1 << 40), help_heading = "Limits and logs")]
+    #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::CLIENT_MEMORY_BYTES), help_heading = "Limits and logs")]
     pub client_memory_bytes: Option<u64>,
 
     /// Threads for clients and the store [default: one fewer than the CPUs, at least 1]
     ///
     /// Raft, the log and the snapshots have their own threads. More threads raise the peak throughput, and
     /// fewer use less CPU time per request.
-    #[arg(long, value_name = "THREADS", value_parser = number(1..=1024_usize), help_heading = "Limits and logs")]
+    #[arg(long, value_name = "THREADS", value_parser = number(ranges::WORKER_THREADS), help_heading = "Limits and logs")]
     pub worker_threads: Option<usize>,
 
     /// Format of the log lines on stderr
@@ -290,16 +291,69 @@ pub struct Config {
 
     #[command(flatten)]
     pub backups: BackupFlags,
+
+    /// Whether the member is alone in its process. Only then does the resident memory of the process
+    /// count against `memory_bytes`. This is not a flag: the `raftkv` program sets it.
+    #[arg(skip)]
+    pub owns_process: bool,
+}
+
+impl Default for Config {
+    /// Returns the defaults of all flags: one member on port 9121, with its data in `./raftkv-1`.
+    fn default() -> Self {
+        Config::from_flags(&[])
+    }
 }
 
 impl Config {
-    /// Checks that the flags do not contradict each other. The error says what to change.
+    /// Returns the settings of a throwaway member: free ports on loopback, and a temporary directory.
+    pub fn temporary() -> Self {
+        Config::from_flags(&["--temporary"])
+    }
+
+    /// The defaults are part of the flags' definitions, so clap fills them in.
+    fn from_flags(flags: &[&str]) -> Self {
+        let definition = Config::augment_args(clap::Command::new("raftkv").no_binary_name(true));
+        let config = definition.try_get_matches_from(flags).and_then(|matches| Config::from_arg_matches(&matches));
+        config.expect("the defaults are valid")
+    }
+
+    /// Checks that the settings are valid and do not contradict each other. The error says what to
+    /// change.
     pub fn check(&self) -> Result<(), String> {
+        ranges::check(self)?;
+        self.check_names()?;
         self.backups.schedule()?;
+        if let Some(data_dir) = self.data_dir.as_ref().filter(|_| self.temporary) {
+            return Err(format!(
+                "--temporary deletes its data, so it cannot use --data-dir {}; remove one of them. TMPDIR selects \
+                 the place of the temporary directory",
+                data_dir.display()
+            ));
+        }
         if self.advertise_redis.is_some() && self.listen_redis.is_none() {
             return Err("--advertise-redis needs --listen-redis".to_owned());
         }
         self.tls.check(self.flag_with_https())
+    }
+
+    /// Checks the texts and lists that clap has not parsed, if a program has set them.
+    fn check_names(&self) -> Result<(), String> {
+        let check = |flag: &str, text: &Option<String>, parse: fn(&str) -> Result<String, String>| match text {
+            Some(text) => parse(text).map(drop).map_err(|why| format!("--{flag} {text:?}: {why}")),
+            None => Ok(()),
+        };
+        check("name", &self.name, name)?;
+        check("listen", &self.listen, host_port)?;
+        check("listen-peer", &self.listen_peer, host_port)?;
+        check("listen-redis", &self.listen_redis, host_port)?;
+        check("advertise-redis", &self.advertise_redis, advertised_address)?;
+        match &self.advertise_client {
+            Some(urls) if !(1..=URLS_MAX).contains(&urls.len()) => {
+                Err(format!("--advertise-client has {} URLs; use 1 to {URLS_MAX}", urls.len()))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the first flag that has an `https://` peer URL.
@@ -350,7 +404,7 @@ impl Config {
                 rejoins_manually: !self.auto_rejoin,
             },
             data_dir: self.data_dir(),
-            durability: raftkv_log::Durability::Durable,
+            durability: if self.temporary { Durability::Temporary } else { Durability::Durable },
             segment_bytes: self.wal_segment_bytes,
             tick: self.tick,
             election_ticks: self.election_ticks,

@@ -53,14 +53,19 @@ impl Display for Source {
 /// Parses `args`, which start with the program name and the command. For a server command, also
 /// returns all settings.
 pub fn parse(definition: Command, mut args: Vec<OsString>) -> Result<(ArgMatches, Vec<Setting>), clap::Error> {
-    let mut definition = with_variables(definition);
+    let reads_variables = reads_variables(&args);
+    let mut definition = with_variables(definition, reads_variables);
     let server = definition.find_subcommand(&args[1]).filter(|command| is_server(command)).cloned();
     let Some(server) = server else { return Ok((definition.try_get_matches_from(args)?, Vec::new())) };
 
     // The first pass finds the file. Flags may be incomplete without it, so errors wait for the second.
     let command_line = server.clone().ignore_errors(true).args_override_self(true).try_get_matches_from(&args[1..]);
     let command_line = command_line.unwrap_or_default();
-    let entries = read_file(&server, &command_line)?;
+    let mut entries = read_file(&server, &command_line)?;
+    // `RAFTKV_SECRET` has no flag, but overrides the file like any other variable.
+    if reads_variables && env::var_os(SECRET_VARIABLE).is_some() {
+        entries.retain(|entry| entry.name != "secret-file");
+    }
     let flags = || server.get_arguments().filter(|arg| arg.get_long() != Some(file::FLAG));
     let mut settings = Vec::new();
     for flag in flags() {
@@ -87,6 +92,14 @@ pub fn parse(definition: Command, mut args: Vec<OsString>) -> Result<(ArgMatches
     Ok((matches, settings))
 }
 
+/// Returns whether a server with these arguments takes settings from the environment.
+///
+/// With `--temporary` it does not. The variables in a developer's shell may name the cluster, the
+/// secret or the backups of a real deployment.
+pub fn reads_variables(args: &[OsString]) -> bool {
+    !args.iter().any(|arg| arg == "--temporary")
+}
+
 /// Returns the environment variable for a flag: `RAFTKV_DATA_DIR` for `data-dir`.
 pub fn variable_for(flag: &str) -> String {
     format!("RAFTKV_{}", flag.to_uppercase().replace('-', "_"))
@@ -105,21 +118,17 @@ fn is_on(command_line: &ArgMatches, flag: &Arg) -> bool {
 /// Returns the entries of the file in `--config`, if there is one.
 fn read_file(server: &Command, command_line: &ArgMatches) -> Result<Vec<FileSetting>, clap::Error> {
     let Ok(Some(path)) = command_line.try_get_one::<PathBuf>(file::FLAG) else { return Ok(Vec::new()) };
-    let mut entries =
-        file::read(path, server).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n")))?;
-    // `RAFTKV_SECRET` has no flag, but overrides the file like any other variable.
-    entries.retain(|entry| entry.name != "secret-file" || env::var_os(SECRET_VARIABLE).is_none());
-    Ok(entries)
+    file::read(path, server).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n")))
 }
 
-/// Gives each server flag its environment variable, and ignores empty variables and Kubernetes
-/// service links.
-fn with_variables(definition: Command) -> Command {
+/// Gives each server flag its environment variable if `server_reads_variables`. Ignores empty
+/// variables and Kubernetes service links.
+fn with_variables(definition: Command, server_reads_variables: bool) -> Command {
     definition.mut_subcommands(|command| {
         let is_server = is_server(&command);
         command.mut_args(|arg| {
             let variable = match arg.get_long() {
-                Some(flag) if is_server => variable_for(flag).into(),
+                Some(flag) if is_server && server_reads_variables => variable_for(flag).into(),
                 _ => arg.get_env().unwrap_or_default().to_owned(),
             };
             // The help explains the variable names once, not at each flag.

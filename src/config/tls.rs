@@ -21,7 +21,7 @@ pub struct TlsFlags {
     /// file has several lines, the first signs and all are trusted. The server reloads this file
     /// and all certificate files when they change.
     #[arg(long, value_name = "FILE")]
-    secret_file: Option<PathBuf>,
+    pub secret_file: Option<PathBuf>,
 
     /// More host names or IP addresses for the certificate from the secret, such as a load balancer's
     #[arg(long, value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
@@ -35,34 +35,39 @@ pub struct TlsFlags {
 
     /// Certificate chain for the client and Redis ports, as PEM [default: from the secret]
     #[arg(long, value_name = "FILE", requires = "tls_key")]
-    tls_cert: Option<PathBuf>,
+    pub tls_cert: Option<PathBuf>,
 
     /// Private key of --tls-cert, as PEM
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
-    tls_key: Option<PathBuf>,
+    pub tls_key: Option<PathBuf>,
 
     /// CAs whose certificates identify clients, as PEM, in addition to the CA from the secret
     #[arg(long, value_name = "FILE")]
-    tls_client_ca: Option<PathBuf>,
+    pub tls_client_ca: Option<PathBuf>,
 
     /// Certificate chain for connections between members, as PEM [default: from the secret]
     #[arg(long, value_name = "FILE", requires_all = ["peer_tls_key", "peer_tls_ca"])]
-    peer_tls_cert: Option<PathBuf>,
+    pub peer_tls_cert: Option<PathBuf>,
 
     /// Private key of --peer-tls-cert, as PEM
     #[arg(long, value_name = "FILE", requires = "peer_tls_cert")]
-    peer_tls_key: Option<PathBuf>,
+    pub peer_tls_key: Option<PathBuf>,
 
     /// CAs of the members' certificates, as PEM
     ///
     /// A member's certificate must also allow server and client authentication, and name the host
     /// of a member, of --cluster or of --peer-tls-name. So clients can have the same CA.
     #[arg(long, value_name = "FILE", requires = "peer_tls_cert")]
-    peer_tls_ca: Option<PathBuf>,
+    pub peer_tls_ca: Option<PathBuf>,
 
     /// More hosts whose certificates count as members, such as kv-*.example.com or 10.0.0.*
     #[arg(long, value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
     pub peer_tls_name: Option<Patterns>,
+
+    /// Whether the variable `RAFTKV_SECRET` holds the secret if there is no `secret_file`. This is not
+    /// a flag: the `raftkv` program sets it.
+    #[arg(skip)]
+    pub reads_secret_variable: bool,
 }
 
 impl TlsFlags {
@@ -72,17 +77,29 @@ impl TlsFlags {
             Some(KeyFiles { certificate: certificate.clone()?, key: key.clone()? })
         };
         let peer = files(&self.peer_tls_cert, &self.peer_tls_key).zip(self.peer_tls_ca.clone());
+        let secret = match self.reads_secret_variable {
+            true => SecretSource::find(self.secret_file.as_deref()),
+            false => self.secret_file.clone().map(SecretSource::File),
+        };
         Sources {
-            secret: SecretSource::find(self.secret_file.as_deref()),
+            secret,
             server: files(&self.tls_cert, &self.tls_key),
             client_ca: self.tls_client_ca.clone(),
             peer: peer.map(|(own, ca)| PeerFiles { own, ca }),
         }
     }
 
-    /// Checks the combinations that clap cannot, because the secret may be in the environment.
+    /// Checks that the flags fit together.
     /// `https` is a flag with an `https://` peer URL, if there is one.
     pub(super) fn check(&self, https: Option<&str>) -> Result<(), String> {
+        // clap has checked these for a command line. In a program, half a pair must not turn TLS off.
+        if self.tls_cert.is_some() != self.tls_key.is_some() {
+            return Err("--tls-cert and --tls-key need each other".to_owned());
+        }
+        let peer_files = [&self.peer_tls_cert, &self.peer_tls_key, &self.peer_tls_ca];
+        if peer_files.iter().any(|file| file.is_some() != self.peer_tls_cert.is_some()) {
+            return Err("--peer-tls-cert, --peer-tls-key and --peer-tls-ca need each other".to_owned());
+        }
         let Sources { secret: None, server, client_ca, peer } = self.sources() else { return Ok(()) };
         let problem = if let (Some(flag), None) = (https, peer) {
             format!("{flag} has an https:// URL; add --secret-file or --peer-tls-cert, or use an http:// peer URL")

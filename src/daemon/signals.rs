@@ -1,9 +1,19 @@
-//! The signals that shut the server down.
+//! What makes the process stop or reload: signals, and the exit of a temporary member's parent.
 
-use std::io;
+use std::convert::Infallible;
+use std::time::Duration;
+use std::{io, process};
 
 use futures_util::future::select_all;
+use rustix::process::getppid;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use crate::{Server, logging};
+
+const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Receives SIGTERM, SIGINT, and any signals that are added.
 pub struct Signals(Vec<(SignalKind, Signal)>);
@@ -23,5 +33,38 @@ impl Signals {
         let first = select_all(self.0.iter_mut().map(|(_, signal)| Box::pin(signal.recv())));
         let index = first.await.1;
         self.0[index].0.as_raw_value()
+    }
+}
+
+/// Cancels `stop` at the first signal, and exits the process at the second.
+pub async fn stop_then_exit(mut signals: Signals, stop: CancellationToken) {
+    signals.next().await;
+    stop.cancel();
+    let signal = signals.next().await;
+    warn!("received a second signal: exiting immediately");
+    logging::finish("");
+    process::exit(128 + signal);
+}
+
+/// Reloads the secret and the certificates at each SIGHUP.
+pub async fn reload_at_each(hangups: &mut Signal, server: &Server) -> Infallible {
+    loop {
+        hangups.recv().await;
+        info!("received SIGHUP: checking the secret and the certificates");
+        server.reload_certificates();
+    }
+}
+
+/// Cancels `stop` when the process that started this one has exited.
+///
+/// Linux could send a signal instead, but it does so as soon as the parent's *thread* ends.
+pub fn stop_with_parent(stop: CancellationToken) -> impl Future<Output = ()> {
+    let parent = getppid();
+    async move {
+        while getppid() == parent {
+            sleep(PARENT_CHECK_INTERVAL).await;
+        }
+        info!("the parent process has exited, and a temporary member stops with it");
+        stop.cancel();
     }
 }

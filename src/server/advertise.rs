@@ -1,21 +1,91 @@
-//! The name and addresses that a member advertises by default, and the hosts in its certificate.
+//! The name and addresses that a member advertises, and the hosts in its certificate.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use raftkv_log::{ClientUrl, PeerUrl};
-use raftkv_net::source_address;
+use raftkv_kv::Store;
+use raftkv_log::{ClientUrl, PeerUrl, Prepared};
+use raftkv_net::{Port, Tls, source_address};
 use rustix::system::uname;
 
+use super::listen::Ports;
 use crate::config::Config;
+
+/// Where clients and other members reach a member. If it has several URLs, these are the first ones.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Addresses {
+    /// The URL for HTTP and etcd clients, such as `http://127.0.0.1:9121`. With TLS, it begins with
+    /// `https://`.
+    pub client_url: String,
+    /// `HOST:PORT` for Redis clients, if the member has a Redis port.
+    pub redis_address: Option<String>,
+    /// The URL for other members.
+    pub peer_url: PeerUrl,
+}
+
+/// What a member advertises: the values of its flags, or their defaults.
+pub struct Advertised {
+    name: String,
+    pub peer_urls: Vec<PeerUrl>,
+    client_urls: Vec<ClientUrl>,
+    redis_address: Option<String>,
+    /// The hosts by which clients may reach the member.
+    pub hosts: BTreeSet<String>,
+}
+
+impl Advertised {
+    pub fn new(config: &Config, id: u64, own_urls: &[PeerUrl], ports: &Ports) -> io::Result<Self> {
+        let client_url = client_url(ports.http_addresses()?[0], own_urls);
+        let redis_address = ports.redis_address()?.map(|local| redis_address(local, own_urls));
+        let redis_address = config.advertise_redis.clone().or(redis_address);
+
+        let mut hosts = hosts(config);
+        hosts.extend(own_urls.iter().map(|url| url.host().to_owned()));
+        hosts.insert(client_url.host().to_owned());
+        if let Some((host, _)) = redis_address.as_ref().and_then(|address| address.rsplit_once(':')) {
+            hosts.insert(host.to_owned());
+        }
+        Ok(Advertised {
+            name: config.name.clone().unwrap_or_else(|| name(id, own_urls)),
+            peer_urls: own_urls.to_vec(),
+            client_urls: config.advertise_client.clone().unwrap_or_else(|| vec![client_url]),
+            redis_address,
+            hosts,
+        })
+    }
+
+    /// Puts the name and the addresses into the member list, once the log has started.
+    pub fn describe(&self, log: &mut Prepared<Store>) {
+        log.describe(self.name.clone(), self.client_urls.clone());
+        if let Some(address) = &self.redis_address {
+            log.advertise(raftkv_redis::PROTOCOL, address.clone());
+        }
+    }
+
+    pub fn addresses(&self, tls: &Tls) -> Addresses {
+        Addresses {
+            client_url: self.client_urls[0].for_client(tls.secures(Port::Client)),
+            redis_address: self.redis_address.clone(),
+            peer_url: self.peer_urls[0].clone(),
+        }
+    }
+
+    /// Returns the hosts that a browser may name in its requests.
+    pub fn host_names(&self) -> Vec<String> {
+        let short_host_name = host_name().split('.').next().map(str::to_owned);
+        self.hosts.iter().cloned().chain(short_host_name).collect()
+    }
+}
 
 /// Returns the default member name. Members on loopback may share a host name, so they use their
 /// ID.
-pub fn name(id: u64, own_urls: &[PeerUrl]) -> String {
+fn name(id: u64, own_urls: &[PeerUrl]) -> String {
     if own_urls.iter().all(PeerUrl::is_loopback) { format!("member-{id}") } else { host_name() }
 }
 
-pub fn host_name() -> String {
+fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()
 }
 
@@ -45,7 +115,7 @@ pub fn hosts(config: &Config) -> BTreeSet<String> {
 ///
 /// Clients cannot connect to a wildcard address, so it is replaced with the host of a peer URL. If
 /// all peer URLs are on loopback, the machine's own address is used.
-pub fn client_url(local: SocketAddr, own_urls: &[PeerUrl]) -> ClientUrl {
+fn client_url(local: SocketAddr, own_urls: &[PeerUrl]) -> ClientUrl {
     let peer = own_urls.iter().find(|url| !url.is_loopback());
     let host = match (local.ip().to_canonical(), peer) {
         (ip, Some(url)) if ip.is_unspecified() => url.host().to_owned(),
@@ -56,12 +126,12 @@ pub fn client_url(local: SocketAddr, own_urls: &[PeerUrl]) -> ClientUrl {
 }
 
 /// Returns `HOST:PORT` of the Redis port, which listens on `local`. See [`client_url`] for the host.
-pub fn redis_address(local: SocketAddr, own_urls: &[PeerUrl]) -> String {
+fn redis_address(local: SocketAddr, own_urls: &[PeerUrl]) -> String {
     format!("{}:{}", client_url(local, own_urls).host(), local.port())
 }
 
 /// Returns an address as the host of a URL.
-pub fn host(ip: IpAddr) -> String {
+fn host(ip: IpAddr) -> String {
     if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
 }
 

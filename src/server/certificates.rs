@@ -9,7 +9,6 @@ use raftkv_api::metrics::Metrics;
 use raftkv_net::Tls;
 use raftkv_net::blocking;
 use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
-use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -32,7 +31,12 @@ pub struct Reloader(Arc<Mutex<Publisher>>);
 
 impl Reloader {
     /// Reads the files in the flags.
-    pub fn load(config: &Config, metrics: Arc<Metrics>) -> Result<(Self, Tls), Error> {
+    pub async fn load(config: &Config, metrics: Arc<Metrics>) -> Result<(Self, Tls), Error> {
+        let config = config.clone();
+        blocking::run(move || Reloader::read(&config, metrics)).await
+    }
+
+    fn read(config: &Config, metrics: Arc<Metrics>) -> Result<(Self, Tls), Error> {
         let sources = config.tls.sources();
         let warning = sources.secret.as_ref().and_then(|secret| secret.warning());
         let peer_names = Arc::new(PeerNames::new(config.tls.peer_tls_name.clone().unwrap_or_default()));
@@ -62,19 +66,17 @@ impl Reloader {
         Ok(self.with(add).await?)
     }
 
-    /// Reloads the files at each `hangup`, and also every second if `should_poll`.
-    pub async fn keep_current(self, mut hangup: Signal, should_poll: bool) {
+    /// Looks for changed files every second.
+    pub async fn keep_current(self) {
         loop {
-            let trigger = tokio::select! {
-                Some(()) = hangup.recv() => {
-                    info!("received SIGHUP: checking the secret and the certificates");
-                    Trigger::Signal
-                }
-                () = tokio::time::sleep(POLL_INTERVAL), if should_poll => Trigger::Poll,
-                else => return,
-            };
-            self.with(move |publisher| publisher.refresh(trigger)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.with(|publisher| publisher.refresh(Trigger::Poll)).await;
         }
+    }
+
+    /// Reads the files now.
+    pub async fn reload(self) {
+        self.with(|publisher| publisher.refresh(Trigger::Signal)).await;
     }
 
     /// Runs `work` on another thread, because a file system may hang.

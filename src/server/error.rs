@@ -7,7 +7,10 @@ use std::sync::Arc;
 use raftkv_log::{Conflict, Mark, Marked, StartError, Stopped, WalError};
 
 /// Why a server failed to start or to keep running.
+///
+/// The messages name flags. Each is the field of [`Config`](crate::Config) with the same name.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     #[error("{0}{hint}", hint = hint(.0))]
     Start(#[from] StartError),
@@ -23,6 +26,14 @@ pub enum Error {
     Stopped(#[from] Arc<Stopped>),
     #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
+    #[error("cannot create a temporary directory in {}: {source}; set TMPDIR to another one", parent.display())]
+    CreateTemporary { parent: PathBuf, source: io::Error },
+    #[error("cannot delete the temporary directory {}: {source}", path.display())]
+    DeleteTemporary { path: PathBuf, source: io::Error },
+    #[error("cannot print the addresses: {0}")]
+    Output(io::Error),
+    #[error("the member has stopped")]
+    NotRunning,
 }
 
 /// Returns advice to append to an error from the log library, which knows no flags.
@@ -34,6 +45,11 @@ fn hint(error: &StartError) -> String {
              if not, correct --cluster or --data-dir"
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),
+        StartError::Bind { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {
+            "; if another member uses this port, give this one its own URL in --cluster or --advertise-peer. For \
+             tests, --temporary picks free ports"
+                .to_owned()
+        }
         StartError::AmbiguousEntry => "; set --id to this member's position in --cluster".to_owned(),
         StartError::OtherMachine { here, .. } => format!("; use --id {here}, or correct --cluster"),
         StartError::OwnUrls(Conflict::Separated(_)) => {

@@ -2,18 +2,81 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_api::Api;
+use raftkv_log::{PeerUrl, Startup};
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::error::Error;
 use crate::config::Config;
+
+/// The client ports during a start.
+///
+/// Clients do not notice a quick start. Once it takes longer than the request timeout, the ports are
+/// bound, and clients and probes get a rejection.
+pub struct StartingPorts<'a> {
+    config: &'a Config,
+    tls: &'a Tls,
+    /// Whether the settings put this member on loopback. Its log may have other URLs.
+    expects_local: bool,
+    slow_at: Instant,
+    bound: Option<Ports>,
+    rejecting: Option<DropGuard>,
+}
+
+impl<'a> StartingPorts<'a> {
+    pub fn new(config: &'a Config, tls: &'a Tls, startup: &Startup) -> Self {
+        let expects_local = is_local(&startup.advertise.clone().unwrap_or_else(|| startup.seeds()));
+        let slow_at = Instant::now() + config.request_timeout;
+        StartingPorts { config, tls, expects_local, slow_at, bound: None, rejecting: None }
+    }
+
+    /// Binds the ports, unless they are bound.
+    pub async fn bind(&mut self) -> Result<&Ports, Error> {
+        let ports = match self.bound.take() {
+            Some(ports) => ports,
+            None => Ports::bind(self.config, self.expects_local).await?,
+        };
+        Ok(self.bound.insert(ports))
+    }
+
+    /// Waits for a step of the start. `doing` describes it in the log if it makes the start slow.
+    pub async fn during<T>(&mut self, doing: &str, step: impl Future<Output = T>) -> Result<T, Error> {
+        let mut step = pin!(step);
+        if self.rejecting.is_none() {
+            if let Ok(output) = timeout_at(self.slow_at, &mut step).await {
+                return Ok(output);
+            }
+            info!("still {doing} after {:?}; clients are rejected until the start", self.config.request_timeout);
+            let tls = self.tls.clone();
+            self.rejecting = Some(self.bind().await?.reject(tls).map_err(Error::Runtime)?);
+        }
+        Ok(step.await)
+    }
+
+    /// Returns the ports for a member with these peer URLs. It binds them again if the URLs call for
+    /// other interfaces than expected.
+    pub async fn finish(self, own_urls: &[PeerUrl]) -> Result<Ports, Error> {
+        drop(self.rejecting);
+        let is_local = is_local(own_urls);
+        match self.bound.filter(|_| is_local == self.expects_local) {
+            Some(ports) => Ok(ports),
+            None => Ports::bind(self.config, is_local).await,
+        }
+    }
+}
+
+fn is_local(urls: &[PeerUrl]) -> bool {
+    urls.iter().all(PeerUrl::is_loopback)
+}
 
 /// Client ports that are bound but not yet served.
 pub struct Ports {
@@ -22,7 +85,7 @@ pub struct Ports {
 }
 
 impl Ports {
-    pub async fn bind(config: &Config, is_local: bool) -> Result<Self, Error> {
+    async fn bind(config: &Config, is_local: bool) -> Result<Self, Error> {
         let redis = match &config.listen_redis {
             Some(address) => Some(bind("--listen-redis", address).await?),
             None => None,
@@ -31,7 +94,7 @@ impl Ports {
     }
 
     /// Rejects HTTP requests until the guard is dropped.
-    pub fn reject(&self, tls: Tls) -> io::Result<DropGuard> {
+    fn reject(&self, tls: Tls) -> io::Result<DropGuard> {
         let listeners = raftkv_net::duplicate(&self.http)?;
         let stop = CancellationToken::new();
         tokio::spawn(raftkv_http::serve_while_starting(listeners, tls, stop.clone()));

@@ -24,9 +24,6 @@ const FIXED_BYTES: u64 = 64 << 20;
 const CLIENT_BYTES_MIN: u64 = 48 << 20;
 const CLIENT_BYTES_MAX: u64 = 1 << 30;
 
-/// Up to this limit, the allocator must not keep freed memory.
-const TIGHT_BYTES_MAX: u64 = 2 << 30;
-
 /// Connections are closed once the free memory is less than the limit divided by this.
 pub const HEADROOM_DIVISOR: u64 = 10;
 
@@ -65,18 +62,6 @@ impl Shares {
         }
     }
 
-    /// Makes the allocator return freed memory immediately, if memory is tight. By default it waits
-    /// for a second, which is enough for large requests to leave 150 MiB behind.
-    #[expect(unsafe_code, reason = "mimalloc has no safe interface for its options")]
-    pub fn tune_allocator(&self) {
-        /// `mi_option_purge_delay` in `mimalloc.h`. The bindings have no name for it.
-        const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-        if self.memory_bytes <= TIGHT_BYTES_MAX {
-            // SAFETY: the call writes one integer, which the allocator may read at any time.
-            unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, 0) };
-        }
-    }
-
     /// Logs the limits, and warns if they do not fit together.
     pub fn log(&self) {
         let Shares { memory_bytes, quota_bytes, client_bytes, .. } = *self;
@@ -87,23 +72,41 @@ impl Shares {
     }
 }
 
-/// Starts to sample the resident memory, and to close the heaviest connections near the limit. It
-/// has its own thread, because a flood delays all tasks. Only Linux reports that memory.
-pub fn enforce_limit(memory_bytes: u64, budget: Arc<Budget>) -> io::Result<()> {
-    let headroom_bytes = memory_bytes / HEADROOM_DIVISOR;
+/// Starts a thread that enforces the clients' budget for as long as it exists. A task would not do,
+/// because a flood delays all tasks.
+///
+/// With `process_bytes_max`, the thread also closes the heaviest connections when the resident memory
+/// of the process nears that limit.
+pub fn enforce_limits(process_bytes_max: Option<u64>, budget: &Arc<Budget>) -> io::Result<()> {
+    let budget = Arc::downgrade(budget);
     let log_throttle = LogThrottle::default();
-    let sample = move || loop {
-        let resident_bytes = resident_bytes().unwrap_or(0).cast_unsigned();
-        let free_bytes = memory_bytes.saturating_sub(resident_bytes);
-        let is_near_limit = free_bytes < headroom_bytes;
-        budget.enforce(is_near_limit.then_some(KEPT_CLIENT_BYTES_MIN.max(free_bytes / 2) as usize));
-        if is_near_limit && log_throttle.is_due() {
-            warn!(resident_bytes, memory_bytes, "memory is nearly exhausted: large connections are closed");
+    let enforce = move || {
+        while let Some(budget) = budget.upgrade() {
+            let millis = match process_bytes_max {
+                Some(memory_bytes) => enforce_process_limit(memory_bytes, &budget, &log_throttle),
+                None => {
+                    budget.enforce(None);
+                    SAMPLE_MILLIS_MAX
+                }
+            };
+            drop(budget);
+            thread::sleep(Duration::from_millis(millis.clamp(SAMPLE_MILLIS_MIN, SAMPLE_MILLIS_MAX)));
         }
-        let millis = free_bytes.checked_sub(headroom_bytes).unwrap_or(free_bytes) / GROWTH_BYTES_PER_MILLI;
-        thread::sleep(Duration::from_millis(millis.clamp(SAMPLE_MILLIS_MIN, SAMPLE_MILLIS_MAX)));
     };
-    thread::Builder::new().name("memory".to_owned()).spawn(sample).map(drop)
+    thread::Builder::new().name("memory".to_owned()).spawn(enforce).map(drop)
+}
+
+/// Samples the resident memory once. Returns the milliseconds until the next sample is due.
+fn enforce_process_limit(memory_bytes: u64, budget: &Budget, log_throttle: &LogThrottle) -> u64 {
+    let headroom_bytes = memory_bytes / HEADROOM_DIVISOR;
+    let resident_bytes = resident_bytes().unwrap_or(0).cast_unsigned();
+    let free_bytes = memory_bytes.saturating_sub(resident_bytes);
+    let is_near_limit = free_bytes < headroom_bytes;
+    budget.enforce(is_near_limit.then_some(KEPT_CLIENT_BYTES_MIN.max(free_bytes / 2) as usize));
+    if is_near_limit && log_throttle.is_due() {
+        warn!(resident_bytes, memory_bytes, "memory is nearly exhausted: large connections are closed");
+    }
+    free_bytes.checked_sub(headroom_bytes).unwrap_or(free_bytes) / GROWTH_BYTES_PER_MILLI
 }
 
 /// A member holds the store twice while it installs a snapshot.

@@ -12,11 +12,12 @@ use std::time::Duration;
 
 use raftkv_kv::Service;
 use raftkv_log::PeerUrl;
-use raftkv_net::{Port, Tls};
+use raftkv_net::{Port, Tls, blocking};
 use tokio::time::interval;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::error::Error;
+use super::listen::Ports;
 use crate::config::Config;
 
 const FILE: &str = "secured";
@@ -32,9 +33,10 @@ pub struct Protections {
 
 impl Protections {
     /// Fails if the flags lack a protection that the member has had, unless they allow plain text.
-    pub fn check(config: &Config, tls: &Tls) -> Result<Self, Error> {
+    pub async fn check(config: &Config, tls: &Tls) -> Result<Self, Error> {
         let path = config.data_dir().join(FILE);
-        let recorded = match fs::read_to_string(&path) {
+        let file = path.clone();
+        let recorded = match blocking::run(move || fs::read_to_string(file)).await {
             // Startup explains what is wrong with the directory.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 String::new()
@@ -64,11 +66,13 @@ impl Protections {
     }
 
     /// Updates the file. The data directory must exist and be locked.
-    pub fn record(self) -> Result<(), Error> {
+    pub async fn record(self) -> Result<(), Error> {
         if self.next == self.recorded {
             return Ok(());
         }
-        replace(&self.path, &self.next).map_err(|source| Error::Secured { path: self.path, source })
+        let path = self.path.clone();
+        let replaced = blocking::run(move || replace(&self.path, &self.next)).await;
+        replaced.map_err(|source| Error::Secured { path, source })
     }
 }
 
@@ -82,13 +86,34 @@ fn replace(path: &Path, content: &str) -> io::Result<()> {
     File::open(path.parent().expect("the file is in the data directory"))?.sync_all()
 }
 
+/// Tells the operator who can reach this member, and warns about each protection that is missing.
+pub fn warn_about_exposure(
+    config: &Config,
+    tls: &Tls,
+    ports: &Ports,
+    own_urls: &[PeerUrl],
+    service: &Service,
+) -> io::Result<()> {
+    let is_client_local = is_local(&ports.addresses()?);
+    warn_if_plain(config, tls, is_client_local, own_urls);
+    let http = ports.http_addresses()?;
+    if config.listen.is_none() && is_local(&http) && !config.temporary {
+        let port = http[0].port();
+        info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");
+    }
+    if !is_client_local && !config.requires_certificate() {
+        tokio::spawn(warn_while_open(service.clone()));
+    }
+    Ok(())
+}
+
 /// Returns whether only this machine can reach these addresses.
-pub fn is_local(addresses: &[SocketAddr]) -> bool {
+fn is_local(addresses: &[SocketAddr]) -> bool {
     addresses.iter().all(|address| address.ip().to_canonical().is_loopback())
 }
 
 /// Warns at the start if authentication is off, and each time that it is turned off.
-pub async fn warn_while_open(service: Service) {
+async fn warn_while_open(service: Service) {
     let mut checks = interval(AUTH_CHECK_INTERVAL);
     // The log that this member replays may begin with authentication off.
     while service.caught_up().await.is_err() {
@@ -109,9 +134,10 @@ pub async fn warn_while_open(service: Service) {
 }
 
 /// Warns if other machines can reach a port that takes plain text.
-pub fn warn_if_plain(config: &Config, tls: &Tls, is_client_local: bool, own_urls: &[PeerUrl]) {
-    let is_peer_local = match &config.listen_peer {
-        Some(address) => PeerUrl::parse(&format!("http://{address}")).is_ok_and(|url| url.is_loopback()),
+fn warn_if_plain(config: &Config, tls: &Tls, is_client_local: bool, own_urls: &[PeerUrl]) {
+    let is_peer_local = match config.listen_peer.as_ref().and_then(|address| address.rsplit_once(':')) {
+        // Only the host matters. The port may be 0, which no URL has.
+        Some((host, _)) => PeerUrl::parse(&format!("http://{host}:1")).is_ok_and(|url| url.is_loopback()),
         None => own_urls.iter().all(PeerUrl::is_loopback),
     };
     if tls.allows_plain {

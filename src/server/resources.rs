@@ -2,24 +2,20 @@
 
 use std::thread::available_parallelism;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::{Resource, getrlimit};
 use tracing::warn;
 
 /// File descriptors that the server needs in addition to client connections.
 const RESERVED_FILES: u64 = 512;
-
-/// macOS reports no hard limit on open files, but may reject a soft limit above this.
-const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// Returns the default number of threads for clients and the store. One CPU is left for raft's thread.
 pub fn worker_threads() -> usize {
     available_parallelism().map_or(1, |cpus| (cpus.get() - 1).max(1))
 }
 
-/// Raises the open file limit as far as possible. Returns how many clients may connect to each of
-/// the ports, so that the WAL can always open its next segment.
+/// Returns how many clients may connect to each of the ports, so that the WAL can always open its
+/// next segment.
 pub fn connections_max(ports: usize) -> usize {
-    raise_open_files_limit();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
     let wanted = raftkv_net::PortLimits::default().connections_max;
@@ -28,13 +24,4 @@ pub fn connections_max(ports: usize) -> usize {
         warn!(files, "the open file limit is low: accepting at most {allowed} client connections per port");
     }
     allowed
-}
-
-/// Raises the soft limit on open files to the hard limit.
-pub fn raise_open_files_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_OPEN_MAX)));
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
-        warn!(%error, "cannot raise the open file limit");
-    }
 }

@@ -10,6 +10,7 @@ mod backups;
 mod cli;
 mod disk;
 mod docs;
+mod embedding;
 mod etcd;
 mod formats;
 mod http;
@@ -21,6 +22,7 @@ mod permissions;
 mod redis;
 mod replication;
 mod security;
+mod temporary;
 mod tls;
 mod undo;
 

@@ -29,6 +29,13 @@ pub fn pages() -> Vec<String> {
     pages
 }
 
+/// Returns the content of each fenced block in this language on a page.
+pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
+    let markdown = fs::read_to_string(root().join(page)).unwrap();
+    let fence = format!("```{language}\n");
+    markdown.split(&fence).skip(1).map(|rest| rest.split_once("```").expect("the block ends").0.to_owned()).collect()
+}
+
 /// Returns the anchors of all headings, as GitHub forms them.
 pub fn headings(markdown: &str) -> Vec<String> {
     let anchor = |title: &str| {

@@ -18,7 +18,7 @@ use crate::cli::error::{CommandError, Result, USAGE, succeed, warn};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
-use crate::server::Signals;
+use crate::daemon::Signals;
 
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
 const DURATION_MIN: Duration = Duration::from_millis(100);
@@ -173,7 +173,7 @@ impl Bench {
         let classify =
             |error: CommandError| if error.exit_code() == USAGE { error } else { CommandError::failed(error) };
         let (settings, client) = self.settings().map_err(classify)?;
-        crate::server::raise_open_files_limit();
+        crate::daemon::raise_open_files_limit();
         interrupt_on_signal(settings.interrupted.clone());
         let report = raftkv_bench::run(&settings);
         // A failed run has written nothing, unless it has failed during the preload.

@@ -29,7 +29,7 @@ Examples:
 #[command(allow_negative_numbers = true, after_help = EXAMPLES)]
 pub struct ShowConfig {
     #[command(flatten)]
-    config: Config,
+    pub config: Config,
     #[arg(skip)]
     pub settings: Vec<Setting>,
 }
@@ -68,7 +68,7 @@ impl ShowConfig {
     fn derived(&self, name: &str) -> Option<String> {
         let shares = || Shares::new(&self.config);
         Some(match name {
-            "data-dir" => self.config.data_dir().display().to_string(),
+            "data-dir" if !self.config.temporary => self.config.data_dir().display().to_string(),
             "memory-bytes" => shares().memory_bytes.to_string(),
             "quota-bytes" => shares().quota_bytes.to_string(),
             "history-bytes" => shares().history_bytes.to_string(),

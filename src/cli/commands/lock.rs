@@ -18,7 +18,7 @@ use crate::cli::error::warn;
 use crate::cli::printer::escape;
 use crate::cli::process_group::ProcessGroup;
 use crate::config::values::duration;
-use crate::server::Signals;
+use crate::daemon::Signals;
 
 const EXAMPLES: &str = "\
 The command runs in a process group of its own, and cannot read from the terminal. It gets RAFTKV_LOCK_TOKEN, a fencing

@@ -41,6 +41,7 @@ mod watch;
 
 use clap::Subcommand;
 
+pub use self::serve::Serve;
 use super::client::{Group, Remote, Request};
 use super::error::{CommandError, Result};
 use super::printer::{Output, Printer};
@@ -70,7 +71,6 @@ macro_rules! commands {
 }
 
 commands! {
-    Serve(Box<serve::Serve>),
     Demo(demo::Demo),
     Config(Box<config::ShowConfig>),
     Put(Remote<put::Put>),

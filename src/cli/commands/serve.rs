@@ -1,10 +1,8 @@
-//! `raftkv serve`, the default command.
+//! The help of `raftkv serve`, the default command. [`daemon`](crate::daemon) runs it.
 
 use clap::Args;
 
-use super::{CommandError, Result};
 use crate::config::Config;
-use crate::{logging, server};
 
 const EXAMPLES: &str = "\
 Durations look like 100ms, 5s or 1h30m. Sizes look like 65536, 64KiB or 1.5GiB. A single dash works, too: -id 1.
@@ -17,6 +15,9 @@ Environment:
 Examples:
   Start one member:
     raftkv
+
+  Start a throwaway member for a test. It prints its addresses as JSON:
+    raftkv --temporary
 
   Start a cluster. Use the same line on all three machines, also after a disk is lost or a backup is restored:
     raftkv --cluster http://kv1:9021,http://kv2:9021,http://kv3:9021
@@ -46,16 +47,4 @@ Exit codes:
 pub struct Serve {
     #[command(flatten)]
     pub config: Config,
-}
-
-impl Serve {
-    pub fn run(self) -> Result<()> {
-        logging::init(self.config.log_format).map_err(CommandError::usage)?;
-        if let Err(error) = server::run(self.config) {
-            logging::finish(&format!("raftkv: {error}\n"));
-            return Err(CommandError::Reported(error.exit_code()));
-        }
-        logging::finish("");
-        Ok(())
-    }
 }

@@ -123,3 +123,20 @@ fn start_on_hung_disk_can_be_stopped() {
     drop(frozen);
     assert_eq!(node.wait().code(), Some(0));
 }
+
+/// A FIFO stands for a file on a volume that hangs, because opening it blocks.
+#[test]
+fn hung_file_at_start_obeys_the_first_signal() {
+    for (name, signal) in [("secured", Signal::INT), ("LOCK", Signal::TERM)] {
+        let mut cluster = Cluster::with_flags(1, &["--request-timeout", "100ms", "--worker-threads", "1"]);
+        let node = &mut cluster.nodes[0];
+        std::fs::create_dir_all(&node.dir).unwrap();
+        assert!(run("mkfifo", &[&node.dir.join(name)]));
+        node.start();
+        node.wait_logged("clients are rejected until the start", 1);
+        let probe = wait_for("a response", || request("GET", node.port, "/readyz", b"").ok());
+        assert_eq!(probe.status, 503);
+        node.signal(signal);
+        assert_eq!(node.wait().code(), Some(0), "{name}");
+    }
+}

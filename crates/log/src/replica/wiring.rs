@@ -21,7 +21,7 @@ use crate::wal::{self, Scrubber, Wal};
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.
 pub struct Wired<S: StateMachine> {
-    /// The client end of the request channel.
+    /// The client end of the propose channel, which also carries reads and membership changes.
     pub handle: Handle<S>,
     pub node: Node<S::Output>,
     /// The receiving end of the commit channel, for [`Applier::run`].
@@ -35,7 +35,7 @@ pub struct Wired<S: StateMachine> {
 ///                     start_wal      start_transport
 ///                          ▲ │        ▲ │
 ///                  appends │ ▼ events │ ▼ events
-/// Handle ──requests───▶         Node          ──commits──▶ Applier
+/// Handle ──proposals──▶         Node          ──commits──▶ Applier
 /// ```
 ///
 /// The server starts threads and sockets in the two functions. The simulations start models.
@@ -48,7 +48,7 @@ pub fn wire<S: StateMachine>(
     let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
     let WireOptions { node: settings, rules, own_urls, tls, metrics, .. } = options;
 
-    let (requests_in, requests) = mpsc::channel(options.requests_max);
+    let (proposals, requests) = mpsc::channel(options.requests_max);
     let (commits, commits_out) = channel::commits();
     let (wal_events_in, wal_events) = mpsc::unbounded_channel();
     let (peer_events_in, peer_events) = mpsc::channel(options.peer_events_max);
@@ -60,7 +60,7 @@ pub fn wire<S: StateMachine>(
     let clock = view.clock.clone();
     let checks = view.checks.clone();
     let scrubber = Scrubber::new(&wal, identity);
-    let handle = Handle { id, requests: requests_in, leadership: leadership_out, view, own_urls, tls };
+    let handle = Handle { id, requests: proposals, leadership: leadership_out, view, own_urls, tls };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
     let io = NodeIo {

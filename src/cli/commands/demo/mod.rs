@@ -23,7 +23,7 @@ use self::network::{Faults, IDS, Network, listen};
 use super::{CommandError, Result};
 use crate::cli::client::block_on;
 use crate::cli::error::warn;
-use crate::server::Signals;
+use crate::daemon::Signals;
 
 const COMMANDS: &str = "Commands, where N is 1, 2, 3 or leader:
   partition N    cut a member off from the others, and send a write to each member

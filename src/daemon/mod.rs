@@ -1,0 +1,96 @@
+//! Runs a [`Server`] as the only purpose of its process.
+//!
+//! This module owns what a library must leave to its host: signals, logging, resource limits, the
+//! allocator, stdout, and the reports to systemd.
+
+mod limits;
+mod signals;
+mod systemd;
+
+use std::io::{self, Write};
+use std::process::{self, ExitCode};
+
+use tokio::runtime::Builder;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
+
+pub use self::limits::raise_open_files_limit;
+pub use self::signals::Signals;
+use crate::{Config, Error, Server, logging};
+
+/// Runs a member until it receives SIGTERM or SIGINT, or fails. A second signal exits the process
+/// immediately.
+pub fn run(config: Config) -> ExitCode {
+    let outcome = own_process(&config, async |stop| {
+        let mut hangups = signal(SignalKind::hangup()).map_err(Error::Runtime)?;
+        let server = tokio::select! {
+            server = Server::start(Config { owns_process: true, ..config.clone() }) => server?,
+            never = systemd::report_slow_start() => match never {},
+            // A member may wait indefinitely for its cluster, or for a hung disk.
+            () = stop.cancelled() => {
+                info!("stopped during startup");
+                return Ok(());
+            }
+        };
+        tokio::spawn(systemd::report_running(server.id(), server.watch_leadership()));
+        tokio::select! {
+            () = stop.cancelled() => systemd::report_stopping(),
+            () = server.stopped() => {}
+            never = signals::reload_at_each(&mut hangups, &server) => match never {},
+            Err(error) = print_addresses(&server), if config.temporary => return Err(error),
+        }
+        server.shutdown().await
+    });
+    match outcome {
+        Ok(()) => {
+            logging::finish("");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            logging::finish(&format!("raftkv: {error}\n"));
+            ExitCode::from(error.exit_code())
+        }
+    }
+}
+
+/// Sets up the logging, the limits and the signals of this process, and runs `serve`. Its argument is
+/// cancelled when the member should stop.
+fn own_process(config: &Config, serve: impl AsyncFnOnce(CancellationToken) -> Result<(), Error>) -> Result<(), Error> {
+    logging::init(config.log_format).map_err(Error::Usage)?;
+    if let Some(file) = &config.file {
+        info!(file = %file.display(), "read the configuration");
+    }
+    raise_open_files_limit();
+    limits::tune_allocator(config);
+    // Signals have their own thread, so that they work whatever the member waits for.
+    let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
+    runtime.map_err(Error::Runtime)?.block_on(async {
+        let stop = CancellationToken::new();
+        tokio::spawn(signals::stop_then_exit(Signals::listen().map_err(Error::Runtime)?, stop.clone()));
+        if config.temporary {
+            tokio::spawn(signals::stop_with_parent(stop.clone()));
+        }
+        serve(stop).await
+    })
+}
+
+/// Prints one line of JSON once the member is ready.
+///
+/// If the parent was killed before this process could watch it, the write fails with a broken pipe.
+async fn print_addresses(server: &Server) -> Result<(), Error> {
+    if server.ready().await.is_err() {
+        // The member has stopped, and its shutdown returns the reason.
+        return Ok(());
+    }
+    let addresses = server.addresses();
+    let line = serde_json::json!({
+        "client_url": addresses.client_url,
+        "redis_address": addresses.redis_address,
+        "peer_url": addresses.peer_url,
+        "data_dir": server.data_dir().to_string_lossy(),
+        "id": server.id(),
+        "pid": process::id(),
+    });
+    writeln!(io::stdout(), "{line}").map_err(Error::Output)
+}

@@ -1,0 +1,168 @@
+//! The steps of [`Server::start`](super::Server::start), in their order.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::FutureExt;
+use prometheus_client::registry::Registry;
+use raftkv_api::metrics::Metrics;
+use raftkv_api::{Api, Availability, Limits};
+use raftkv_backup as backup;
+use raftkv_http::origin::OriginPolicy;
+use raftkv_kv::{Service, Store};
+use raftkv_log::{Handle, Options, Prepared};
+use raftkv_net::{Budget, Port, PortLimits, Tls, blocking};
+use tokio::runtime;
+use tracing::info;
+
+use super::advertise::Advertised;
+use super::certificates::Reloader;
+use super::error::Error;
+use super::listen::{Clients, Ports, StartingPorts};
+use super::memory::{self, Shares};
+use super::parts::StopBackups;
+use super::protections::{self, Protections};
+use super::{Member, resources, temporary};
+use crate::config::Config;
+use crate::logging;
+
+/// What the steps of a start share. It lives on the runtime for clients.
+pub struct Setup {
+    config: Config,
+    started: Instant,
+    shares: Shares,
+    metrics: Arc<Metrics>,
+    backup_metrics: Arc<backup::Metrics>,
+    certificates: Reloader,
+    tls: Tls,
+    raft_runtime: runtime::Handle,
+}
+
+impl Setup {
+    /// Divides the memory, and loads the secret and the certificates.
+    pub async fn new(config: Config, raft_runtime: runtime::Handle) -> Result<Self, Error> {
+        let started = Instant::now();
+        let shares = Shares::new(&config);
+        let (metrics, backup_metrics) = register_metrics();
+        metrics.memory_limit_bytes.set(shares.memory_bytes.try_into().unwrap_or(i64::MAX));
+        let (certificates, tls) = Reloader::load(&config, metrics.clone()).await?;
+        if tls.secures(Port::Client) || tls.secures(Port::Peer) {
+            tokio::spawn(certificates.clone().keep_current());
+        }
+        Ok(Setup { config, started, shares, metrics, backup_metrics, certificates, tls, raft_runtime })
+    }
+
+    /// Opens the data directory, and binds all ports. An empty member waits here for its cluster.
+    pub async fn open(&self) -> Result<(Prepared<Store>, Ports, Advertised), Error> {
+        let Setup { config, tls, .. } = self;
+        let mut options = self.log_options();
+        if config.temporary {
+            temporary::use_free_peer_port(&mut options).map_err(Error::Runtime)?;
+        }
+        let mut ports = StartingPorts::new(config, tls, &options.startup);
+
+        let reading = "reading the data directory";
+        let data_dir = options.data_dir.clone();
+        let owner = ports.during(reading, blocking::run(move || raftkv_log::owner(&data_dir))).await?;
+        // A first start binds before it writes anything, so that a port conflict leaves no files
+        // behind. If the directory is unreadable, the log reports that below.
+        if let Ok(None) = owner {
+            options.startup.check_id()?;
+            ports.bind().await?;
+        }
+        let protections = ports.during(reading, Protections::check(config, tls)).await??;
+
+        // The log keeps the runtime on which it was opened for raft and the peer connections.
+        let opening = self.raft_runtime.spawn(Prepared::new(options, self.metrics.log.clone()));
+        let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;
+        ports.during("writing to the data directory", protections.record()).await??;
+        let ports = ports.finish(log.own_urls()).await?;
+
+        let advertised = Advertised::new(config, log.id(), log.own_urls(), &ports).map_err(Error::Runtime)?;
+        advertised.describe(&mut log);
+        self.certificates.add_hosts(advertised.hosts.clone()).await?;
+        Ok((log, ports, advertised))
+    }
+
+    /// Starts the store's service with its background work, such as expiring leases.
+    pub fn start_store(&self, proposals: Handle<Store>) -> Service {
+        let Setup { config, shares, .. } = self;
+        let service = Service::new(proposals.id(), proposals, config.max_value_bytes as usize)
+            .quota(shares.quota_bytes)
+            .history(shares.history_bytes)
+            // A hash takes its memory faster than closing connections can free it.
+            .password_hashing(shares.memory_bytes / memory::HEADROOM_DIVISOR)
+            // With --allow-plain, the operator is securing a running cluster, and enables authentication later.
+            .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
+        let background = service.clone();
+        tokio::spawn(async move { background.run().await });
+        service
+    }
+
+    /// Starts the backup schedule, if there is one.
+    pub fn start_backups(&self, store: &Service) -> Result<StopBackups, Error> {
+        let Some(schedule) = self.config.backups.schedule().map_err(Error::Usage)? else {
+            tokio::spawn(backup::run_without_schedule(store.backup_source()));
+            return Ok(async {}.boxed());
+        };
+        let disk_usage = self.log_options().disk_usage();
+        let stop = schedule.start(store.backup_source(), disk_usage, self.backup_metrics.clone());
+        Ok(stop.map_err(Error::Runtime)?.boxed())
+    }
+
+    /// Starts the front ends on the client ports.
+    pub fn serve_clients(
+        self,
+        ports: Ports,
+        advertised: Advertised,
+        store: Service,
+    ) -> Result<(Clients, Member), Error> {
+        let addresses = advertised.addresses(&self.tls);
+        let listening = ports.http_addresses().map_err(Error::Runtime)?;
+        let redis = ports.redis_address().map_err(Error::Runtime)?.map(tracing::field::display);
+        info!(id = store.id(), clients = ?listening, redis, "started in {:.1?}", self.started.elapsed());
+        info!("web console at {}/", addresses.client_url);
+        self.shares.log();
+        protections::warn_about_exposure(&self.config, &self.tls, &ports, &advertised.peer_urls, &store)
+            .map_err(Error::Runtime)?;
+
+        let limits = self.limits(ports.count());
+        let memory_limit = self.config.owns_process.then_some(self.shares.memory_bytes);
+        memory::enforce_limits(memory_limit, &limits.net.budget).map_err(Error::Runtime)?;
+        let api = Api::new(store.clone(), Availability::track(store), self.metrics, limits);
+        let origins = OriginPolicy::new(self.config.allow_origin.clone().unwrap_or_default(), advertised.host_names());
+        let backup_status = Box::new(move || serde_json::json!(self.backup_metrics.status()));
+        let options = raftkv_http::Options { origins, backup_status };
+        let clients = ports.serve(api.clone(), options, self.tls, addresses.redis_address.clone());
+
+        let data_dir = self.config.data_dir();
+        let runtime = runtime::Handle::current();
+        Ok((clients, Member { api, addresses, data_dir, certificates: self.certificates, runtime }))
+    }
+
+    fn log_options(&self) -> Options {
+        self.config.log_options(self.shares.log_bytes, self.tls.clone())
+    }
+
+    fn limits(&self, ports: usize) -> Limits {
+        let connections_max = resources::connections_max(ports);
+        let budget = Budget::new(self.shares.client_bytes as usize);
+        Limits {
+            net: PortLimits { connections_max, budget, ..PortLimits::default() },
+            requires_certificate: self.config.requires_certificate(),
+            allows_redis_flush: self.config.redis_allow_flush,
+            allows_redis_scripts: self.config.redis_scripts,
+            txn_ops_max: self.config.max_txn_ops,
+            ..Limits::default()
+        }
+    }
+}
+
+/// Returns the metrics behind `/metrics`, and the part of them that the backups update.
+fn register_metrics() -> (Arc<Metrics>, Arc<backup::Metrics>) {
+    let mut registry = Registry::default();
+    let prefixed = registry.sub_registry_with_prefix("raftkv");
+    prefixed.register("log_lines_dropped", "Log lines dropped because stderr was not read", logging::DROPPED.clone());
+    let backup_metrics = backup::Metrics::new(prefixed);
+    (Arc::new(Metrics::new(registry)), Arc::new(backup_metrics))
+}

@@ -1,0 +1,140 @@
+//! The threads of a member.
+//!
+//! A member has two Tokio runtimes: one for clients and the store, and one for raft. Every task of
+//! the member runs on them, so shutting them down leaves nothing behind. A supervisor thread owns
+//! both, because an async task must not drop a runtime.
+
+use std::panic::resume_unwind;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+use tracing::error;
+
+use super::error::Error;
+use super::parts::Parts;
+use super::resources;
+use super::setup::Setup;
+use super::temporary::TemporaryDir;
+use crate::config::Config;
+
+/// How long each runtime's shutdown waits for a thread that reads a long log, writes a snapshot, or
+/// hangs on the disk. Such a thread keeps the data directory locked until it ends.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The sockets that a thread takes from the kernel at once. With hundreds, committed writes wait
+/// behind new requests, and their connections leave the CPU cache.
+const READY_SOCKETS_MAX: usize = 32;
+
+/// The handle to a supervisor thread. Dropping it aborts the member, and waits for the thread.
+pub struct Supervisor {
+    /// `None` once it is joined.
+    thread: Option<JoinHandle<Result<(), Error>>>,
+    /// Begins a graceful shutdown.
+    stop: CancellationToken,
+    /// Drops all tasks, wherever they are.
+    abort: CancellationToken,
+    ended: CancellationToken,
+}
+
+impl Supervisor {
+    /// Runs `start` on new threads, and then its parts until they stop. Returns the other result of
+    /// `start`.
+    pub async fn start<T, F>(
+        config: Config,
+        start: impl FnOnce(Setup) -> F + Send + 'static,
+    ) -> Result<(Self, T), Error>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<(Parts, T), Error>> + Send,
+    {
+        config.check().map_err(Error::Usage)?;
+        let (started_in, started) = oneshot::channel();
+        let stop = CancellationToken::new();
+        let stopping = stop.clone();
+        let member = move |config: Config, raft: Handle| async move {
+            let request_timeout = config.request_timeout;
+            let (parts, result) = start(Setup::new(config, raft).await?).await?;
+            // If the caller has given up, this task is about to be aborted.
+            started_in.send(result).ok();
+            parts.run_until(stopping, request_timeout).await
+        };
+
+        let abort = CancellationToken::new();
+        let aborted = abort.clone();
+        let ended = CancellationToken::new();
+        let running = ended.clone().drop_guard();
+        let thread = thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
+            let _running = running;
+            supervise(config, member, &aborted)
+        });
+        let mut supervisor = Supervisor { thread: Some(thread.map_err(Error::Runtime)?), stop, abort, ended };
+        match started.await {
+            Ok(result) => Ok((supervisor, result)),
+            Err(_) => Err(supervisor.stop().await.expect_err("only an error ends a start")),
+        }
+    }
+
+    /// Waits until the member has stopped and released everything.
+    pub async fn ended(&self) {
+        self.ended.cancelled().await;
+    }
+
+    /// Stops the member gracefully, and returns its outcome. Must be called at most once.
+    pub async fn stop(&mut self) -> Result<(), Error> {
+        self.stop.cancel();
+        self.ended().await;
+        let thread = self.thread.take().expect("the thread is joined only once");
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    }
+}
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        self.abort.cancel();
+        // The panic hook has already reported a panic.
+        if let Some(Ok(Err(error))) = self.thread.take().map(JoinHandle::join) {
+            error!("{error}");
+        }
+    }
+}
+
+/// Runs a member until it ends or is aborted, and cleans up after it.
+fn supervise<F>(
+    mut config: Config,
+    member: impl FnOnce(Config, Handle) -> F,
+    abort: &CancellationToken,
+) -> Result<(), Error>
+where
+    F: Future<Output = Result<(), Error>> + Send + 'static,
+{
+    let temporary_dir = config.temporary.then(TemporaryDir::create).transpose()?;
+    if let Some(dir) = &temporary_dir {
+        config.data_dir = Some(dir.path().to_owned());
+    }
+    let clients = runtime("worker", config.worker_threads.unwrap_or_else(resources::worker_threads))?;
+    // In a cluster, raft has its own thread, so that client load cannot delay heartbeats.
+    let raft = runtime("raft", 1)?;
+
+    let task = clients.spawn(member(config, raft.handle().clone()));
+    let ended = clients.block_on(abort.run_until_cancelled(task));
+
+    // Raft goes first. Its node has timers of the other runtime, which panic after its shutdown.
+    raft.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    clients.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    let deleted = temporary_dir.map_or(Ok(()), TemporaryDir::delete);
+    let outcome = ended.and_then(raftkv_net::blocking::outcome).unwrap_or(Ok(()));
+    outcome.and(deleted)
+}
+
+fn runtime(name: &str, threads: usize) -> Result<Runtime, Error> {
+    Builder::new_multi_thread()
+        .max_io_events_per_tick(READY_SOCKETS_MAX)
+        .thread_name(name)
+        .worker_threads(threads)
+        .enable_all()
+        .build()
+        .map_err(Error::Runtime)
+}
