@@ -116,6 +116,9 @@ def generated_clients():
                 problems.add(f"{what} {status} has several media types")
             if any("properties" in media["schema"] for media in content.values()):
                 problems.add(f"{what} {status} needs a schema in components, which names its class")
+    for name in API["components"]["schemas"]:
+        if f"New{name}" in API["components"]["schemas"]:
+            problems.add(f"the schema New{name} has the name of the Go constructor of {name}")
     watch_parameters = map(resolve, OPERATIONS["get", "/v1/watch"]["parameters"])
     if not any(parameter["name"] == "wait" and parameter["required"] for parameter in watch_parameters):
         problems.add("GET /v1/watch must require wait, or a generated call never returns")
