@@ -1,9 +1,10 @@
 """Calls every operation of a running cluster, and validates each exchange against /v1/openapi.json.
 
-The validation is strict: a response must not have a status, a header or a field that the document
-omits. The argument is the client URL of member 1 of three.
+The validation is strict: a response must not have a status, a header, a field or a value that the
+document omits. The argument is the client URL of member 1 of three.
 """
 
+import copy
 import http.client
 import json
 import re
@@ -25,19 +26,28 @@ def send(method, target, body=None, headers=None):
     return response, response.read()
 
 
-def close_objects(part):
-    """Makes each object schema reject the fields that it does not list."""
+def objects_in(part):
+    """Returns all JSON objects in a part of the document."""
     if isinstance(part, dict):
-        if part.get("type") == "object" and "additionalProperties" not in part:
-            part["unevaluatedProperties"] = False
-        part = list(part.values())
+        return [part, *objects_in(list(part.values()))]
     if isinstance(part, list):
-        for inner in part:
-            close_objects(inner)
+        return [found for inner in part for found in objects_in(inner)]
+    return []
 
 
-API = json.loads(send("GET", "/v1/openapi.json")[1])
-close_objects(API)
+def close_schemas(document):
+    """Returns a copy whose schemas reject the fields and the values that they do not list."""
+    document = copy.deepcopy(document)
+    for schema in objects_in(document):
+        if schema.get("type") == "object" and ("properties" in schema or "additionalProperties" not in schema):
+            schema["additionalProperties"] = False
+        if "x-extensible-enum" in schema:
+            schema["enum"] = schema["x-extensible-enum"]
+    return document
+
+
+PUBLISHED = json.loads(send("GET", "/v1/openapi.json")[1])
+API = close_schemas(PUBLISHED)
 # The document describes these once, for all responses.
 COMMON_HEADERS = [name for name in API["components"]["headers"] if name.startswith("X-Raft-")]
 OPERATIONS = {(method, path): item[method]
@@ -122,6 +132,29 @@ def generated_clients():
     watch_parameters = map(resolve, OPERATIONS["get", "/v1/watch"]["parameters"])
     if not any(parameter["name"] == "wait" and parameter["required"] for parameter in watch_parameters):
         problems.add("GET /v1/watch must require wait, or a generated call never returns")
+
+
+def later_versions():
+    """Checks that a generated client accepts the responses of a later version."""
+    operations = [item[method] for item in PUBLISHED["paths"].values() for method in item if method != "parameters"]
+    pending = {f"a response of {operation['operationId']}": operation["responses"] for operation in operations}
+    visited = set()
+    while pending:
+        what, part = pending.popitem()
+        visited.add(what)
+        for schema in objects_in(part):
+            if "$ref" in schema and schema["$ref"] not in visited:
+                _, _, kind, name = schema["$ref"].split("/")
+                pending[schema["$ref"]] = PUBLISHED["components"][kind][name]
+            # Open is the default in JSON Schema, but not in the Go client of openapi-generator.
+            if "properties" in schema and schema.get("additionalProperties") is not True:
+                problems.add(f"{what} needs additionalProperties: true, or a new field breaks clients")
+            if "enum" in schema:
+                problems.add(f"{what} needs x-extensible-enum instead of enum, or a new value breaks clients")
+            # Generators ignore the extension, but copy the description.
+            for value in schema.get("x-extensible-enum", []):
+                if value not in re.findall(r"\w+", schema.get("description", "")):
+                    problems.add(f"{what} needs the value {value} in its description")
 
 
 def keys():
@@ -218,6 +251,7 @@ def users():
 
 
 generated_clients()
+later_versions()
 leases_and_locks(keys())
 members()
 users()
