@@ -98,16 +98,42 @@ impl<R: Request> Remote<R> {
 
     async fn send(self) -> Result<()> {
         let Connection { endpoints, timeout, output, security } = self.connection;
-        let client = security.client(&endpoints)?;
-        let client = client.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
+        let client = report_retries(security.client(&endpoints)?.timeout(timeout));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = match self.request.send(&client, &mut out).await {
             Err(CommandError::Output(error)) if R::ALLOWS_TRUNCATION => ignore_closed_pipe(Err(error)),
-            sent => sent,
+            Err(cause) => match endpoints_tip(&client) {
+                Some(tip) => Err(CommandError::Unreachable { cause: Box::new(cause), tip }),
+                None => Err(cause),
+            },
+            Ok(()) => Ok(()),
         };
         // A failed command may have table rows to print, too.
         sent.and(out.flush())
     }
+}
+
+/// Makes a client print a notice as soon as all endpoints have failed once.
+///
+/// A wrong endpoint looks the same as a member that is about to start. The client therefore keeps
+/// retrying, and the notice tells a user at a terminal what to check.
+fn report_retries(client: Client) -> Client {
+    let observed = client.clone();
+    client.on_retry(move |error| {
+        let tip = endpoints_tip(&observed).unwrap_or_default();
+        warn(format_args!("{error}; retrying{tip}"));
+    })
+}
+
+/// Returns a line to append to an error, if no endpoint has ever responded.
+fn endpoints_tip(client: &Client) -> Option<String> {
+    if !client.is_unreachable() {
+        return None;
+    }
+    let tried = client.endpoints().join(", ");
+    Some(format!(
+        "\n  tip: no response from {tried}; start a server, or set its address with --endpoints or RAFTKV_ENDPOINTS"
+    ))
 }
 
 // The flags of a command that needs no cluster.

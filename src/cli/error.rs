@@ -26,6 +26,9 @@ pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 pub enum CommandError {
     #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] Error),
+    /// No endpoint has responded, so the endpoints may be wrong.
+    #[error("{cause}{tip}")]
+    Unreachable { cause: Box<CommandError>, tip: String },
     /// The source of an import failed. Nothing was changed.
     #[error("cannot read the source: {0}{hint}", hint = hint(.0).replace("--", "--from-").replace("KV_", "KV_FROM_"))]
     Source(Error),
@@ -79,6 +82,7 @@ impl CommandError {
     pub fn exit_code(&self) -> u8 {
         match self {
             CommandError::Reported(code) => *code,
+            CommandError::Unreachable { cause, .. } => cause.exit_code(),
             CommandError::LockLost(_) => LOCK_LOST,
             CommandError::Client(Error::NotFound(_) | Error::Condition(_))
             | CommandError::Unhealthy(_)

@@ -1,8 +1,9 @@
 //! Sends requests, with retries and failover between members.
 
+use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full};
@@ -40,8 +41,26 @@ pub struct Client {
     endpoints: Arc<[String]>,
     /// The member that responded last.
     current: Arc<AtomicUsize>,
+    contact: Arc<Contact>,
     timeout: Duration,
-    on_retry: fn(&Error),
+    on_retry: RetryCallback,
+}
+
+/// What a client and its clones have exchanged with any of the endpoints.
+#[derive(Debug, Default)]
+struct Contact {
+    has_tried: AtomicBool,
+    /// A failed TLS handshake counts as a response, because it shows that a server is there.
+    has_response: AtomicBool,
+}
+
+#[derive(Clone)]
+struct RetryCallback(Arc<dyn Fn(&Error) + Send + Sync>);
+
+impl fmt::Debug for RetryCallback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RetryCallback")
+    }
 }
 
 impl Client {
@@ -68,10 +87,15 @@ impl Client {
 
     fn build(endpoints: Vec<String>, tls: &ClientSettings) -> Result<Self, Error> {
         let tls = is_https(&endpoints[0]).then(|| tls.config()).transpose()?;
-        let pool = Pool::new(tls, false);
-        let endpoints = endpoints.into();
-        let timeout = Duration::from_secs(10);
-        Ok(Client { pool, credentials: None, endpoints, current: Arc::default(), timeout, on_retry: |_| {} })
+        Ok(Client {
+            pool: Pool::new(tls, false),
+            credentials: None,
+            endpoints: endpoints.into(),
+            current: Arc::default(),
+            contact: Arc::default(),
+            timeout: Duration::from_secs(10),
+            on_retry: RetryCallback(Arc::new(|_| {})),
+        })
     }
 
     /// Sends these credentials with each request. `http://` does not encrypt them.
@@ -96,20 +120,26 @@ impl Client {
 
     /// Calls `callback` when all members have failed and the client keeps retrying, once per
     /// request or outage.
-    pub fn on_retry(self, callback: fn(&Error)) -> Self {
-        Client { on_retry: callback, ..self }
+    pub fn on_retry(self, callback: impl Fn(&Error) + Send + Sync + 'static) -> Self {
+        Client { on_retry: RetryCallback(Arc::new(callback)), ..self }
     }
 
     /// Reports the error after one failed attempt at each endpoint.
     pub(crate) fn report(&self, failures: &Failures, error: &Error) {
         if failures.count == self.endpoints.len() {
-            (self.on_retry)(error);
+            (self.on_retry.0)(error);
         }
     }
 
     /// Returns the URLs of the members. All have the same scheme.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
+    }
+
+    /// Returns whether the client has tried to send a request, but no endpoint has ever responded.
+    /// Either the endpoints are wrong, or the members are down.
+    pub fn is_unreachable(&self) -> bool {
+        self.contact.has_tried.load(Ordering::Relaxed) && !self.contact.has_response.load(Ordering::Relaxed)
     }
 
     /// Retries a request until a member serves it or the timeout expires.
@@ -229,6 +259,7 @@ impl Client {
         if let Some(credentials) = &self.credentials {
             sent.headers_mut().insert(AUTHORIZATION, sensitive(&credentials.authorization())?);
         }
+        self.contact.has_tried.store(true, Ordering::Relaxed);
         let connection = capture_connection(&mut sent);
         let mut response = pin!(self.pool.request(sent));
         let response = match timeout_at(connect_by, &mut response).await {
@@ -241,6 +272,7 @@ impl Client {
                 let why = format!("{endpoint}: {why}");
                 // In TLS 1.3, the server rejects a certificate after the client has sent its request.
                 if error.is_connect() || raftkv_tls::is_rejection(&error) {
+                    self.contact.has_response.store(true, Ordering::Relaxed);
                     return Error::Handshake(HandshakeFailure::of(&error), why);
                 }
                 return request.lost(why);
@@ -248,6 +280,7 @@ impl Client {
             let why = format!("{endpoint}: {}", reason(&error));
             if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
         })?;
+        self.contact.has_response.store(true, Ordering::Relaxed);
         let (parts, body) = response.into_parts();
         if parts.status.is_success() {
             return Ok((parts.headers, body));

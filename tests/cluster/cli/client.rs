@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, Node, command, must_run, raftkv, run, stdout_of, wait_for};
+use crate::harness::{Cluster, KillOnDrop, Node, command, must_run, raftkv, run, stdout_of, wait_for};
 use crate::requirements::{require, succeeds};
 
 /// Otherwise it would look like a watch without events.
@@ -19,6 +19,8 @@ fn watch_without_server_reports_retries() {
     let mut line = String::new();
     errors.read_line(&mut line).unwrap();
     assert!(line.contains(&endpoint) && line.contains("refused") && line.ends_with("; retrying\n"), "{line}");
+    errors.read_line(&mut line).unwrap();
+    assert!(line.contains("--endpoints"), "{line}");
     cluster.start_all();
     cluster.nodes[0].must_put("k", "v");
     let mut change = String::new();
@@ -33,7 +35,38 @@ fn watch_without_server_reports_retries() {
     cluster.nodes[0].kill();
     let get = raftkv(&["get", "k", "--timeout", "1s", "--endpoints", &endpoint]).output().unwrap();
     let errors = String::from_utf8(get.stderr).unwrap();
-    assert_eq!((get.status.code(), errors.matches("retrying").count(), errors.lines().count()), (Some(3), 1, 2));
+    assert_eq!((get.status.code(), errors.matches("retrying").count(), errors.lines().count()), (Some(3), 1, 4));
+}
+
+#[test]
+fn client_without_server_names_endpoints_flag() {
+    let cluster = Cluster::new(2);
+    let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let tried = format!("no response from {}, {};", first.endpoint(), second.endpoint());
+    for (line, expected) in [("get k", 3), ("put k v", 3), ("member list", 3), ("status", 1), ("health", 1)] {
+        let flag = endpoints(&[first, second]);
+        let args = Vec::from_iter(line.split(' ').chain(["--timeout=200ms", &flag]));
+        let (code, _, errors) = run(&args);
+        assert_eq!(code, Some(expected), "{line}: {errors}");
+        let tip = errors.lines().last().unwrap();
+        assert!(tip.contains(&tried) && tip.contains("--endpoints or RAFTKV_ENDPOINTS"), "{line}: {errors}");
+    }
+}
+
+/// A script starts a server and writes at once. A user sees the tip long before the timeout.
+#[test]
+fn put_before_server_starts_warns_and_succeeds() {
+    let mut cluster = Cluster::new(1);
+    let flag = endpoints(&[&cluster.nodes[0]]);
+    let mut put =
+        KillOnDrop(raftkv(&["put", "k", "v", "--timeout=30s", &flag]).stderr(Stdio::piped()).spawn().unwrap());
+    let mut errors = BufReader::new(put.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(errors.any(|line| line.contains("--endpoints or RAFTKV_ENDPOINTS")));
+    cluster.start_all();
+    assert!(put.0.wait().unwrap().success());
+
+    let (code, _, errors) = run(&["get", "missing", &flag]);
+    assert!(code == Some(1) && !errors.contains("--endpoints"), "a server has responded: {errors}");
 }
 
 /// Values are untrusted. They must not change the terminal's title or hide a line.
