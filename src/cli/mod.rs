@@ -12,6 +12,7 @@ mod printer;
 mod process_group;
 mod reconcile;
 mod security;
+mod server_flags;
 mod source;
 
 use std::ffi::OsString;
@@ -92,9 +93,11 @@ fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error> {
     let typed = Vec::from_iter(args);
     let args = arguments::normalize(typed.iter().cloned());
+    let (matches, settings) = sources::parse(Cli::command(), args.clone()).map_err(|error| {
+        let error = arguments::restore_single_dash(error, &typed);
+        server_flags::suggest_endpoints(error, &Cli::command(), &args)
+    })?;
     let reads_variables = sources::reads_variables(&args);
-    let parsed = sources::parse(Cli::command(), args);
-    let (matches, settings) = parsed.map_err(|error| arguments::restore_single_dash(error, &typed))?;
     let mut invocation = Cli::from_arg_matches(&matches)?.invocation;
     match &mut invocation {
         Invocation::Serve(serve) => serve.config.tls.reads_secret_variable = reads_variables,

@@ -231,6 +231,43 @@ fn invalid_client_argument_is_explained() {
     parse("put a -- -abc").unwrap();
 }
 
+/// After `raftkv --port 12380`, a user tries the same flag with `get`.
+#[test]
+fn server_address_flag_suggests_endpoints() {
+    for (typed, endpoints) in [
+        ("get --port 12380 k", "127.0.0.1:12380"),
+        ("get k -port=12380", "127.0.0.1:12380"),
+        ("--port 12380 get k", "127.0.0.1:12380"),
+        ("--id 1 --port 12380 status", "127.0.0.1:12380"),
+        ("member list --port 12380", "127.0.0.1:12380"),
+        ("get k --host kv1", "kv1:9121"),
+        ("get k --host kv1:80", "kv1:80"),
+        ("get k --host ::1", "[::1]:9121"),
+        ("get k --port 80 --host kv1", "kv1:80"),
+        ("put k v --listen 10.0.0.1:80", "10.0.0.1:80"),
+        ("put k v --listen 0.0.0.0:80 --port 81", "127.0.0.1:80"),
+        ("put k v --listen [::]:80", "[::1]:80"),
+        ("get k --advertise-client https://kv.example:443", "https://kv.example:443"),
+        ("get k --cluster http://kv1:9021+http://other:9021,http://kv2:9021", "kv1:9121,kv2:9121"),
+        ("get k --cluster http://127.0.0.1:12379,http://127.0.0.1:22379 --port 12380", "127.0.0.1:12380"),
+        ("lock job --host kv1 -- server --port 80", "kv1:9121"),
+        ("get k --port", "HOST:PORT"),
+        ("get --port k", "HOST:PORT"),
+        ("status --cluster -o json", "HOST:PORT"),
+        ("backup file --data-dir raftkv-1", "HOST:PORT"),
+    ] {
+        let error = parse(typed).expect_err(typed);
+        assert!(error.contains(&format!("use '--endpoints {endpoints}'")), "{typed}: {error}");
+        assert!(!error.contains("'-- -") && !error.contains("similar"), "{typed}: {error}");
+    }
+    let error = parse("bench --port 12380").unwrap_err();
+    assert!(error.contains("use 'raftkv bench http://127.0.0.1:12380'"), "{error}");
+    for typed in ["--host kv1", "inspect --port 1", "get k --prot 1", "--id 1 get k", "--port 1 demo"] {
+        let error = parse(typed).expect_err(typed);
+        assert!(!error.contains("--endpoints"), "{typed}: {error}");
+    }
+}
+
 #[test]
 fn every_command_and_argument_is_described() {
     fn check(command: &clap::Command) {
