@@ -1,4 +1,4 @@
-//! A client for raftkv.
+//! A client for raftkv. The crate's `README.md` is a guide to its setup and its errors.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), raftkv_client::Error> {
@@ -73,6 +73,11 @@ pub use self::range::Range;
 use self::request::Request;
 pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, OldestMoment, Page};
 pub use self::watch::{Event, Watch};
+
+/// Compiles the examples of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Guide;
 
 /// A condition on the key that a write changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
