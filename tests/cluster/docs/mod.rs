@@ -10,7 +10,7 @@
 //! `python` block that begins with `# NAME.py` is saved as that file. A background process must
 //! have its ID in a file `NAME.pid`, so that it is killed if the page fails.
 //!
-//! A block that begins with `# on kv1, kv2` runs on each of those machines. The machine `kv2` is
+//! A block after the words "On `kv1` and `kv2`:" runs on each of those machines. The machine `kv2` is
 //! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
 //! and `systemctl` starts and stops it. A running service must be ready by the end of the block.
 //! `scp` copies a file to another machine, and a new password is never prompted for.
@@ -55,7 +55,7 @@ fn documented_commands_print_what_is_shown() {
 
 #[test]
 fn tutorial_service_survives_failover_and_undo() {
-    if !require_shell_tools() || !["jq", "python3", "timeout"].into_iter().all(require_program) {
+    if !require_shell_tools() || !["jq", "python3"].into_iter().all(require_program) {
         return;
     }
     let blocks = blocks(&fs::read_to_string(root().join(TUTORIAL)).unwrap());
@@ -76,7 +76,7 @@ fn run_page(page: &str, blocks: &[Block]) {
     let checkout = Checkout::new();
     let mut servers = Vec::new();
     let mut exports = String::new();
-    for Block { commands, output } in blocks {
+    for Block { machines, commands, output } in blocks {
         if commands.lines().all(|line| line.starts_with("export ")) {
             exports.push_str(commands);
         }
@@ -87,7 +87,7 @@ fn run_page(page: &str, blocks: &[Block]) {
             continue;
         }
         let printed = if has_machines {
-            checkout.run_on_machines(commands)
+            checkout.run_on_machines(machines, commands)
         } else {
             checkout.must_run(&format!("{exports}{commands}"))
         };
@@ -233,21 +233,18 @@ impl Checkout {
         stdout_of(&mut self.bash(commands))
     }
 
-    /// Runs commands on the machines that their first line names, or else on `kv1`. Returns what
-    /// they print.
-    fn run_on_machines(&self, commands: &str) -> String {
-        let named = commands.strip_prefix("# on kv").and_then(|rest| rest.split_once('\n'));
-        let (machines, commands) = named.unwrap_or(("1", commands));
-        let printed = machines.split(", kv").map(|machine| self.run_on(machine, commands)).collect();
+    /// Runs commands on each of the machines, and returns what they print.
+    fn run_on_machines(&self, machines: &[u32], commands: &str) -> String {
+        let printed = machines.iter().map(|machine| self.run_on(*machine, commands)).collect();
         let scheme = "$(grep -q -e --secret-file flags && echo https || echo http)";
         let is_ready = format!("{CURL_UNTIL_READY} --insecure {scheme}://$RAFTKV_LISTEN/readyz");
-        for machine in machines.split(", kv") {
+        for &machine in machines {
             self.run_on(machine, &format!("[[ ! -e pid ]] || {is_ready} || {{ cat log >&2; exit 1; }}"));
         }
         printed
     }
 
-    fn run_on(&self, machine: &str, commands: &str) -> String {
+    fn run_on(&self, machine: u32, commands: &str) -> String {
         let home = self.path(&format!("machine-{machine}"));
         if !home.join("var").exists() {
             fs::create_dir_all(home.join("var")).unwrap();
@@ -315,6 +312,8 @@ impl Drop for Server {
 
 /// A `sh` block, and the `text` block after it.
 struct Block {
+    /// The numbers of the machines on which the commands run, if the page has machines.
+    machines: Vec<u32>,
     commands: String,
     output: Option<String>,
 }
@@ -324,9 +323,12 @@ fn blocks(markdown: &str) -> Vec<Block> {
     let mut lines = markdown.lines();
     // Whether only empty lines have followed the last `sh` block.
     let mut after_commands = false;
+    let mut last_text = "";
     while let Some(line) = lines.next() {
         match line {
-            "```sh" => blocks.push(Block { commands: fenced(&mut lines), output: None }),
+            "```sh" => {
+                blocks.push(Block { machines: machines(last_text), commands: fenced(&mut lines), output: None });
+            }
             "```text" => {
                 let text = fenced(&mut lines);
                 if after_commands {
@@ -338,7 +340,10 @@ fn blocks(markdown: &str) -> Vec<Block> {
             "```js" | "```go" | "```rust" => drop(fenced(&mut lines)),
             _ => {
                 assert!(!line.starts_with("```"), "a block is `sh`, `text` or a program, not {line}");
-                after_commands &= line.is_empty();
+                if !line.is_empty() {
+                    after_commands = false;
+                    last_text = line;
+                }
                 continue;
             }
         }
@@ -347,10 +352,18 @@ fn blocks(markdown: &str) -> Vec<Block> {
     blocks
 }
 
+/// Returns the machines in a line that ends like "On `kv1` and `kv2`:", or else `kv1`.
+fn machines(line: &str) -> Vec<u32> {
+    match line.rsplit_once("On `kv") {
+        Some((_, names)) => names.chars().filter_map(|c| c.to_digit(10)).collect(),
+        None => vec![1],
+    }
+}
+
 /// Returns a block that saves a Python program, if its first line names a file.
 fn save_program(program: &str) -> Option<Block> {
     let name = program.lines().next()?.strip_prefix("# ")?.strip_suffix(".py")?;
-    Some(Block { commands: format!("cat >'{name}.py' <<'END'\n{program}END\n"), output: None })
+    Some(Block { machines: vec![1], commands: format!("cat >'{name}.py' <<'END'\n{program}END\n"), output: None })
 }
 
 fn fenced<'a>(lines: &mut impl Iterator<Item = &'a str>) -> String {
