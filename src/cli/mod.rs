@@ -28,15 +28,20 @@ const EXAMPLES: &str = "\
 Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
 
 Examples:
-  raftkv                          start one member, with its data in ./raftkv-1
-  raftkv --temporary              start a throwaway member on free ports, for a test
-  raftkv put greeting hello       write a key
-  raftkv get greeting             print its value
-  raftkv watch user/ --prefix     watch all keys with a prefix
-  raftkv revert greeting --to 5m  undo the changes of the last five minutes
-  raftkv demo                     try a cluster of three members on this machine
-  raftkv secret new               print a secret that secures a cluster
-  raftkv bench                    measure write throughput and latency
+  Start one member, with its data in ./raftkv-1:
+    raftkv
+  Write a key, print its value, and undo its changes of the last five minutes:
+    raftkv put greeting hello
+    raftkv get greeting
+    raftkv revert greeting --to 5m
+  Watch all keys with a prefix:
+    raftkv watch user/ --prefix
+  Try a cluster of three members on this machine:
+    raftkv demo
+  Print a secret that secures a cluster:
+    raftkv secret new
+  Measure write throughput and latency:
+    raftkv bench
 
 `raftkv help COMMAND` describes a command and its flags.";
 

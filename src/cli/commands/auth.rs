@@ -11,10 +11,12 @@ While authentication is enabled, each request needs a user whose roles permit it
 secret starts that way, and the secret identifies you as root.
 
 Examples:
-  raftkv user add root
-  raftkv user grant root root
-  raftkv auth enable
-  export RAFTKV_TOKEN=$(raftkv auth token --user ann)    type the password only once";
+  Add the user root, and enable authentication:
+    raftkv user add root
+    raftkv user grant root root
+    raftkv auth enable
+  Type the password only once:
+    export RAFTKV_TOKEN=$(raftkv auth token --user ann)";
 
 /// Enable or disable authentication, or log in
 #[derive(Debug, Subcommand)]

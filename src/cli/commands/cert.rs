@@ -20,10 +20,12 @@ These commands need only the secret, not a running cluster. Certificates cannot 
 user and never use that name again.
 
 Examples:
-  raftkv cert ca --secret-file secret > ca.crt
-  raftkv cert user web --secret-file secret             write web.crt and web.key
-  raftkv user add web --no-password --secret-file secret
-  curl --cacert ca.crt --cert web.crt --key web.key https://kv1:9121/v1/users/web";
+  Save the CA certificate:
+    raftkv cert ca --secret-file secret > ca.crt
+  Write web.crt and web.key, add their user, and log in with them:
+    raftkv cert user web --secret-file secret
+    raftkv user add web --no-password --secret-file secret
+    curl --cacert ca.crt --cert web.crt --key web.key https://kv1:9121/v1/users/web";
 
 /// Create certificates for clients from the cluster secret
 #[derive(Debug, Args)]

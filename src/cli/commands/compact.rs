@@ -11,8 +11,10 @@ const EXAMPLES: &str = "\
 This frees the space of replaced and deleted values. Earlier moments can then be read or reverted only from backups.
 
 Examples:
-  raftkv compact 4711
-  raftkv compact 0s         discard the whole history";
+  Discard the history before a revision:
+    raftkv compact 4711
+  Discard the whole history:
+    raftkv compact 0s";
 
 /// Discard the history before a moment
 #[derive(Debug, Args)]

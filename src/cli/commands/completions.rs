@@ -9,7 +9,11 @@ use crate::cli::error::{Result, printed};
 
 const EXAMPLES: &str = "\
 Examples:
-  source <(raftkv completions bash)     complete commands in this shell";
+  Complete commands in this bash:
+    eval \"$(raftkv completions bash)\"
+  Complete commands in this zsh:
+    autoload -U compinit && compinit
+    eval \"$(raftkv completions zsh)\"";
 
 /// Print a shell completion script
 #[derive(Debug, Args)]

@@ -18,8 +18,10 @@ A flag overrides its environment variable, which overrides the file. The exit co
 the secret or a certificate cannot be loaded.
 
 Examples:
-  raftkv config                                     print all keys and their defaults
-  raftkv config --config /etc/raftkv/raftkv.toml    check a file before a restart";
+  Print all keys and their defaults:
+    raftkv config
+  Check a file before a restart:
+    raftkv config --config /etc/raftkv/raftkv.toml";
 
 /// Print the effective server settings and their sources
 ///

@@ -18,10 +18,14 @@ use crate::cli::source::{self, BackupAccess};
 
 const EXAMPLES: &str = "\
 Examples:
-  raftkv inspect /var/lib/raftkv             check the data directory of a stopped member
-  raftkv inspect monday.raftkv               verify a backup
-  raftkv inspect s3://backups/raftkv         verify the newest backup under a prefix, and the archive after it
-  raftkv inspect --keys corrupt.raftkv       print the keys and values before the corruption
+  Check the data directory of a stopped member:
+    raftkv inspect /var/lib/raftkv
+  Verify a backup:
+    raftkv inspect monday.raftkv
+  Verify the newest backup under a prefix, and the archive after it:
+    raftkv inspect s3://backups/raftkv
+  Print the keys and values before the corruption:
+    raftkv inspect --keys corrupt.raftkv
 
 Exit codes:
   0  intact

@@ -33,8 +33,10 @@ the fencing token protects against that, if the resource rejects lower tokens th
 The exit code is that of the command, 1 if the --wait timeout expires, and 5 if the lock was lost.
 
 Examples:
-  raftkv lock nightly -- ./report.sh
-  raftkv lock deploy --wait 0s -- make deploy        fail if another deployment runs";
+  Wait for the lock, and run a script:
+    raftkv lock nightly -- ./report.sh
+  Fail if another deployment runs:
+    raftkv lock deploy --wait 0s -- make deploy";
 
 const TTL_MIN: Duration = Duration::from_secs(1);
 

@@ -9,7 +9,8 @@ use super::{CommandError, Result};
 
 const EXAMPLES: &str = "\
 Examples:
-  raftkv man ~/.local/share/man/man1    then run `man raftkv` or `man raftkv-serve`";
+  Install the pages for `man raftkv` and `man raftkv-serve`:
+    raftkv man ~/.local/share/man/man1";
 
 /// Write a man page for each command
 #[derive(Debug, Args)]

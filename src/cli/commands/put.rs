@@ -14,10 +14,13 @@ use crate::config::values::duration;
 /// Write a key
 ///
 /// Examples:
-///   raftkv put greeting hello
-///   raftkv put config @app.toml                 write a file
-///   raftkv put handle -- "$value"               write any value as it is
-///   raftkv put job me --if-absent --ttl 30s     write a new key that expires
+///   Write a value, or the contents of a file:
+///     raftkv put greeting hello
+///     raftkv put config @app.toml
+///   Write any value as it is:
+///     raftkv put handle -- "$value"
+///   Write a new key that expires:
+///     raftkv put job me --if-absent --ttl 30s
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment, alias = "set")]
 pub struct Put {

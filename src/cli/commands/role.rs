@@ -13,12 +13,15 @@ A request is permitted if the roles of its user together cover all its keys. The
 everything.
 
 Examples:
-  raftkv role add app
-  raftkv role grant app readwrite app/ --prefix    all keys that start with app/
-  raftkv role grant app read config                one key
-  raftkv role grant app read --all                 all keys
-  raftkv role revoke app config
-  raftkv user grant ann app";
+  Add a role, and give it to the user ann:
+    raftkv role add app
+    raftkv user grant ann app
+  Grant access to all keys that start with app/, to one key, and to all keys:
+    raftkv role grant app readwrite app/ --prefix
+    raftkv role grant app read config
+    raftkv role grant app read --all
+  Revoke a permission:
+    raftkv role revoke app config";
 
 const ACCESSES: [(&str, Access); 3] =
     [("read", Access::Read), ("write", Access::Write), ("readwrite", Access::ReadWrite)];

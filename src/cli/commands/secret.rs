@@ -11,9 +11,12 @@ Members that share a secret use TLS and authentication, and need no certificate 
 the cluster. Give applications a password (`raftkv help user`) or a certificate (`raftkv help cert`) instead.
 
 Examples:
-  (umask 077; raftkv secret new > secret)    once; then copy the file to each member
-  raftkv --secret-file secret --cluster https://kv1:9021,https://kv2:9021,https://kv3:9021
-  raftkv put greeting hello --secret-file secret";
+  Create the secret once, and then copy the file to each member:
+    (umask 077; raftkv secret new > secret)
+  Start each member with the secret:
+    raftkv --secret-file secret --cluster https://kv1:9021,https://kv2:9021,https://kv3:9021
+  Write a key as root:
+    raftkv put greeting hello --secret-file secret";
 
 /// Create the secret that secures a cluster
 #[derive(Debug, Args)]

@@ -17,9 +17,10 @@ the mark only if the member was wrong, or if you have repaired the cause:
 A member that votes with an outdated directory can erase acknowledged writes on all members. If in doubt, move the
 directory aside instead, and let the member rejoin.
 
-Example:
-  raftkv inspect /var/lib/raftkv               show the mark
-  raftkv unmark --data-dir /var/lib/raftkv";
+Examples:
+  Show the mark, and remove it:
+    raftkv inspect /var/lib/raftkv
+    raftkv unmark --data-dir /var/lib/raftkv";
 
 /// Let a member start with a data directory that it has marked as unsafe
 #[derive(Debug, Args)]

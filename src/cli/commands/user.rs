@@ -15,10 +15,13 @@ A user may do what its roles permit: see `raftkv help role`. The role `root` per
 commands. Permissions apply once authentication is enabled: see `raftkv help auth`.
 
 Examples:
-  raftkv user add ann                  ask for the password of a new user
-  raftkv user add web --no-password    add a user for a certificate from `raftkv cert user web`
-  raftkv user grant ann app            give ann the role app
-  raftkv get app/color --user ann      send a request as ann";
+  Add a user, and type the new password at the prompt:
+    raftkv user add ann
+  Add a user for a certificate from `raftkv cert user web`:
+    raftkv user add web --no-password
+  Give ann the role app, and send a request as ann:
+    raftkv user grant ann app
+    raftkv get app/color --user ann";
 
 /// Manage users, their passwords and their roles
 #[derive(Debug, Subcommand)]
