@@ -446,7 +446,7 @@ fn etcdctl_works_as_with_etcd() {
         etcdctl compaction 3
         etcdctl watch a --rev 3 & watch=$!
         until etcdctl put a 3 >/dev/null; do :; done
-        etcdctl member list | wc -l
+        etcdctl member list | grep -c .
         etcdctl endpoint health 2>&1 | grep -c "is healthy"
         kill $watch
     "#;
