@@ -6,9 +6,10 @@
 //! starts a server, which runs until the end of the page. Indented blocks are examples and are not
 //! run.
 //!
-//! Each block gets a new shell, but one with only `export` lines applies to the rest of the page. A
-//! `python` block that begins with `# NAME.py` is saved as that file. A background process must
-//! have its ID in a file `NAME.pid`, so that it is killed if the page fails.
+//! Every page runs once in bash, and once in zsh. Each block gets a new shell, but one with only
+//! `export` lines applies to the rest of the page. A `python` block that begins with `# NAME.py` is
+//! saved as that file. A background process must have its ID in a file `NAME.pid`, so that it is
+//! killed if the page fails.
 //!
 //! A block after the words "On `kv1` and `kv2`:" runs on each of those machines. The machine `kv2` is
 //! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
@@ -18,6 +19,8 @@
 //! The documented ports are replaced with reserved ones, so another raftkv may be running.
 
 mod examples;
+mod first_run;
+mod shell;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -28,6 +31,7 @@ use std::process::{Child, Command, Output};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
+use self::shell::Shell;
 use crate::harness::{command, free_port, stdout_of, wait_for};
 use crate::pages::{pages, root};
 use crate::requirements::{require, require_loopback_addresses, require_program, require_python_module, succeeds};
@@ -37,6 +41,29 @@ const TUTORIAL: &str = "docs/tutorial.md";
 
 #[test]
 fn documented_commands_print_what_is_shown() {
+    run_pages(Shell::Bash);
+}
+
+#[test]
+fn documented_commands_work_in_zsh() {
+    if require_program("zsh") {
+        run_pages(Shell::Zsh);
+    }
+}
+
+#[test]
+fn tutorial_service_survives_failover_and_undo() {
+    run_tutorial(Shell::Bash);
+}
+
+#[test]
+fn tutorial_works_in_zsh() {
+    if require_program("zsh") {
+        run_tutorial(Shell::Zsh);
+    }
+}
+
+fn run_pages(shell: Shell) {
     if !require_shell_tools() || !require_program("jq") {
         return;
     }
@@ -44,7 +71,7 @@ fn documented_commands_print_what_is_shown() {
     for page in pages() {
         let blocks = blocks(&fs::read_to_string(root().join(&page)).unwrap());
         if !blocks.is_empty() && page != TUTORIAL {
-            run_page(&page, &blocks);
+            run_page(shell, &page, &blocks);
             pages_with_commands.push(page);
         }
     }
@@ -53,18 +80,17 @@ fn documented_commands_print_what_is_shown() {
     }
 }
 
-#[test]
-fn tutorial_service_survives_failover_and_undo() {
+fn run_tutorial(shell: Shell) {
     if !require_shell_tools() || !["jq", "python3"].into_iter().all(require_program) {
         return;
     }
     let blocks = blocks(&fs::read_to_string(root().join(TUTORIAL)).unwrap());
     assert!(!blocks.is_empty(), "{TUTORIAL} has no commands: are blocks found?");
-    run_page(TUTORIAL, &blocks);
+    run_page(shell, TUTORIAL, &blocks);
 }
 
 /// Runs the blocks of one page in an empty checkout.
-fn run_page(page: &str, blocks: &[Block]) {
+fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
     let has_machines = ["docs/operations.md", "docs/security.md"].contains(&page);
     if has_machines && !require_loopback_addresses() {
         return;
@@ -73,7 +99,7 @@ fn run_page(page: &str, blocks: &[Block]) {
     if !["etcdctl", "redis-cli"].into_iter().filter(uses).all(require_program) {
         return;
     }
-    let checkout = Checkout::new();
+    let checkout = Checkout::with_shell(shell);
     let mut servers = Vec::new();
     let mut exports = String::new();
     for Block { machines, commands, output } in blocks {
@@ -171,14 +197,19 @@ const DOCUMENTED_PORTS: [&str; 13] =
 /// A directory with the repository files that the commands need.
 struct Checkout {
     dir: TempDir,
+    shell: Shell,
     /// The reserved port for each documented one.
     ports: BTreeMap<&'static str, String>,
 }
 
 impl Checkout {
     fn new() -> Self {
+        Checkout::with_shell(Shell::Bash)
+    }
+
+    fn with_shell(shell: Shell) -> Self {
         let ports = DOCUMENTED_PORTS.map(|port| (port, free_port().to_string())).into();
-        let checkout = Checkout { dir: TempDir::new().unwrap(), ports };
+        let checkout = Checkout { dir: TempDir::new().unwrap(), shell, ports };
         for name in ["README.md", "Procfile", "scripts/cluster"] {
             checkout.add(name, &fs::read_to_string(root().join(name)).unwrap());
         }
@@ -212,11 +243,10 @@ impl Checkout {
         stdout_of(command("sh").args(["-c", script]).arg(path).arg(self.map_ports(content)));
     }
 
-    fn bash(&self, commands: &str) -> Command {
+    fn command(&self, commands: &str) -> Command {
         let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap_or_default());
-        let mut command = command("bash");
+        let mut command = self.shell.command(&self.map_ports(commands));
         command
-            .args(["-euo", "pipefail", "-c", &self.map_ports(commands)])
             .current_dir(self.dir.path())
             .env("PATH", path)
             .env("RAFTKV_ENDPOINTS", self.map_ports("127.0.0.1:9121"))
@@ -225,12 +255,12 @@ impl Checkout {
     }
 
     fn run(&self, commands: &str) -> Output {
-        self.bash(commands).output().unwrap()
+        self.command(commands).output().unwrap()
     }
 
     /// Returns what the commands print. Panics if they fail.
     fn must_run(&self, commands: &str) -> String {
-        stdout_of(&mut self.bash(commands))
+        shell::printed_by(commands, &mut self.command(commands))
     }
 
     /// Runs commands on each of the machines, and returns what they print.
@@ -253,15 +283,16 @@ impl Checkout {
             std::os::unix::fs::symlink(self.path("backups"), home.join("var/backups")).unwrap();
         }
         let [client, peer] = ["9121", "9021"].map(|port| format!("127.0.0.{machine}:{}", self.ports[port]));
-        let mut bash = self.bash(&localize(commands, &home.to_string_lossy()));
-        bash.current_dir(&home)
+        let mut command = self.command(&localize(commands, &home.to_string_lossy()));
+        command
+            .current_dir(&home)
             .env("RAFTKV_LISTEN", &client)
             // All loopback addresses are local, so a member needs this to find its entry.
             .env("RAFTKV_ADVERTISE_PEER", format!("http://{peer}"))
             // Like the default endpoint, it has TLS if the command has a secret or a CA.
             .env("RAFTKV_ENDPOINTS", &client)
             .env("RAFTKV_NEW_PASSWORD", "typed at the prompt");
-        stdout_of(&mut bash).replace(&*home.to_string_lossy(), "")
+        shell::printed_by(commands, &mut command).replace(&*home.to_string_lossy(), "")
     }
 
     /// Starts commands that run until they are interrupted.
@@ -269,13 +300,15 @@ impl Checkout {
         let log = self.path("server.log");
         let output = File::options().create(true).append(true).open(&log).unwrap();
         let child =
-            self.bash(commands).stdout(output.try_clone().unwrap()).stderr(output).process_group(0).spawn().unwrap();
+            self.command(commands).stdout(output.try_clone().unwrap()).stderr(output).process_group(0).spawn().unwrap();
         Server { child: Some(child), log }
     }
 }
 
 impl Drop for Checkout {
     fn drop(&mut self) {
+        // In zsh, a pattern without a match is an error.
+        self.shell = Shell::Bash;
         self.run("for pid in *.pid machine-*/pid; do [[ ! -e $pid ]] || kill -KILL $(<$pid) || true; done");
         self.run("scripts/cluster clean");
     }
