@@ -2,7 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod commands;
 mod links;
 mod ratios;
+mod scripts;
 mod selects;
 mod tour;
