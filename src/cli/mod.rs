@@ -36,6 +36,8 @@ Examples:
     raftkv revert greeting --to 5m
   Watch all keys with a prefix:
     raftkv watch user/ --prefix
+  Start a throwaway member on free ports, for a test:
+    raftkv --temporary
   Try a cluster of three members on this machine:
     raftkv demo
   Print a secret that secures a cluster:

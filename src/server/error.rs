@@ -41,8 +41,9 @@ fn hint(error: &StartError) -> String {
     match error {
         StartError::NotTheOwner { owner, .. } => format!("; use --id {owner} or another --data-dir"),
         StartError::AnotherCluster { members, .. } => format!(
-            "; if these members have moved to the addresses in --cluster, add --moved-from {members} on each of them; \
-             if not, correct --cluster or --data-dir"
+            "; to start a new cluster and keep this data, add --data-dir with a new directory. If these members have \
+             moved to the addresses in --cluster, add --moved-from {members} on each of them. Otherwise, correct \
+             --cluster"
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),
         StartError::Bind { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {

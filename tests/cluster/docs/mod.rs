@@ -369,8 +369,8 @@ fn blocks(markdown: &str) -> Vec<Block> {
                 }
             }
             "```python" => blocks.extend(save_program(&fenced(&mut lines))),
-            // `etcd::documented_clients_work` runs the client examples, and `tests/repo` checks Rust.
-            "```js" | "```go" | "```rust" => drop(fenced(&mut lines)),
+            // The modules `etcd`, `temporary` and `embedding` run these, and `tests/repo` checks the tour.
+            "```js" | "```go" | "```rust" | "```toml" => drop(fenced(&mut lines)),
             _ => {
                 assert!(!line.starts_with("```"), "a block is `sh`, `text` or a program, not {line}");
                 if !line.is_empty() {

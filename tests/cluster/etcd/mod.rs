@@ -10,6 +10,7 @@ use raftkv_test_support::grpc;
 use serde_json::{Value, json};
 
 use crate::harness::*;
+use crate::pages::code_blocks;
 use crate::requirements::{require, require_node_module, require_program, require_python_module};
 
 /// Calls the JSON gateway.
@@ -536,13 +537,6 @@ fn health_endpoint_matches_etcd() {
     assert_eq!(health(&cluster.nodes[0], "?serializable=true"), healthy);
 }
 
-/// Returns the example program for a language in `docs/etcd.md`.
-fn documented_program(language: &str) -> String {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/etcd.md")).unwrap();
-    let (_, rest) = page.split_once(&format!("```{language}\n")).expect("the page has a program");
-    rest.split_once("```").expect("the program ends").0.to_owned()
-}
-
 #[test]
 fn documented_clients_work() {
     let cluster = Cluster::start(3);
@@ -553,7 +547,7 @@ fn documented_clients_work() {
         if !is_installed {
             continue;
         }
-        let mut program = documented_program(language);
+        let mut program = code_blocks("docs/etcd.md", language).remove(0);
         for (port, node) in ["12380", "22380", "32380"].into_iter().zip(&cluster.nodes) {
             program = program.replace(port, &node.port.to_string());
         }
