@@ -100,7 +100,6 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
     let member = Member { id: ID, urls: vec![PeerUrl::parse("http://10.0.0.1:1").expect("the URL is valid")] };
     let initial_members = [member];
     let data_dir = DataDir {
-        _lock: None,
         disk: Arc::new(PlainDisk::default()),
         path: "/data".into(),
         segment_bytes: SEGMENT_BYTES_MIN,
