@@ -28,18 +28,63 @@ pub fn sample(to: &mut Registry) {
     gauge(to, "process_max_fds", "Limit on open file descriptors", files_max);
 }
 
-/// Returns the resident memory of this process. Available on Linux only.
+/// Returns the resident memory of this process.
+#[cfg(target_os = "linux")]
 pub fn resident_bytes() -> Option<i64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     Some(size.trim().strip_suffix(" kB")?.parse::<i64>().ok()? * 1024)
 }
 
-/// Returns the number of open file descriptors. Available on Linux only.
+/// Returns the resident memory of this process.
+#[cfg(not(target_os = "linux"))]
+pub fn resident_bytes() -> Option<i64> {
+    use std::sync::{LazyLock, Mutex};
+
+    use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
+
+    // Only the first refresh of a `System` also reads the arguments and the environment.
+    static SYSTEM: LazyLock<Mutex<System>> = LazyLock::new(Mutex::default);
+    let pid = sysinfo::get_current_pid().ok()?;
+    let memory = ProcessRefreshKind::nothing().with_memory();
+    let mut system = SYSTEM.lock().ok()?;
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);
+    Some(system.process(pid)?.memory().cast_signed())
+}
+
+/// Returns the number of open file descriptors.
 fn open_files() -> Option<i64> {
+    if !cfg!(target_os = "linux") {
+        return Some(fs::read_dir("/dev/fd").ok()?.count() as i64);
+    }
     // Since Linux 6.2, the directory's size is that number, which saves listing every connection.
     match fs::metadata("/proc/self/fd").ok()?.len() {
         0 => Some(fs::read_dir("/proc/self/fd").ok()?.count() as i64),
         files => Some(files.cast_signed()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hint::black_box;
+
+    use super::*;
+
+    #[test]
+    fn resident_memory_counts_written_pages_in_bytes() {
+        let written = black_box(vec![1_u8; 32 << 20]);
+        let resident = resident_bytes().unwrap();
+        assert!((32 << 20..1 << 30).contains(&resident), "{resident}");
+        drop(written);
+    }
+
+    #[test]
+    fn open_files_counts_each_descriptor() {
+        let files = Vec::from_iter((0..100).map(|_| fs::File::open("/dev/null").unwrap()));
+        let while_open = open_files().unwrap();
+        drop(files);
+        // Other tests open and close a few files meanwhile.
+        let closed = while_open - open_files().unwrap();
+        assert!((80..=120).contains(&closed), "{closed}");
     }
 }
