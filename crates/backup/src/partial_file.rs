@@ -56,8 +56,7 @@ impl PartialFile {
     /// disk.
     pub fn sync(&mut self) -> io::Result<()> {
         self.file.as_file().sync_all()?;
-        #[cfg(target_os = "linux")]
-        rustix::fs::fadvise(self.file.as_file(), 0, None, rustix::fs::Advice::DontNeed)?;
+        raftkv_log::evict_from_page_cache(self.file.as_file(), self.size_bytes)?;
         self.unsynced_bytes = 0;
         Ok(())
     }

@@ -6,7 +6,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
@@ -100,6 +100,42 @@ pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
+/// Advises the system to drop the first `len` bytes of a file from its page cache.
+///
+/// # Errors
+///
+/// Fails if the file system does not support that.
+#[cfg(target_os = "linux")]
+pub fn evict_from_page_cache(file: &File, len: u64) -> io::Result<()> {
+    Ok(rustix::fs::fadvise(file, 0, len.try_into().ok(), rustix::fs::Advice::DontNeed)?)
+}
+
+/// Advises the system to drop the first `len` bytes of a file from its page cache.
+///
+/// macOS lacks `posix_fadvise`, and `F_NOCACHE` still reads the pages that are already cached. So
+/// this invalidates a mapping of the file, as vmtouch does.
+///
+/// # Errors
+///
+/// Fails if the file system does not support that.
+#[cfg(not(target_os = "linux"))]
+#[expect(unsafe_code, reason = "msync has no safe interface")]
+pub fn evict_from_page_cache(file: &File, len: u64) -> io::Result<()> {
+    use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
+
+    let len = len.min(file.metadata()?.len()) as usize;
+    if len == 0 {
+        return Ok(());
+    }
+    // SAFETY: the kernel chooses an unused address. No code reads the mapping or keeps its address.
+    unsafe {
+        let mapping = mmap(std::ptr::null_mut(), len, ProtFlags::READ, MapFlags::SHARED, file, 0)?;
+        let invalidated = msync(mapping, len, MsyncFlags::SYNC | MsyncFlags::INVALIDATE);
+        munmap(mapping, len)?;
+        Ok(invalidated?)
+    }
+}
+
 /// The file system of the operating system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
@@ -169,8 +205,12 @@ impl Disk for RealDisk {
     }
 
     fn is_mount_point(&self, dir: &Path) -> bool {
-        // Device numbers miss a bind mount. A rename across mounts fails even before the kernel
-        // looks for the file.
+        if !cfg!(target_os = "linux") {
+            let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev());
+            return matches!((device(dir), device(&dir.with_file_name("."))), (Ok(own), Ok(parent)) if own != parent);
+        }
+        // Device numbers miss a bind mount. On Linux, a rename across mounts fails even before the
+        // kernel looks for the file.
         let renamed = fs::rename(dir.join("no-such-file"), dir.with_file_name("no-such-file"));
         renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
     }
@@ -209,9 +249,8 @@ impl DiskFile for RealFile {
         self.file.sync_data().map_err(failed("sync", &self.path))
     }
 
-    #[cfg(target_os = "linux")]
     fn evict(&mut self, len: u64) {
-        if let Err(error) = rustix::fs::fadvise(&self.file, 0, len.try_into().ok(), rustix::fs::Advice::DontNeed) {
+        if let Err(error) = evict_from_page_cache(&self.file, len) {
             tracing::debug!(%error, path = %self.path.display(), "cannot drop a file from the page cache");
         }
     }
@@ -285,8 +324,19 @@ mod tests {
     fn only_a_mounted_directory_is_a_mount_point() {
         let root = tempfile::tempdir().unwrap();
         assert!(!RealDisk.is_mount_point(root.path()));
-        if cfg!(target_os = "linux") {
-            assert!(RealDisk.is_mount_point(Path::new("/proc")));
+        let mounted = if cfg!(target_os = "linux") { "/proc" } else { "/dev" };
+        assert!(RealDisk.is_mount_point(Path::new(mounted)));
+    }
+
+    #[test]
+    fn eviction_of_any_length_keeps_the_content() {
+        let file = tempfile::tempfile().unwrap();
+        evict_from_page_cache(&file, 1 << 20).unwrap();
+        file.write_all_at(&[7; 100_000], 0).unwrap();
+        file.sync_all().unwrap();
+        for len in [0, 1, 100_000, 1 << 20] {
+            evict_from_page_cache(&file, len).unwrap();
         }
+        assert_eq!(read_all(&RealFile { file, path: PathBuf::new() }).unwrap(), [7; 100_000]);
     }
 }
