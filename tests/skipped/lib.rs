@@ -4,6 +4,9 @@
 //! [`record`] therefore writes an ignored doctest for it, such as `curl_logs_in__needs_curl`. Cargo
 //! compiles this crate's doctests after all other tests have run, so they appear last.
 
+// `cargo build` includes this crate. On Windows, its errors would hide the message of raftkv-tls.
+#![cfg(unix)]
+
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::process::parent_id;

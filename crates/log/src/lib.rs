@@ -115,6 +115,10 @@
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 #![warn(clippy::disallowed_types)]
 
+// This crate has the check, so that cargo stops before it compiles the store.
+#[cfg(not(target_pointer_width = "64"))]
+compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolchain, such as aarch64 or x86_64");
+
 mod channel;
 mod clock;
 mod cluster;

@@ -6,6 +6,10 @@
 //!
 //! This crate opens no connections. `raftkv-net` does.
 
+// This crate has the check, because the server and the client both depend on it.
+#[cfg(not(unix))]
+compile_error!("raftkv requires Linux or macOS; on Windows, build and run it in WSL 2 (`wsl --install`)");
+
 mod authority;
 mod certificate;
 mod client;

@@ -1,5 +1,6 @@
 //! The cluster secret, and the file that holds it.
 
+#[cfg(unix)]
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fmt, fs};
@@ -138,6 +139,7 @@ impl SecretSource {
     }
 
     /// Returns a warning if every user of the machine can read the secrets.
+    #[cfg(unix)]
     pub fn warning(&self) -> Option<String> {
         let SecretSource::File(path) = self else { return None };
         let is_public = fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
