@@ -108,7 +108,7 @@ async fn write_without_response_has_unknown_outcome() {
 }
 
 /// A dead machine drops all packets. A full accept backlog has the same effect.
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs the accept backlog of Linux")]
 #[tokio::test]
 async fn silent_member_costs_a_third_of_a_second() {
     let socket = TcpSocket::new_v4().unwrap();

@@ -1,5 +1,4 @@
 //! A member with little memory stays within it, with a full store and a careless client.
-#![cfg(target_os = "linux")]
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -8,6 +7,7 @@ use crate::harness::{Cluster, DEADLINE, request, request_with, wait_for};
 
 const LIMIT_BYTES: u64 = 256 << 20;
 
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
 fn full_store_stays_within_256_mib() {
     let mut cluster = Cluster::with_flags(3, &["--memory-bytes=256MiB"]);
@@ -46,6 +46,7 @@ fn full_store_stays_within_256_mib() {
 }
 
 /// The quota and the client budget are far too large for the second member's limit.
+#[cfg_attr(not(target_os = "linux"), ignore = "macOS compresses memory, which then is not resident")]
 #[test]
 fn member_at_its_limit_closes_only_heavy_clients() {
     let mut cluster = Cluster::new(2);

@@ -1,5 +1,4 @@
 //! Clients that use up a member's connections or memory do not disturb another user.
-#![cfg(target_os = "linux")]
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -76,6 +75,7 @@ fn flood_at_each_stage(secured: &Secured, connections: usize) {
     }
 }
 
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
 fn user_writes_while_memory_is_used_up() {
     if require_open_files() {
@@ -98,6 +98,7 @@ fn user_writes_while_connections_are_used_up() {
 }
 
 /// Compares the charges with the memory that the process really takes.
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
 fn idle_connection_is_charged_what_it_takes() {
     const CONNECTIONS: u64 = 1500;

@@ -21,7 +21,7 @@ fn wrong_scheme_is_explained() {
 }
 
 /// 0.0.0.0 reaches this machine on Linux, but is not a loopback address.
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs a route to 0.0.0.0")]
 #[test]
 fn password_for_other_machine_defaults_to_tls() {
     let cluster = Cluster::start(1);

@@ -116,8 +116,7 @@ mod tests {
         listeners.iter().map(|listener| listener.local_addr().unwrap().ip().to_string()).collect()
     }
 
-    // Other systems have only one loopback address.
-    #[cfg(target_os = "linux")]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs 127.0.0.2 on loopback")]
     #[tokio::test]
     async fn all_own_addresses_are_served_once() {
         assert_eq!(served(&["127.0.0.1", "localhost", "127.0.0.2"]).await, ["127.0.0.1", "127.0.0.2"]);
