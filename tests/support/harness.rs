@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raftkv_client::{Client, ClientSettings, Secrets};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tempfile::TempDir;
 
 /// Far longer than any step takes, even on a busy machine.
@@ -59,10 +59,23 @@ pub fn free_port() -> u16 {
 }
 
 fn reserve_port_block() -> Range<u16> {
+    // The tests that run at once share the limit. macOS starts with 256, and Linux with 1024.
+    assert!(raise_open_files_limit(1024), "the tests need 1024 open files; raise `ulimit -Hn`");
     let mut blocks = PORTS.step_by(PORTS_PER_BLOCK.into()).filter(|first| !PROCFILE_BLOCKS.contains(first));
     let first = blocks.find(|first| try_lock_port(*first).map(std::mem::forget).is_some());
     let first = first.expect("an unreserved block of ports");
     first..first + PORTS_PER_BLOCK
+}
+
+/// Raises this process's soft limit on open files to at least `files`. Returns false if the hard
+/// limit is lower.
+pub fn raise_open_files_limit(files: u64) -> bool {
+    // Without the lock, a concurrent call could lower the limit again.
+    static RAISING: Mutex<()> = Mutex::new(());
+    let _raising = RAISING.lock().unwrap();
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.current.map(|current| current.max(files)), ..limit };
+    setrlimit(Resource::Nofile, raised).is_ok()
 }
 
 /// Locks a fixed TCP port against other tests until the returned value is dropped.

@@ -7,11 +7,9 @@ use std::io::{self, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
-
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{env, thread};
 
-use crate::harness::command;
+use crate::harness::{command, raise_open_files_limit};
 
 /// Returns `is_met`. If it is false, panics in CI, and elsewhere reports the test as skipped.
 #[must_use = "the test must not continue without its requirement"]
@@ -42,6 +40,11 @@ pub fn require_python_module(name: &str) -> bool {
 
 pub fn require_node_module(name: &str) -> bool {
     require(&format!("the Node.js module {name}"), succeeds(&format!("node -e 'require(\"{name}\")'")))
+}
+
+/// Requires the `script` that runs a command on a terminal. That of macOS has other options.
+pub fn require_terminal() -> bool {
+    require("script from util-linux", succeeds("script -qec true /dev/null"))
 }
 
 pub fn require_path(path: &str) -> bool {
@@ -77,7 +80,5 @@ fn require_namespaces(what: &str, kinds: &str, probe: &str) -> Option<Command> {
 
 /// Raises this process's limit on open files.
 pub fn require_open_files() -> bool {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.current.map(|current| current.max(8192)), ..limit };
-    require("8192 open files", setrlimit(Resource::Nofile, raised).is_ok())
+    require("8192 open files", raise_open_files_limit(8192))
 }

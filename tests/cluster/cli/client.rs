@@ -6,7 +6,7 @@ use std::process::Stdio;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, KillOnDrop, Node, command, must_run, raftkv, run, stdout_of, wait_for};
-use crate::requirements::{require, succeeds};
+use crate::requirements::require_terminal;
 
 /// Otherwise it would look like a watch without events.
 #[test]
@@ -82,7 +82,7 @@ fn get_with_port_flag_shows_working_endpoints() {
 /// Values are untrusted. They must not change the terminal's title or hide a line.
 #[test]
 fn terminal_gets_no_control_characters() {
-    if !require("script from util-linux", succeeds("script -qec true /dev/null")) {
+    if !require_terminal() {
         return;
     }
     let cluster = Cluster::start(1);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{PASSWORD, Shell};
 use crate::harness::{Cluster, KillOnDrop, command, wait_for};
-use crate::requirements::{require, succeeds};
+use crate::requirements::require_terminal;
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
@@ -102,7 +102,7 @@ fn user_key_is_private_and_never_replaced() {
 
 #[test]
 fn new_password_is_typed_twice() {
-    if !require("script from util-linux", succeeds("script -qec true /dev/null")) {
+    if !require_terminal() {
         return;
     }
     let cluster = Cluster::start(1);

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, request, wait_for};
-use crate::requirements::require_program;
+use crate::requirements::require_terminal;
 use crate::security::{PASSWORD, Shell};
 
 /// Returns all keys with their values.
@@ -129,7 +129,7 @@ fn small_revert_is_atomic_and_can_be_reverted() {
 /// Another client writes while the user reads the differences.
 #[test]
 fn revert_never_overwrites_an_unseen_change() {
-    if !require_program("script") {
+    if !require_terminal() {
         return;
     }
     let cluster = Cluster::start(1);

@@ -3,7 +3,7 @@
 use self::Key::{Absent, Leased, Plain};
 use super::{confirm_after, revision};
 use crate::harness::{Cluster, Node, request};
-use crate::requirements::require_program;
+use crate::requirements::require_terminal;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Key {
@@ -93,7 +93,7 @@ fn check(node: &Node, (wanted, found): (Key, Key), changes: &[Key], includes_lea
 
 #[test]
 fn revert_with_concurrent_change_matches_model() {
-    if !require_program("script") {
+    if !require_terminal() {
         return;
     }
     let cluster = Cluster::start(1);
