@@ -11,7 +11,13 @@ permissions:
 
 jobs:
   build:
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        include:
+          - {runner: ubuntu-24.04, artifacts: tarball deb image sbom chart}
+          - {runner: ubuntu-24.04-arm, artifacts: tarball deb image sbom}
+          - {runner: macos-15, artifacts: tarball sbom}
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
@@ -19,7 +25,29 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
       - run: rustup default 1.95
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/release --tag "$GITHUB_REF_NAME"
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/release --tag "$GITHUB_REF_NAME" ${{ matrix.artifacts }}
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: build-${{ matrix.runner }}
+          path: target/release-artifacts
+          if-no-files-found: error
+
+  # Merges the two images into one, and writes one SHA256SUMS for the files of all platforms.
+  merge:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      actions: read
+      contents: read
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+        with:
+          persist-credentials: false
+      - run: gh run download "$GITHUB_RUN_ID" --pattern 'build-*' --dir target/builds
+        env:
+          GH_TOKEN: ${{ github.token }}
+      - run: scripts/release --tag "$GITHUB_REF_NAME" --merge target/builds/*
       - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: release
@@ -28,7 +56,7 @@ jobs:
 
   # A separate job, so that build scripts and build tools can neither sign nor publish.
   release:
-    needs: build
+    needs: merge
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
