@@ -122,6 +122,20 @@ jobs:
             target/libraries/*.log
             target/failover/**/*.log
 
+  portability:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+      # The compiler of ci.yml, so that a new lint cannot fail the macOS check.
+      - run: rustup default 1.95
+      - run: scripts/portability
+      - if: failure()
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: portability
+          path: target/portability/**/*.log
+
   packaging:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
