@@ -32,11 +32,23 @@ jobs:
       - run: rustup default 1.93
       - run: cargo check --locked --workspace --all-targets
 
-  macos:
-    runs-on: macos-15
-    timeout-minutes: 30
+  # These two jobs unset CI, because some tools and kernel features are missing there. The end of
+  # the output lists the skipped tests. The job `check` runs them all.
+  linux-arm64:
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       - run: rustup default "$RUST_VERSION"
-      - run: cargo build --locked
-      - run: target/debug/raftkv --version
+      - run: .ci/install-tools system age bsdutils e2fsprogs etcd-client iproute2 jq nginx redis-server redis-tools zsh
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= cargo test --locked --no-fail-fast
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+      - run: rustup default "$RUST_VERSION"
+      # Some tests simulate machines with loopback addresses, and macOS has only 127.0.0.1.
+      - run: for address in 127.0.0.{2..9} 127.0.{1,2}.{1..9}; do sudo ifconfig lo0 alias "$address" up; done
+      - run: CI='' cargo test --locked --no-fail-fast
