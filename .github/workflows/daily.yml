@@ -151,6 +151,22 @@ jobs:
           name: packaging
           path: target/packaging/*/*.log
 
+  # Without this job, only a release would build the artifacts of these platforms.
+  artifacts:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {runner: ubuntu-24.04-arm, artifacts: tarball deb image sbom}
+          - {runner: macos-15, artifacts: tarball sbom}
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
+      - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
+      - run: rustup default 1.95
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/release ${{ matrix.artifacts }}
+
   # scripts/packaging uses podman and a prebuilt binary. This job also compiles in the Dockerfile.
   docker:
     runs-on: ubuntu-24.04
