@@ -164,9 +164,9 @@ pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 pub use test_cluster::TestCluster;
 pub use transport::discover;
 pub use wal::disk::DiskError;
-pub use wal::locked_disk::Durability;
 #[doc(hidden)]
 pub use wal::disk::evict_from_page_cache;
+pub use wal::locked_disk::Durability;
 pub use wal::mark::{Mark, Marked};
 pub use wal::snapshot::{MAGIC as SNAPSHOT_MAGIC, etcd_padding};
 pub use wal::{Error as WalError, SEGMENT_BYTES_MIN};

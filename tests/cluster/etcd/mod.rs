@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::harness::*;
 use crate::pages::code_blocks;
-use crate::requirements::{require, require_node_module, require_program, require_python_module};
+use crate::requirements::{require_node_module, require_program, require_python_module};
 
 /// Calls the JSON gateway.
 fn call(node: &Node, path: &str, body: &Value) -> (u16, Value) {
@@ -93,9 +93,7 @@ fn etcd_metrics_and_downgrade_are_served() {
     let node = &cluster.nodes[0];
     let metrics = node.get("metrics").unwrap().text();
     assert!(metrics.contains("\netcd_server_has_leader 1\n"), "{metrics}");
-    if require("Linux", cfg!(target_os = "linux")) {
-        assert!(metrics.contains("\nprocess_resident_memory_bytes "), "{metrics}");
-    }
+    assert!(metrics.contains("\nprocess_resident_memory_bytes "), "{metrics}");
     let validate = |version| call(node, "maintenance/downgrade", &json!({ "version": version })).0;
     assert_eq!(["3.4", "3.3", "x"].map(validate), [200, 400, 400]);
 }
