@@ -50,7 +50,7 @@ pub struct Client {
 #[derive(Debug, Default)]
 struct Contact {
     has_tried: AtomicBool,
-    /// A failed TLS handshake counts as a response, because it shows that a server is there.
+    /// A failed TLS handshake or a connection that stays open counts, because a server is there.
     has_response: AtomicBool,
 }
 
@@ -264,7 +264,10 @@ impl Client {
         let mut response = pin!(self.pool.request(sent));
         let response = match timeout_at(connect_by, &mut response).await {
             Ok(response) => response,
-            Err(_) if connection.connection_metadata().is_some() => response.await,
+            Err(_) if connection.connection_metadata().is_some() => {
+                self.contact.has_response.store(true, Ordering::Relaxed);
+                response.await
+            }
             Err(_) => return Err(request.not_sent(&format!("{endpoint}: connection timed out"))),
         };
         let response = response.map_err(|error| {

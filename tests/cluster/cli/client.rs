@@ -165,3 +165,11 @@ fn status_fails_unless_endpoints_form_one_cluster() {
     let (code, table, _) = run(&["status", &endpoints(&[&one.nodes[0], &waiting.nodes[0]])]);
     assert!(code == Some(1) && column(&table, "ERROR")[1].contains("waiting to bootstrap or join"), "{table}");
 }
+
+#[test]
+fn server_without_quorum_gets_no_endpoints_tip() {
+    let mut cluster = Cluster::start(2);
+    cluster.nodes[1].kill();
+    let (code, _, errors) = run(&["put", "k", "v", "--timeout=2s", &endpoints(&[&cluster.nodes[0]])]);
+    assert!(code != Some(0) && !errors.contains("start a server"), "{errors}");
+}
