@@ -51,6 +51,7 @@ fn hint(error: &StartError) -> String {
              tests, --temporary picks free ports"
                 .to_owned()
         }
+        StartError::DurableCluster { .. } => "; remove --temporary, or join a temporary member".to_owned(),
         StartError::AmbiguousEntry => "; set --id to this member's position in --cluster".to_owned(),
         StartError::OtherMachine { here, .. } => format!("; use --id {here}, or correct --cluster"),
         StartError::OwnUrls(Conflict::Separated(_)) => {
@@ -81,6 +82,7 @@ impl Error {
                 | StartError::Separated(_)
                 | StartError::OtherMachine { .. }
                 | StartError::JoinRejected { .. }
+                | StartError::DurableCluster { .. }
                 | StartError::OwnUrls(_),
             ) => 2,
             Error::Usage(_) | Error::Tls(_) => 2,

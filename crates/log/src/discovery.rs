@@ -69,6 +69,9 @@ pub struct ClusterView {
     /// The removed members that may rejoin, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evicted: Vec<Evicted>,
+    /// Whether the reporting member loses its data when it stops.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_temporary: bool,
 }
 
 impl ClusterView {

@@ -101,6 +101,7 @@ use crate::channel::{
 };
 use crate::clock::{Clock, ClockRole};
 use crate::cluster::{ClusterId, PeerUrl, Process};
+use crate::discovery::ClusterView;
 use crate::metrics::{Metrics, Reason};
 use crate::state_checks::StateChecks;
 use crate::transport::{self, Peers};
@@ -139,6 +140,8 @@ pub struct Settings {
     pub leader_priority: u8,
     /// How often the member verifies its memory and its files.
     pub verify_interval: Duration,
+    /// Whether the member loses its data when it stops.
+    pub is_temporary: bool,
 }
 
 /// The node's connections to the service, the disk and its peers.
@@ -515,7 +518,8 @@ impl<A: Send + 'static> Node<A> {
             },
             Request::Status { reply } => channel::respond(reply, self.status()),
             Request::Describe { reply } => {
-                channel::respond(reply, self.members.view(self.election.leader(), self.core.status().commit))
+                let view = self.members.view(self.election.leader(), self.core.status().commit);
+                channel::respond(reply, ClusterView { is_temporary: self.settings.is_temporary, ..view })
             }
             Request::Lags { reply } => self.find_lags(reply),
             Request::Positions { reply } => self.find_positions(reply),

@@ -420,6 +420,7 @@ mod tests {
                 dead_voter_timeout: std::time::Duration::ZERO,
                 reserve_bytes: 0,
                 leader_priority: 1,
+                is_temporary: false,
                 verify_interval: std::time::Duration::from_secs(1800),
                 message_bytes_max: 1 << 20,
             };

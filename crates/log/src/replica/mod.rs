@@ -236,6 +236,7 @@ impl<S: StateMachine> Prepared<S> {
             request_timeout,
             dead_voter_timeout,
             leader_priority,
+            is_temporary: data_dir.disk.is_temporary(),
             ..defaults.node
         };
         let transport = transport::Settings {

@@ -182,6 +182,8 @@ pub enum StartError {
     Separated(String),
     #[error("the cluster rejected this member; {url} says: {failure}")]
     JoinRejected { url: PeerUrl, failure: ChangeFailure },
+    #[error("the member at {url} keeps its data, and a temporary member would stay in its cluster as a dead voter")]
+    DurableCluster { url: PeerUrl },
     #[error("this machine has the address of member {here}, not of member {id}")]
     OtherMachine { id: u64, here: u64 },
     #[error("cannot listen for peers at {address}: {source}")]

@@ -111,6 +111,7 @@ impl WireOptions {
             message_bytes_max: 1 << 20,
             leader_priority: 1,
             verify_interval: Duration::from_secs(30 * 60),
+            is_temporary: false,
         };
         let rules = Rules { format: S::format, is_valid: |command| S::decode(command).is_ok(), space: S::space };
         let tls = Tls::default();

@@ -38,6 +38,10 @@ pub trait Disk: Send + Sync {
     fn is_mount_point(&self, _dir: &Path) -> bool {
         false
     }
+    /// Returns whether the files are never synced, and are gone when the member stops.
+    fn is_temporary(&self) -> bool {
+        false
+    }
     /// Returns a random number. As a file's salt, it distinguishes new content from stale bytes.
     fn random(&self) -> Result<u64, getrandom::Error>;
 }

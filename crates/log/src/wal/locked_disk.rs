@@ -14,7 +14,7 @@ pub enum Durability {
     /// Nothing is synced, and the log's files are sparse. This is for tests.
     ///
     /// The directory must never be opened a second time. After a power failure, the member could
-    /// have forgotten its votes without noticing.
+    /// have forgotten its votes without noticing. Such a member joins only others of its kind.
     Temporary,
 }
 
@@ -82,6 +82,10 @@ impl Disk for LockedDisk {
 
     fn is_mount_point(&self, dir: &Path) -> bool {
         RealDisk.is_mount_point(dir)
+    }
+
+    fn is_temporary(&self) -> bool {
+        self.durability == Durability::Temporary
     }
 
     fn random(&self) -> Result<u64, getrandom::Error> {

@@ -222,6 +222,7 @@ impl Members {
     /// Returns this member's view of the cluster, for discovery.
     pub fn view(&self, leader: u64, commit: u64) -> ClusterView {
         ClusterView {
+            is_temporary: false,
             id: self.id,
             boot: self.processes.get(&self.id).map_or(0, |own| own.boot),
             urls: self.address_book.advertised.clone(),

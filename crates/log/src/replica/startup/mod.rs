@@ -262,6 +262,12 @@ impl<'a, E: Environment> Opener<'a, E> {
             let own = self.identify(&mut found).await?;
             let directory_id = identity.directory_id;
             let (directory, survey) = self.survey_as_empty(&own, directory_id, has_seen_cluster).await?;
+            // The cluster would keep a voter that never returns, and could lose its quorum for good.
+            if data_dir.disk.is_temporary()
+                && let Some((url, _)) = survey.views().find(|(_, view)| !view.is_temporary)
+            {
+                return Err(StartError::DurableCluster { url: url.clone() });
+            }
             for view in survey.views().map(|(_, view)| view).filter(|view| view.cluster_id.is_some()) {
                 has_seen_cluster = true;
                 // A cluster at a mistyped URL must not block the bootstrap once the list is

@@ -255,6 +255,7 @@ fn view(id: u64, leader: u64) -> ClusterView {
         voters: vec![1, 2, 3],
         directories: [(1, 11), (2, 22), (3, 33)].into(),
         evicted: Vec::new(),
+        is_temporary: false,
     }
 }
 
