@@ -18,6 +18,9 @@ use super::file::{self, FileSetting};
 /// The commands that take the server's flags.
 const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];
 
+/// The name and the ID of the flag that only the command line can set.
+const TEMPORARY: &str = "temporary";
+
 /// One setting as the operator wrote it.
 #[derive(Debug, Clone)]
 pub struct Setting {
@@ -66,7 +69,8 @@ pub fn parse(definition: Command, mut args: Vec<OsString>) -> Result<(ArgMatches
     if reads_variables && env::var_os(SECRET_VARIABLE).is_some() {
         entries.retain(|entry| entry.name != "secret-file");
     }
-    let flags = || server.get_arguments().filter(|arg| arg.get_long() != Some(file::FLAG));
+    reject_implicit_temporary(&command_line, &entries)?;
+    let flags = || server.get_arguments().filter(|arg| ![Some(file::FLAG), Some(TEMPORARY)].contains(&arg.get_long()));
     let mut settings = Vec::new();
     for flag in flags() {
         let name = flag.get_long().expect("a server has only flags").to_owned();
@@ -98,6 +102,19 @@ pub fn parse(definition: Command, mut args: Vec<OsString>) -> Result<(ArgMatches
 /// secret or the backups of a real deployment.
 pub fn reads_variables(args: &[OsString]) -> bool {
     !args.iter().any(|arg| arg == "--temporary")
+}
+
+/// A leftover variable or key must not make a real member delete its data.
+fn reject_implicit_temporary(command_line: &ArgMatches, entries: &[FileSetting]) -> Result<(), clap::Error> {
+    let is_variable = command_line.ids().any(|id| id == TEMPORARY)
+        && command_line.value_source(TEMPORARY) == Some(ValueSource::EnvVariable);
+    let place = match entries.iter().find(|entry| entry.name == TEMPORARY) {
+        Some(entry) => entry.line.clone(),
+        None if is_variable => variable_for(TEMPORARY),
+        None => return Ok(()),
+    };
+    let message = format!("{place}: only the flag --temporary starts a temporary member; remove this setting\n");
+    Err(clap::Error::raw(ErrorKind::InvalidValue, message))
 }
 
 /// Returns the environment variable for a flag: `RAFTKV_DATA_DIR` for `data-dir`.

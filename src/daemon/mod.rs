@@ -24,8 +24,10 @@ use crate::{Config, Error, Server, logging};
 pub fn run(config: Config) -> ExitCode {
     let outcome = own_process(&config, async |stop| {
         let mut hangups = signal(SignalKind::hangup()).map_err(Error::Runtime)?;
+        // The settings of the file are already in the other fields.
+        let member = Config { owns_process: true, file: None, ..config.clone() };
         let server = tokio::select! {
-            server = Server::start(Config { owns_process: true, ..config.clone() }) => server?,
+            server = Server::start(member) => server?,
             never = systemd::report_slow_start() => match never {},
             // A member may wait indefinitely for its cluster, or for a hung disk.
             () = stop.cancelled() => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use std::{io, process};
 
 use futures_util::future::select_all;
-use rustix::process::getppid;
+use rustix::process::{Pid, getpid, getppid};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -61,10 +61,21 @@ pub async fn reload_at_each(hangups: &mut Signal, server: &Server) -> Infallible
 pub fn stop_with_parent(stop: CancellationToken) -> impl Future<Output = ()> {
     let parent = getppid();
     async move {
-        while getppid() == parent {
+        let is_orphan = parent.is_some_and(has_adopted_this_process);
+        while !is_orphan && getppid() == parent {
             sleep(PARENT_CHECK_INTERVAL).await;
         }
         info!("the parent process has exited, and a temporary member stops with it");
         stop.cancel();
     }
+}
+
+/// Returns whether `parent` has taken the place of a parent that exited before it could be watched.
+/// A process stays in the session of its real parent, unless it leads a new one.
+#[expect(unsafe_code, reason = "rustix cannot return the session 0, which is outside of a PID namespace")]
+fn has_adopted_this_process(parent: Pid) -> bool {
+    // SAFETY: the call takes and returns only integers.
+    let session_of = |process: Pid| unsafe { libc::getsid(process.as_raw_pid()) };
+    let own = getpid();
+    session_of(own) != own.as_raw_pid() && ![-1, session_of(own)].contains(&session_of(parent))
 }

@@ -17,6 +17,7 @@ mod temporary;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
 use raftkv_api::Api;
@@ -43,7 +44,7 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// subscriber.
 ///
 /// Dropping it stops the member at once, without a leadership transfer. No acknowledged write is
-/// lost. The drop blocks until the ports are closed, for at most 2 s.
+/// lost. The drop blocks until the ports are closed, for at most 3 s.
 pub struct Server {
     supervisor: Supervisor,
     member: Member,
@@ -159,7 +160,11 @@ impl Server {
     ///
     /// Propagates a panic of the log or the store.
     pub async fn shutdown(mut self) -> Result<(), Error> {
-        self.supervisor.stop().await
+        let outcome = self.supervisor.stop().await;
+        // Freeing a large store takes seconds, which must delay neither the caller nor an exit. Without
+        // a thread, it is freed here.
+        thread::Builder::new().spawn(move || drop(self.member)).ok();
+        outcome
     }
 }
 

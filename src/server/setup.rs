@@ -57,7 +57,7 @@ impl Setup {
         let Setup { config, tls, .. } = self;
         let mut options = self.log_options();
         if config.temporary {
-            temporary::use_free_peer_port(&mut options).map_err(Error::Runtime)?;
+            temporary::bind_peer_port(&mut options)?;
         }
         let mut ports = StartingPorts::new(config, tls, &options.startup);
 

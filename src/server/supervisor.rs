@@ -4,14 +4,17 @@
 //! the member runs on them, so shutting them down leaves nothing behind. A supervisor thread owns
 //! both, because an async task must not drop a runtime.
 
+use std::convert::Infallible;
 use std::panic::resume_unwind;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use tracing::error;
+use tracing::{error, warn};
 
 use super::error::Error;
 use super::parts::Parts;
@@ -23,6 +26,9 @@ use crate::config::Config;
 /// How long each runtime's shutdown waits for a thread that reads a long log, writes a snapshot, or
 /// hangs on the disk. Such a thread keeps the data directory locked until it ends.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a drop waits for the supervisor, which may itself hang on a temporary directory.
+const DROP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The sockets that a thread takes from the kernel at once. With hundreds, committed writes wait
 /// behind new requests, and their connections leave the CPU cache.
@@ -37,6 +43,8 @@ pub struct Supervisor {
     /// Drops all tasks, wherever they are.
     abort: CancellationToken,
     ended: CancellationToken,
+    /// Like `ended`, for a caller that cannot await. The thread drops the sender.
+    disconnected: Mutex<mpsc::Receiver<Infallible>>,
 }
 
 impl Supervisor {
@@ -51,6 +59,10 @@ impl Supervisor {
         F: Future<Output = Result<(Parts, T), Error>> + Send,
     {
         config.check().map_err(Error::Usage)?;
+        if let Some(file) = &config.file {
+            let file = file.display();
+            return Err(Error::Usage(format!("only the raftkv program reads {file}; set the other fields instead")));
+        }
         let (started_in, started) = oneshot::channel();
         let stop = CancellationToken::new();
         let stopping = stop.clone();
@@ -65,12 +77,14 @@ impl Supervisor {
         let abort = CancellationToken::new();
         let aborted = abort.clone();
         let ended = CancellationToken::new();
-        let running = ended.clone().drop_guard();
+        let (connected, disconnected) = mpsc::channel();
+        let running = (ended.clone().drop_guard(), connected);
         let thread = thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
             let _running = running;
             supervise(config, member, &aborted)
         });
-        let mut supervisor = Supervisor { thread: Some(thread.map_err(Error::Runtime)?), stop, abort, ended };
+        let thread = Some(thread.map_err(Error::Runtime)?);
+        let mut supervisor = Supervisor { thread, stop, abort, ended, disconnected: Mutex::new(disconnected) };
         match started.await {
             Ok(result) => Ok((supervisor, result)),
             Err(_) => Err(supervisor.stop().await.expect_err("only an error ends a start")),
@@ -94,6 +108,9 @@ impl Supervisor {
 impl Drop for Supervisor {
     fn drop(&mut self) {
         self.abort.cancel();
+        if self.disconnected.get_mut().recv_timeout(DROP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            return warn!("the member has not stopped within {DROP_TIMEOUT:?}; its disk may hang");
+        }
         // The panic hook has already reported a panic.
         if let Some(Ok(Err(error))) = self.thread.take().map(JoinHandle::join) {
             error!("{error}");

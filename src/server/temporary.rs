@@ -1,7 +1,7 @@
 //! The directory and the peer port of a temporary member.
 
 use std::fs::{self, Permissions};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tracing::info;
 use super::error::Error;
 use crate::watchdog::Watchdog;
 
-const DELETE_AT_EXIT: &str = r#"read _; rm -rf -- "$1""#;
+const DELETE_AT_EXIT: &str = r#"read _; command -p rm -rf -- "$1""#;
 
 /// A new directory in `$TMPDIR`. It is deleted even if this process is killed, or exits without
 /// stopping its member.
@@ -25,8 +25,11 @@ pub struct TemporaryDir {
 
 impl TemporaryDir {
     pub fn create() -> Result<Self, Error> {
-        let dir = tempfile::Builder::new().prefix("raftkv-").permissions(Permissions::from_mode(0o700)).tempdir();
-        let dir = dir.map_err(|source| Error::CreateTemporary { parent: env::temp_dir(), source })?;
+        // An empty `TMPDIR` would stand for the working directory.
+        let parent = Some(env::temp_dir()).filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| "/tmp".into());
+        let dir =
+            tempfile::Builder::new().prefix("raftkv-").permissions(Permissions::from_mode(0o700)).tempdir_in(&parent);
+        let dir = dir.map_err(|source| Error::CreateTemporary { parent, source })?;
         let watchdog = Watchdog::spawn(DELETE_AT_EXIT, &[dir.path().as_os_str()]);
         info!(data_dir = %dir.path().display(), "this member is temporary: it deletes its data when it stops");
         Ok(TemporaryDir { dir, _watchdog: watchdog })
@@ -50,15 +53,20 @@ impl TemporaryDir {
     }
 }
 
-/// Gives a member a free peer port on loopback, unless its options name an address.
+/// Binds the peer port and advertises its address, unless the options have a URL for this member.
+/// The default is a free port on loopback.
 ///
 /// The socket stays open, so no other process can take the port before the log serves it.
-pub fn use_free_peer_port(options: &mut Options) -> io::Result<()> {
+pub fn bind_peer_port(options: &mut Options) -> Result<(), Error> {
     let startup = &mut options.startup;
-    if startup.members.is_empty() && startup.advertise.is_none() && startup.listen.is_none() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let url = PeerUrl::parse(&format!("http://{}", listener.local_addr()?)).expect("an address makes a URL");
-        startup.advertise = Some(vec![url]);
+    let address = startup.listen.clone().unwrap_or_else(|| "127.0.0.1:0".to_owned());
+    // A wildcard or a host name does not tell how peers reach this member.
+    let is_reachable = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_unspecified());
+    if startup.members.is_empty() && startup.advertise.is_none() && is_reachable {
+        let failed = |source| Error::Bind { flag: "--listen-peer", address: address.clone(), source };
+        let listener = TcpListener::bind(&address).map_err(failed)?;
+        let url = PeerUrl::parse(&format!("http://{}", listener.local_addr().map_err(failed)?));
+        startup.advertise = Some(vec![url.map_err(|invalid| Error::Usage(invalid.to_string()))?]);
         options.peer_listener = Some(Arc::new(listener));
     }
     Ok(())

@@ -1,13 +1,13 @@
 //! Tests a leader whose disk hangs without an error, like a stalled network volume.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, Node, request, wait_for, wait_for_or};
+use crate::harness::{Cluster, KillOnDrop, Node, raftkv, request, wait_for, wait_for_or};
 use crate::requirements::require;
 
 /// A file system on a loop device, which can be frozen.
@@ -19,7 +19,7 @@ impl LoopDisk {
     /// Returns `None` if the test is skipped.
     fn mount(dir: &Path) -> Option<Self> {
         let (file, mounted) = (dir.with_extension("ext4"), dir.to_owned());
-        std::fs::create_dir(dir).unwrap();
+        fs::create_dir(dir).unwrap();
         File::create(&file).unwrap().set_len(200 << 20).unwrap();
         let is_mounted = run("mkfs.ext4", &["-q".as_ref(), &file])
             && run("mount", &["-o".as_ref(), "loop".as_ref(), &file, &mounted]);
@@ -130,7 +130,7 @@ fn hung_file_at_start_obeys_the_first_signal() {
     for (name, signal) in [("secured", Signal::INT), ("LOCK", Signal::TERM)] {
         let mut cluster = Cluster::with_flags(1, &["--request-timeout", "100ms", "--worker-threads", "1"]);
         let node = &mut cluster.nodes[0];
-        std::fs::create_dir_all(&node.dir).unwrap();
+        fs::create_dir_all(&node.dir).unwrap();
         assert!(run("mkfifo", &[&node.dir.join(name)]));
         node.start();
         node.wait_logged("clients are rejected until the start", 1);
@@ -139,4 +139,28 @@ fn hung_file_at_start_obeys_the_first_signal() {
         node.signal(signal);
         assert_eq!(node.wait().code(), Some(0), "{name}");
     }
+}
+
+#[test]
+fn temporary_member_on_hung_disk_can_be_stopped() {
+    let root = tempfile::tempdir().unwrap();
+    let Some(disk) = LoopDisk::mount(&root.path().join("disk")) else { return };
+    let log = root.path().join("log");
+    let mut server = raftkv(&["--temporary"]);
+    let frozen = disk.freeze().expect("it was frozen before");
+    let mut server =
+        KillOnDrop(server.env("TMPDIR", &disk.mounted).stderr(File::create(&log).unwrap()).spawn().unwrap());
+    // After a failure, the disk must thaw before the test waits for the process.
+    let frozen = std::convert::identity(frozen);
+    let threads = format!("/proc/{}/task", server.0.id());
+    let is_supervisor =
+        |thread: PathBuf| fs::read_to_string(thread.join("comm")).is_ok_and(|name| name == "supervisor\n");
+    wait_for("the start", || {
+        fs::read_dir(&threads).unwrap().find(|thread| is_supervisor(thread.as_ref().unwrap().path()))
+    })
+    .unwrap();
+    kill_process(Pid::from_child(&server.0), Signal::INT).unwrap();
+    wait_for("the stop", || fs::read_to_string(&log).unwrap().contains("stopped during startup").then_some(()));
+    drop(frozen);
+    assert_eq!(server.0.wait().unwrap().code(), Some(0));
 }

@@ -135,7 +135,8 @@ fn member_without_a_reader_stops() {
 #[test]
 fn killed_process_group_leaves_no_files() {
     let tmp = TempDir::with_prefix("with 'quotes' and $spaces").unwrap();
-    let member = Temporary::wait(Temporary::spawn(raftkv(&["--temporary"]).process_group(0), &tmp));
+    let mut server = raftkv(&["--temporary"]);
+    let member = Temporary::wait(Temporary::spawn(server.env("PATH", "/nonexistent").process_group(0), &tmp));
     assert!(!is_empty(&tmp));
     kill_process_group(member.pid(), Signal::KILL).unwrap();
     wait_for("the files are deleted", || is_empty(&tmp).then_some(()));
@@ -158,13 +159,33 @@ fn variables_of_a_real_cluster_are_ignored() {
 fn data_directory_is_rejected_and_kept() {
     let real = TempDir::new().unwrap();
     fs::write(real.path().join("precious"), "").unwrap();
-    let by_flag = raftkv(&["--temporary", "--data-dir"]).arg(real.path()).output();
-    let by_variable = raftkv(&["--data-dir"]).arg(real.path()).env("RAFTKV_TEMPORARY", "true").output();
-    for output in [by_flag.unwrap(), by_variable.unwrap()] {
-        assert_eq!(output.status.code(), Some(2));
-        assert!(String::from_utf8_lossy(&output.stderr).contains("cannot use --data-dir"), "{output:?}");
-    }
+    let output = raftkv(&["--temporary", "--data-dir"]).arg(real.path()).output().unwrap();
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot use --data-dir"), "{output:?}");
     assert_eq!(fs::read_dir(&real).unwrap().count(), 1);
+}
+
+#[test]
+fn only_the_flag_makes_a_member_temporary() {
+    let dir = TempDir::new().unwrap();
+    fs::write(dir.path().join("kv.toml"), "temporary = true").unwrap();
+    let by_variable = raftkv(&["config"]).env("RAFTKV_TEMPORARY", "true").output();
+    let by_file = raftkv(&["config", "--config", "kv.toml"]).current_dir(&dir).output();
+    for (output, place) in [(by_variable.unwrap(), "RAFTKV_TEMPORARY"), (by_file.unwrap(), "kv.toml, line 1")] {
+        assert_eq!(output.status.code(), Some(2));
+        assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("{place}: only the flag")), "{output:?}");
+    }
+}
+
+#[test]
+fn peer_url_leads_to_the_listen_address() {
+    let tmp = TempDir::new().unwrap();
+    for address in ["127.0.0.1:0".to_owned(), format!("127.0.0.1:{}", free_port())] {
+        let first = Temporary::start(&tmp, &["--listen-peer", &address]);
+        assert!(address.ends_with(":0") || first.text("peer_url").ends_with(&address));
+        assert_ne!(first.address("peer_url").port(), 9021);
+        assert_eq!(Temporary::start(&tmp, &["--join", first.text("peer_url")]).line["id"], 2);
+    }
 }
 
 #[test]
@@ -189,6 +210,30 @@ fn joined_members_survive_the_first_one() {
         let value = wait_for("a new leader", || Some(member.request("GET", "/key", "")).filter(|read| read.0 == 200));
         assert_eq!(value.1, "value");
     }
+}
+
+#[test]
+fn ordinary_cluster_is_not_joined() {
+    let (tmp, cluster) = (TempDir::new().unwrap(), Cluster::start(1));
+    let ordinary = &cluster.nodes[0];
+    let mut joiner = Temporary::spawn(&mut raftkv(&["--temporary", "--join", &ordinary.endpoint()]), &tmp);
+    assert_eq!(wait_for("the refusal", || joiner.0.try_wait().unwrap()).code(), Some(2));
+    assert_eq!(ordinary.status().unwrap()["members"].as_array().unwrap().len(), 1);
+    ordinary.must_put("key", "value");
+}
+
+#[test]
+fn member_that_starts_as_an_orphan_stops() {
+    if !require_program("setsid") {
+        return;
+    }
+    let (tmp, logs) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let log = logs.path().join("log");
+    let script = r#"(while kill -0 $$; do :; done; exec "$0" --temporary) >"$1" 2>&1 &"#;
+    let mut parent = command("setsid");
+    stdout_of(parent.args(["sh", "-c", script, env!("CARGO_BIN_EXE_raftkv")]).arg(&log).env("TMPDIR", tmp.path()));
+    wait_for("the stop", || fs::read_to_string(&log).ok().filter(|log| log.contains("parent process has exited")));
+    wait_for("the files are deleted", || is_empty(&tmp).then_some(()));
 }
 
 #[test]
