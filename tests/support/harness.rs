@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
@@ -775,4 +776,10 @@ pub fn copy_dir(from: &Path, to: &Path) {
             fs::copy(entry.path(), target).unwrap();
         }
     }
+}
+
+/// Returns the disk space that a file or a directory tree takes. Files may vanish meanwhile.
+pub fn disk_bytes(path: &Path) -> u64 {
+    let own = fs::metadata(path).map_or(0, |metadata| metadata.blocks() * 512);
+    own + fs::read_dir(path).into_iter().flatten().map(|entry| disk_bytes(&entry.unwrap().path())).sum::<u64>()
 }

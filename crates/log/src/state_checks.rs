@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,6 +24,8 @@ pub struct StateChecks {
     pub is_unconfirmed: AtomicBool,
     /// The state contradicts the cluster's, so that no client may see it.
     pub has_diverged: AtomicBool,
+    /// The directories with files that the member has set aside.
+    pub set_aside: Mutex<Vec<PathBuf>>,
 }
 
 #[derive(Debug, Default)]

@@ -36,6 +36,9 @@ pub struct NodeStatus {
     /// The open findings of all members, and those resolved within the last day.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
+    /// The directories with files that this member has set aside, until an operator deletes them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<String>,
 }
 
 /// A failed integrity check.
@@ -82,7 +85,7 @@ impl FindingKind {
 pub struct Verification {
     /// The members that have completed their checks, with or without a finding.
     pub verified: Vec<u64>,
-    /// The members that have not, because they do not respond or their disks hang.
+    /// The members that have not, because they do not respond or cannot read their files.
     pub unreachable: Vec<u64>,
     /// The findings that were open at any time during the verification.
     pub findings: Vec<Finding>,

@@ -28,7 +28,7 @@ const COLUMNS: &[&str] = &[
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
 /// unreachable member, no open finding and no failing backups. It also reports the moments that the
-/// backups can restore, and the repaired findings of the last day.
+/// backups can restore, the repaired findings of the last day, and files that were set aside.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
@@ -74,6 +74,7 @@ impl Request for ShowStatus {
             }
         }
         report_findings(&statuses, &mut problems);
+        report_set_aside(&statuses);
         report_backups(&statuses, &mut problems);
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
@@ -104,6 +105,18 @@ fn report_findings(statuses: &[Value], problems: &mut Vec<String>) {
             problems.push(format!("member {member}: {detail}"));
         } else {
             warn(format_args!("member {member} had a finding at {}, now repaired: {detail}", Time(unix_millis)));
+        }
+    }
+}
+
+/// Prints the directories with files that were set aside to stderr.
+fn report_set_aside(statuses: &[Value]) {
+    for status in statuses {
+        for dir in status["set_aside"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            warn(format_args!(
+                "member {} has set files aside in {dir}; delete it once you no longer need them",
+                status["id"]
+            ));
         }
     }
 }

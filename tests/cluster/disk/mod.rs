@@ -4,3 +4,4 @@ mod corruption;
 pub mod data_directory;
 mod full;
 mod hung;
+mod replaced;

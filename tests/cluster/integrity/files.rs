@@ -1,6 +1,6 @@
 //! Corrupts the files of a running member.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -38,6 +38,15 @@ fn must_repair(mut cluster: Cluster, file: impl AsRef<Path>, offset: u64) {
     wait_exit_code(peer, "verify", 0);
     let stderr = wait_exit_code(peer, "status", 0);
     assert!(stderr.contains("now repaired"), "{stderr}");
+    let kept = faulty.dir.join("set-aside-corrupt");
+    let notice = format!("member 1 has set files aside in {}", kept.display());
+    wait_for("the notice", || wait_exit_code(faulty, "status", 0).contains(&notice).then_some(()));
+    let copies = Vec::from_iter(fs::read_dir(&kept).unwrap().map(|entry| entry.unwrap().path()));
+    assert!(!copies.is_empty() && copies.iter().all(|copy| copy.file_stem() == path.file_name()), "{copies:?}");
+    assert!(disk_bytes(&kept) < 1 << 20, "a copy has no reserved space");
+    fs::remove_dir_all(kept).unwrap();
+    wait_for("the end of the notice", || (!wait_exit_code(faulty, "status", 0).contains(&notice)).then_some(()));
+
     faulty.kill();
     must_start_without_healing(faulty);
     assert_eq!(faulty.must_get("owner"), b"alice");
@@ -64,13 +73,36 @@ fn corrupt_snapshot_is_replaced_while_running() {
     must_repair(cluster, snapshot, middle);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn lack_of_file_descriptors_is_no_corruption() {
+    use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
+
+    let cluster = start(3, &[]);
+    let [starved, peer, _] = &cluster.nodes[..] else { unreachable!() };
+    wait_exit_code(peer, "verify", 0);
+    let none = Rlimit { current: Some(3), ..getrlimit(Resource::Nofile) };
+    let normal = prlimit(Some(starved.pid()), Resource::Nofile, none).unwrap();
+    let (code, stdout, stderr) = run_at(peer, &["verify"]);
+    assert_eq!((code, stdout.as_str()), (Some(1), "members verified: 2, findings: 0\n"), "{stderr}");
+    starved.wait_logged("cannot verify the files", 1);
+
+    prlimit(Some(starved.pid()), Resource::Nofile, normal).unwrap();
+    wait_exit_code(peer, "verify", 0);
+    assert!(
+        !starved.log().contains("integrity check") && starved.dir.join(FIRST_SEGMENT).exists(),
+        "{}",
+        starved.log()
+    );
+}
+
 #[test]
 fn export_from_corrupt_directory_prints_no_keys() {
     let mut cluster = start(1, &[]);
     let node = &mut cluster.nodes[0];
     node.kill();
     let segment = node.dir.join(FIRST_SEGMENT);
-    let filler = std::fs::read(&segment).unwrap().windows(6).position(|bytes| bytes == b"filler").unwrap();
+    let filler = fs::read(&segment).unwrap().windows(6).position(|bytes| bytes == b"filler").unwrap();
     flip(&segment, filler as u64);
     let (code, stdout, stderr) = run(&["export", "--from", node.dir.to_str().unwrap()]);
     assert_eq!((code, stdout.as_str()), (Some(3), ""), "{stderr}");

@@ -184,3 +184,22 @@ fn recover_without_identity_keeps_the_member_id() {
         node.kill();
     }
 }
+
+#[cfg_attr(not(target_os = "linux"), ignore = "needs fallocate to punch holes")]
+#[test]
+fn files_set_aside_are_small_and_listed() {
+    let mut cluster = Cluster::start(3);
+    let node = &mut cluster.nodes[0];
+    node.put_with_retries("k", "v");
+    node.kill();
+    fs::write(node.dir.join("mark.corrupt"), "").unwrap();
+    let segment = fs::read(node.dir.join("wal/0000000000000001.wal")).unwrap();
+    node.start();
+    node.wait_ready();
+
+    let kept = node.dir.join("set-aside");
+    assert!(fs::read(kept.join("wal/0000000000000001.wal")).unwrap() == segment);
+    assert!(disk_bytes(&kept) < 1 << 20, "{} bytes", disk_bytes(&kept));
+    let status = || run(&["status", "--endpoints", &node.endpoint()]).2;
+    wait_for("the notice", || status().contains(&format!("has set files aside in {};", kept.display())).then_some(()));
+}

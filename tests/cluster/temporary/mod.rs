@@ -6,7 +6,6 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -16,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, KillOnDrop, command, free_port, raftkv, request, stdout_of, wait_for};
+use crate::harness::{Cluster, KillOnDrop, command, disk_bytes, free_port, raftkv, request, stdout_of, wait_for};
 use crate::pages::{code_blocks, root};
 use crate::requirements::{require_program, require_python_module};
 
@@ -63,12 +62,6 @@ impl Temporary {
 
 fn is_empty(dir: &TempDir) -> bool {
     fs::read_dir(dir).unwrap().next().is_none()
-}
-
-fn disk_bytes(path: &Path) -> u64 {
-    // The log may rename its spare segment meanwhile.
-    let own = fs::metadata(path).map_or(0, |metadata| metadata.blocks() * 512);
-    own + fs::read_dir(path).into_iter().flatten().map(|entry| disk_bytes(&entry.unwrap().path())).sum::<u64>()
 }
 
 #[test]

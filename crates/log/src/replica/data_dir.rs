@@ -6,17 +6,20 @@ use std::time::{Duration, Instant};
 
 use raftkv_net::blocking;
 use tokio::time::sleep;
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::apply::Applier;
 use super::options::StartError;
 use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use crate::metrics::Metrics;
 use crate::node::{Policy, Replay, Stopped};
+use crate::state_checks::StateChecks;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
 use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
 use crate::wal::mark::{Mark, Marked, clear_reloaded, set_reloaded};
+use crate::wal::set_aside;
+pub use crate::wal::set_aside::SET_ASIDE;
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Options, Recovered, Wal};
 
@@ -26,10 +29,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A snapshot of this size takes seconds to read.
 const LARGE_BYTES: u64 = 64 << 20;
 
-/// The directory within a data directory to which a member moves its unsafe files.
-pub const SET_ASIDE: &str = "set-aside";
-
 const MARK_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How often a member looks at its data directory. It takes a few system calls, and no sync.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where a data directory is, and how its log is written.
 #[derive(Clone)]
@@ -139,6 +142,44 @@ impl DataDir {
         Ok(self.disk.sync_dir(&log)?)
     }
 
+    /// Fails if the path no longer leads to the directory that the member has opened.
+    pub async fn check_path(&self) -> Result<(), wal::Error> {
+        let disk = self.disk.clone();
+        blocking::run(move || disk.replaced_dir())
+            .await
+            .map_or(Ok(()), |dir| Err(wal::Error::DirectoryReplaced { dir }))
+    }
+
+    /// Waits until [`DataDir::check_path`] fails. A member that waits for its cluster must notice the
+    /// volume that it should have started with.
+    pub async fn watch_path(&self) -> wal::Error {
+        loop {
+            sleep(WATCH_INTERVAL).await;
+            if let Err(error) = self.check_path().await {
+                return error;
+            }
+        }
+    }
+
+    /// Waits until the path no longer leads to the files with this identity. Meanwhile, it keeps the
+    /// list of the files that were set aside current.
+    pub async fn watch_files(self, identity: Identity, checks: Arc<StateChecks>) -> wal::Error {
+        loop {
+            let (DataDir { disk, path, .. }, identity, checks) = (self.clone(), identity.clone(), checks.clone());
+            let look = move || {
+                // After an error, the last list is the best one until the next attempt.
+                if let Ok(dirs) = set_aside::list(disk.as_ref(), &path) {
+                    *checks.set_aside.lock() = dirs;
+                }
+                identity.check_owner(disk.as_ref(), &path)
+            };
+            if let Err(error) = blocking::run(look).await {
+                return error;
+            }
+            sleep(WATCH_INTERVAL).await;
+        }
+    }
+
     pub fn marked(&self) -> Result<Option<Marked>, wal::Error> {
         Ok(Marked::find(self.disk.as_ref(), &self.path)?)
     }
@@ -235,6 +276,9 @@ impl DataDir {
         clear_reloaded(disk, &self.path)?;
         disk.sync_dir(&target)?;
         disk.sync_dir(&self.path)?;
+        if let Err(error) = set_aside::release_reserved_space(disk, &target) {
+            warn!(%error, "the files that were set aside keep their reserved disk space");
+        }
         Ok(Mark::clear_all(disk, &self.path)?)
     }
 

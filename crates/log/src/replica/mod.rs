@@ -117,9 +117,12 @@ impl<S: StateMachine> Replica<S> {
 }
 
 /// Waits until both tasks of a member have ended, or until one could not continue.
+///
+/// `replaced` completes if the data directory is no longer this member's.
 async fn run(
     mut node: JoinHandle<Result<(), node::Stopped>>,
     mut applier: JoinHandle<Result<(), ApplyStopped>>,
+    replaced: impl Future<Output = wal::Error>,
 ) -> Result<(), Stopped> {
     tokio::select! {
         biased;
@@ -132,6 +135,11 @@ async fn run(
             outcome?;
             // The commits end only when the node has ended.
             Ok(blocking::finished(node).await?)
+        }
+        error = replaced => {
+            // A graceful stop would write to files that may be another member's.
+            node.abort();
+            Err(node::Stopped::Wal(error).into())
         }
     }
 }
@@ -167,14 +175,19 @@ impl<S: StateMachine> Prepared<S> {
         options.validate()?;
         let lock = lock(&options).await?;
         let data_dir = DataDir {
-            disk: Arc::new(LockedDisk::new(lock, options.durability)),
+            disk: Arc::new(LockedDisk::new(lock, &options.data_dir, options.durability).map_err(wal::Error::from)?),
             path: options.data_dir.clone(),
             segment_bytes: options.segment_bytes,
             policy: options.snapshots.clone(),
             metrics,
         };
         let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());
-        let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
+        let started: Started<S> = tokio::select! {
+            biased;
+            started = startup::open(&options.startup, &data_dir, &environment) => started?,
+            error = data_dir.watch_path() => return Err(error.into()),
+        };
+        data_dir.check_path().await?;
         let name = format!("member-{}", started.opened.identity.member);
         let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
         let raft_runtime = runtime::Handle::current();
@@ -227,6 +240,7 @@ impl<S: StateMachine> Prepared<S> {
             applied = opened.replay.applied(),
             "data directory open"
         );
+        let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().checks.clone());
         let seed = getrandom::u64().map_err(wal::Error::Random)?;
         let Options { tick, election_ticks, request_timeout, dead_voter_timeout, leader_priority, tls, .. } = options;
         let defaults = WireOptions::new(&opened, profile, seed, data_dir.metrics.clone());
@@ -251,6 +265,7 @@ impl<S: StateMachine> Prepared<S> {
             snapshots: opened.snapshots.clone(),
             metrics: data_dir.metrics.clone(),
         };
+        let stop_transport = CancellationToken::new();
         let Wired { handle, node, commits, applier } = wire(
             opened,
             WireOptions { node, own_urls, tls, ..defaults },
@@ -260,13 +275,15 @@ impl<S: StateMachine> Prepared<S> {
                 let _entered = raft_runtime.enter();
                 let listeners = environment.take_listeners();
                 tokio::spawn(monitor.run(environment, events.clone()));
-                Box::new(Transport::start(transport, listeners, members, events, CancellationToken::new()))
+                Box::new(Transport::start(transport, listeners, members, events, stop_transport.clone()))
             },
         )?;
         let stop = CancellationToken::new();
         let node = node.run_and_migrate(raft_runtime, stop.clone());
         let view = applier.view();
         let node = async move {
+            // A node that is aborted cannot close the transport itself.
+            let _stop_transport = stop_transport.drop_guard();
             let outcome = node.await;
             if let Err(stopped) = &outcome {
                 data_dir.mark_if_unsafe(stopped, view.cluster_id()).await;
@@ -275,7 +292,7 @@ impl<S: StateMachine> Prepared<S> {
         };
         let node = tokio::spawn(node);
         let applier = tokio::spawn(applier.run(commits));
-        Ok(Replica { handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
+        Ok(Replica { handle, running: tokio::spawn(run(node, applier, replaced)), outcome: None, stop })
     }
 }
 

@@ -38,6 +38,10 @@ pub trait Disk: Send + Sync {
     fn is_mount_point(&self, _dir: &Path) -> bool {
         false
     }
+    /// Returns a path that no longer leads to the directory that this disk has opened there.
+    fn replaced_dir(&self) -> Option<PathBuf> {
+        None
+    }
     /// Returns whether the files are never synced, and are gone when the member stops.
     fn is_temporary(&self) -> bool {
         false
@@ -57,6 +61,10 @@ pub trait DiskFile: Send {
     fn sync_data(&mut self) -> Result<(), DiskError>;
     /// Advises the system to drop the first `len` bytes from its page cache. They must be durable.
     fn evict(&mut self, _len: u64) {}
+    /// Frees the blocks that hold only zeros, if the file system can. The content stays the same.
+    fn release_zeros(&mut self) -> Result<(), DiskError> {
+        Ok(())
+    }
     /// Updates the path in error messages after a rename.
     fn renamed(&mut self, path: &Path);
 }
@@ -84,6 +92,13 @@ impl DiskError {
     /// Returns true if the disk is full or a disk quota is exceeded.
     pub fn is_disk_full(&self) -> bool {
         matches!(self.source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+    }
+
+    /// Returns true if the file is missing, too short or unreadable on its medium. Other errors, such
+    /// as a lack of file descriptors, say nothing about its content.
+    pub(crate) fn has_lost_data(&self) -> bool {
+        matches!(self.source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
+            || Errno::from_io_error(&self.source) == Some(Errno::IO)
     }
 }
 
@@ -144,9 +159,9 @@ pub fn evict_from_page_cache(file: &File, len: u64) -> io::Result<()> {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealDisk;
 
-struct RealFile {
-    file: File,
-    path: PathBuf,
+pub(super) struct RealFile {
+    pub file: File,
+    pub path: PathBuf,
 }
 
 impl Disk for RealDisk {
@@ -257,6 +272,25 @@ impl DiskFile for RealFile {
         if let Err(error) = evict_from_page_cache(&self.file, len) {
             tracing::debug!(%error, path = %self.path.display(), "cannot drop a file from the page cache");
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    fn release_zeros(&mut self) -> Result<(), DiskError> {
+        use rustix::fs::{FallocateFlags, fallocate};
+
+        const STEP_BYTES: usize = 64 << 10;
+        let (zeros, mut bytes) = (vec![0; STEP_BYTES], vec![0; STEP_BYTES]);
+        for offset in (0..self.size()? / STEP_BYTES as u64).map(|step| step * STEP_BYTES as u64) {
+            self.read_at(offset, &mut bytes)?;
+            if bytes == zeros {
+                let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                match fallocate(&self.file, hole, offset, STEP_BYTES as u64) {
+                    Err(Errno::OPNOTSUPP) => return Ok(()),
+                    punched => punched.map_err(io::Error::from).map_err(failed("deallocate", &self.path))?,
+                }
+            }
+        }
+        Ok(())
     }
 
     fn renamed(&mut self, path: &Path) {

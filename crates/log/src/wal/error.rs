@@ -24,6 +24,19 @@ pub enum Error {
         .0.display()
     )]
     Locked(PathBuf),
+    #[error(
+        "{} is no longer the directory that this member has opened: a volume was mounted or unmounted there, or the \
+         directory was moved or replaced. The member has changed nothing at that path. Check that it holds the right \
+         data, and start the member again",
+        dir.display()
+    )]
+    DirectoryReplaced { dir: PathBuf },
+    #[error(
+        "{} belongs to another data directory: files were copied here while the member ran. Stop a member before you \
+         replace its files, and copy them again, because it may have written to them",
+        identity.display()
+    )]
+    ForeignFiles { identity: PathBuf },
     #[error("{} is corrupt at byte {offset}: {why}; {REPLACE_OR_RESTORE}", file.display())]
     Corrupt { file: PathBuf, offset: u64, why: String },
     #[error("{} has format {version}, which this version does not read; use the version that wrote it", file.display())]
@@ -67,6 +80,11 @@ impl Error {
         let is_corrupt =
             matches!(self, Error::Corrupt { .. } | Error::IdentityMissing { .. } | Error::SnapshotMissing { .. });
         is_corrupt.then_some(Mark::Corrupt)
+    }
+
+    /// Returns whether the content of a file is wrong or lost.
+    pub(crate) fn is_bad_file(&self) -> bool {
+        self.mark().is_some() || matches!(self, Error::Disk(error) if error.has_lost_data())
     }
 
     /// Returns the message for a running member, which replaces its bad files itself.

@@ -8,9 +8,13 @@
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustix::fs::OFlags;
 
 use super::disk::{Disk, create_private_dir, failed, read_all};
 use super::error::Error;
+use super::locked_disk::open_at;
 use super::segment;
 use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 
@@ -29,6 +33,8 @@ pub const SNAPSHOT_DIR: &str = "snap";
 /// The lock on a data directory. It is released when this value is dropped.
 #[derive(Debug)]
 pub struct Lock {
+    /// The directory that is locked, even if its path comes to name another one.
+    pub(super) dir: Arc<File>,
     _file: File,
 }
 
@@ -37,11 +43,11 @@ impl Lock {
     /// system.
     pub fn take(data_dir: &Path) -> Result<Lock, Error> {
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
+        let dir = File::open(data_dir).map_err(failed("open", data_dir))?;
         let path = data_dir.join(LOCK);
-        let file = File::options().create(true).truncate(false).write(true).open(&path);
-        let file = file.map_err(failed("open", &path))?;
+        let file = open_at(&dir, LOCK.as_ref(), OFlags::WRONLY | OFlags::CREATE).map_err(failed("open", &path))?;
         match file.try_lock() {
-            Ok(()) => Ok(Lock { _file: file }),
+            Ok(()) => Ok(Lock { dir: Arc::new(dir), _file: file }),
             Err(TryLockError::WouldBlock) => Err(Error::Locked(data_dir.to_owned())),
             Err(TryLockError::Error(source)) => Err(failed("lock", &path)(source).into()),
         }
@@ -112,6 +118,23 @@ impl Identity {
         let identity = Identity { bootstrap_hash, member, directory_id, cluster_id, ..Identity::default() };
         identity.save(disk, data_dir)?;
         Ok(identity)
+    }
+
+    /// Checks that the path of the data directory still leads to the files with this identity.
+    ///
+    /// Fails only for a fact. A file that is missing, corrupt or unreadable is the scrubber's business.
+    pub fn check_owner(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
+        if let Some(dir) = disk.replaced_dir() {
+            return Err(Error::DirectoryReplaced { dir });
+        }
+        for dir in [data_dir.to_owned(), data_dir.join(LOG_DIR)] {
+            if let Ok(Some(found)) = Identity::load(disk, &dir)
+                && found.directory_id != self.directory_id
+            {
+                return Err(Error::ForeignFiles { identity: dir.join(IDENTITY) });
+            }
+        }
+        Ok(())
     }
 
     /// Records that the log was created. This is durable when it returns.

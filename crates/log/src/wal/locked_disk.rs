@@ -1,9 +1,23 @@
-//! The disk of a running member.
+//! The disk of a running member: only the data directory that it has opened and locked.
+//!
+//! A path can come to name another directory. For example, a member starts before its volume is
+//! mounted, and creates an empty store. Once the volume is there, the same paths lead to the real
+//! data, which the member would take for corrupt files. So this disk holds its directories open, and
+//! resolves each path relative to them, with openat(2) and its relatives.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use super::disk::{Disk, DiskError, DiskFile, RealDisk};
-use super::identity::Lock;
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, fstatvfs, mkdirat, openat, renameat, statat, unlinkat};
+
+use super::disk::{Disk, DiskError, DiskFile, RealDisk, RealFile, failed};
+use super::identity::{LOG_DIR, Lock, SNAPSHOT_DIR};
 
 /// Whether a data directory must outlive its process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,59 +39,185 @@ pub enum Durability {
 pub struct LockedDisk {
     _lock: Lock,
     durability: Durability,
+    data_dir: PathBuf,
+    /// The working directory at the start, if `data_dir` is relative.
+    base: PathBuf,
+    /// The data directory, and those of the log and the snapshots, which may be volumes of their own.
+    held: Mutex<BTreeMap<PathBuf, Arc<File>>>,
 }
 
 impl LockedDisk {
-    pub fn new(lock: Lock, durability: Durability) -> Self {
-        LockedDisk { _lock: lock, durability }
+    /// Returns the disk of the directory that was locked at the path `data_dir`.
+    pub fn new(lock: Lock, data_dir: &Path, durability: Durability) -> Result<Self, DiskError> {
+        let base = if data_dir.is_relative() { std::env::current_dir() } else { Ok(PathBuf::new()) };
+        let base = base.map_err(failed("resolve", data_dir))?;
+        let held = Mutex::new(BTreeMap::from([(data_dir.to_owned(), lock.dir.clone())]));
+        Ok(LockedDisk { _lock: lock, durability, data_dir: data_dir.to_owned(), base, held })
     }
 
-    fn wrap(&self, file: Box<dyn DiskFile>) -> Box<dyn DiskFile> {
-        match self.durability {
+    /// Returns a directory that is held, or else opens it.
+    fn dir(&self, path: &Path) -> io::Result<Arc<File>> {
+        if let Some(dir) = self.held.lock().get(path) {
+            return Ok(dir.clone());
+        }
+        let dir = if path != self.data_dir && path.starts_with(&self.data_dir) {
+            let (parent, name) = self.locate(path)?;
+            Arc::new(open_at(&parent, name, OFlags::RDONLY | OFlags::DIRECTORY)?)
+        } else {
+            Arc::new(File::open(self.base.join(path))?)
+        };
+        if ["", LOG_DIR, SNAPSHOT_DIR].iter().any(|name| path == self.data_dir.join(name)) {
+            return Ok(self.held.lock().entry(path.to_owned()).or_insert(dir).clone());
+        }
+        Ok(dir)
+    }
+
+    /// Returns the directory that contains `path`, and the name in it.
+    fn locate<'a>(&self, path: &'a Path) -> io::Result<(Arc<File>, &'a OsStr)> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
+        Ok((self.dir(parent)?, name))
+    }
+
+    /// Creates a directory and its parents, up to the data directory.
+    ///
+    /// If an operator has deleted a directory that is held, the new one takes its place, so that a
+    /// repair can write the state from memory.
+    fn make_dir(&self, path: &Path) -> io::Result<()> {
+        let held = self.held.lock().get(path).cloned();
+        if let Some(dir) = held {
+            if self.whereabouts(path, &dir)? != Whereabouts::Deleted {
+                return Ok(());
+            }
+            self.held.lock().remove(path);
+        }
+        if let Some(parent) = path.parent().filter(|_| path != self.data_dir && path.starts_with(&self.data_dir)) {
+            self.make_dir(parent)?;
+        }
+        let (parent, name) = self.locate(path)?;
+        match mkdirat(parent, name, Mode::RWXU) {
+            Ok(()) | Err(rustix::io::Errno::EXIST) => self.dir(path).map(drop),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
+    /// Finds out whether `path` still leads to the open directory `dir`.
+    fn whereabouts(&self, path: &Path, dir: &File) -> io::Result<Whereabouts> {
+        let own = dir.metadata()?;
+        match fs::metadata(self.base.join(path)) {
+            Ok(found) if (found.dev(), found.ino()) == (own.dev(), own.ino()) => Ok(Whereabouts::AtItsPath),
+            Ok(_) => Ok(Whereabouts::Elsewhere),
+            // Only an empty directory can be deleted, and nothing can be created in it afterwards.
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Ok(if names(dir)?.is_empty() { Whereabouts::Deleted } else { Whereabouts::Elsewhere })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn open_file(&self, path: &Path, flags: OFlags) -> io::Result<Box<dyn DiskFile>> {
+        let (dir, name) = self.locate(path)?;
+        let file = Box::new(RealFile { file: open_at(&dir, name, flags)?, path: path.to_owned() });
+        Ok(match self.durability {
             Durability::Durable => file,
             Durability::Temporary => Box::new(TemporaryFile(file)),
-        }
+        })
+    }
+}
+
+/// Where an open directory is now.
+#[derive(Debug, PartialEq, Eq)]
+enum Whereabouts {
+    AtItsPath,
+    /// It was moved, or its path leads to another directory.
+    Elsewhere,
+    /// It is gone, and nothing has taken its path.
+    Deleted,
+}
+
+/// Opens or creates a file in an open directory.
+pub(super) fn open_at(dir: &File, name: &OsStr, flags: OFlags) -> io::Result<File> {
+    Ok(openat(dir, name, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o666))?.into())
+}
+
+/// Returns the names in an open directory. The log creates only UTF-8 names.
+fn names(dir: &File) -> io::Result<Vec<String>> {
+    let entries = Dir::read_from(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(io::Error::from);
+    let entries = if_found(entries)?.unwrap_or_default();
+    let names = entries.iter().filter_map(|entry| entry.file_name().to_str().ok());
+    Ok(names.filter(|name| ![".", ".."].contains(name)).map(str::to_owned).collect())
+}
+
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
     }
 }
 
 impl Disk for LockedDisk {
     fn create_dir(&self, dir: &Path) -> Result<(), DiskError> {
-        RealDisk.create_dir(dir)
+        self.make_dir(dir).map_err(failed("create directory", dir))
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>, DiskError> {
-        RealDisk.list(dir)
+        let listed = if_found(self.dir(dir).and_then(|dir| names(&dir)));
+        Ok(listed.map_err(failed("list", dir))?.unwrap_or_default())
     }
 
     fn open(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
-        Ok(self.wrap(RealDisk.open(path)?))
+        let opened = match self.open_file(path, OFlags::RDWR) {
+            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
+                self.open_file(path, OFlags::RDONLY)
+            }
+            opened => opened,
+        };
+        opened.map_err(failed("open", path))
     }
 
     fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
-        Ok(self.wrap(RealDisk.create(path)?))
+        self.open_file(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL).map_err(failed("create", path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
-        RealDisk.rename(from, to)
+        // A healing member moves its log and its snapshots aside, and creates new directories.
+        self.held.lock().remove(from);
+        let renamed = self.locate(from).and_then(|(from_dir, from_name)| {
+            let (to_dir, to_name) = self.locate(to)?;
+            Ok(renameat(from_dir, from_name, to_dir, to_name)?)
+        });
+        renamed.map_err(failed("rename", from))
     }
 
     fn remove(&self, path: &Path) -> Result<(), DiskError> {
-        RealDisk.remove(path)
+        let removed = self.locate(path).and_then(|(dir, name)| Ok(unlinkat(dir, name, AtFlags::empty())?));
+        removed.map_err(failed("remove", path))
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<(), DiskError> {
         match self.durability {
-            Durability::Durable => RealDisk.sync_dir(dir),
+            Durability::Durable => self.dir(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync directory", dir)),
             Durability::Temporary => Ok(()),
         }
     }
 
     fn size(&self, path: &Path) -> Result<Option<u64>, DiskError> {
-        RealDisk.size(path)
+        let status = if_found(self.locate(path).and_then(|(dir, name)| Ok(statat(dir, name, AtFlags::empty())?)));
+        Ok(status.map_err(failed("stat", path))?.map(|status| status.st_size.cast_unsigned()))
     }
 
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError> {
-        RealDisk.free_bytes(dir)
+        let stats = self.dir(dir).and_then(|dir| Ok(fstatvfs(dir)?)).map_err(failed("find free space", dir))?;
+        Ok(stats.f_bavail * stats.f_frsize)
+    }
+
+    fn replaced_dir(&self) -> Option<PathBuf> {
+        // The lock must not be held meanwhile, because one volume may hang while another works.
+        let held = self.held.lock().clone();
+        let is_still_held = |path: &Path, dir| self.held.lock().get(path).is_some_and(|now| Arc::ptr_eq(now, dir));
+        let replaced = held.iter().find(|(path, dir)| {
+            matches!(self.whereabouts(path, dir), Ok(Whereabouts::Elsewhere)) && is_still_held(path, dir)
+        });
+        replaced.map(|(path, _)| path.clone())
     }
 
     fn is_mount_point(&self, dir: &Path) -> bool {

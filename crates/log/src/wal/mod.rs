@@ -19,7 +19,8 @@
 //! 2. Read: `recovery` reads the segments back with `frame_reader`, `replay` applies their records,
 //!    and `entries` returns the entries.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
-//!    protect the data directory. `scrubber` verifies all files while the member runs.
+//!    protect the data directory. `scrubber` verifies all files while the member runs, and
+//!    [`set_aside`] keeps the bad ones.
 
 pub mod disk;
 #[cfg(any(test, feature = "testing"))]
@@ -40,6 +41,7 @@ mod recovery;
 mod replay;
 mod scrubber;
 mod segment;
+pub mod set_aside;
 pub mod snapshot;
 mod spare;
 mod terms;
@@ -59,7 +61,7 @@ pub use self::entries::Entries;
 pub use self::error::Error;
 pub use self::log::Wal;
 use self::replay::Replay;
-pub use self::scrubber::Scrubber;
+pub use self::scrubber::{ScrubError, Scrubber};
 pub use self::segment::SEGMENT_BYTES_MIN;
 use crate::cluster::{BOOTSTRAP, LogPosition, Member};
 

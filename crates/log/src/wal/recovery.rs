@@ -112,6 +112,11 @@ pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result
     Ok(header.first_sequence)
 }
 
+/// Returns the sequence number at which a segment begins, if its header is intact.
+pub fn first_sequence(disk: &dyn Disk, path: &Path, id: u64) -> Result<u64, Error> {
+    Ok(open_segment(disk, path, id)?.header.first_sequence)
+}
+
 /// Finds a frame header after an invalid frame. Returns it with its offset.
 ///
 /// The payload does not matter. The header alone proves that the previous frame had been synced,

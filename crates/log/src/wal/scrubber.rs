@@ -8,17 +8,35 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raftkv_net::blocking::Throttle;
+use tracing::warn;
 
-use super::disk::Disk;
+use super::disk::{Disk, DiskError};
 use super::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
 use super::log::Stats;
 use super::mark::clear_reloaded;
 use super::snapshot::Snapshots;
-use super::{Error, Wal, recovery, segment};
+use super::{Error, Wal, recovery, segment, set_aside};
 use crate::cluster::{BOOTSTRAP, LogPosition};
 
 /// Evicting a whole file at once would occupy a CPU for many milliseconds.
 const EVICTED_STEP_BYTES: u64 = 2 << 20;
+
+/// Why the files of a member have not passed their verification.
+#[derive(Debug, thiserror::Error)]
+pub enum ScrubError {
+    /// Files are bad. They were set aside, so a repair may replace them.
+    #[error("{}", .0.without_advice())]
+    Repairable(Error),
+    /// Files are bad, but a repair would delete their only copy.
+    #[error("{}; it is not repaired, because it cannot be set aside: {cause}", error.without_advice())]
+    NotSetAside { error: Error, cause: DiskError },
+    /// The verification says nothing about the content, for example for lack of file descriptors.
+    #[error(transparent)]
+    Inconclusive(#[from] Error),
+}
+
+/// Each bad file that a verification has found, with its fault.
+type BadFiles = Vec<(PathBuf, Error)>;
 
 /// Reads the files of a data directory. All methods block on the disk.
 #[derive(Clone)]
@@ -37,20 +55,41 @@ impl Scrubber {
 
     /// Verifies both identity files, the `snapshot` that the log continues, and the log.
     ///
-    /// It replaces a bad identity file at once, and still returns the error. The node replaces the
-    /// other files.
-    pub fn verify(&self, snapshot: LogPosition) -> Result<(), Error> {
-        let dirs = [self.data_dir.clone(), self.data_dir.join(LOG_DIR)];
+    /// It sets a copy of each bad file aside. It then replaces a bad identity file at once, and still
+    /// returns the error. The node replaces the other files.
+    pub fn verify(&self, snapshot: LogPosition) -> Result<(), ScrubError> {
+        let disk = self.disk.as_ref();
+        self.identity.check_owner(disk, &self.data_dir)?;
         // The next snapshot needs its directory.
-        self.disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR))?;
-        if let Err(error) = dirs.iter().try_for_each(|dir| self.verify_identity(dir)) {
-            // The finding must name the fault, even if its repair fails. The next verification retries.
-            let saved = dirs.iter().try_for_each(|dir| self.identity.save(self.disk.as_ref(), dir));
-            saved.unwrap_or_else(|error| tracing::warn!(%error, "cannot replace the identity file"));
-            return Err(error);
+        disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR)).map_err(Error::from)?;
+
+        let mut bad_files = BadFiles::new();
+        let identity_dirs = [self.data_dir.clone(), self.data_dir.join(LOG_DIR)];
+        for dir in &identity_dirs {
+            record(&mut bad_files, dir.join(IDENTITY), self.verify_identity(dir))?;
         }
-        self.verify_snapshot(snapshot)?;
-        self.verify_log()
+        let has_bad_identity = !bad_files.is_empty();
+        self.verify_snapshot(snapshot, &mut bad_files)?;
+        self.verify_log(&mut bad_files)?;
+
+        let kept = bad_files.iter().try_for_each(|(path, _)| self.keep_copy(path));
+        let Some((_, error)) = bad_files.into_iter().next() else { return Ok(()) };
+        if let Err(cause) = kept {
+            return Err(ScrubError::NotSetAside { error, cause });
+        }
+        if has_bad_identity {
+            // The finding must name the fault, even if its repair fails. The next verification retries.
+            let saved = identity_dirs.iter().try_for_each(|dir| self.identity.save(disk, dir));
+            saved.unwrap_or_else(|error| warn!(%error, "cannot replace the identity file"));
+        }
+        Err(ScrubError::Repairable(error))
+    }
+
+    fn keep_copy(&self, path: &Path) -> Result<(), DiskError> {
+        if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.data_dir, path)? {
+            warn!(file = %path.display(), copy = %copy.display(), "set a bad file aside before its repair");
+        }
+        Ok(())
     }
 
     /// Forgets that the member has restarted because of a corrupt state.
@@ -62,40 +101,45 @@ impl Scrubber {
         let file = dir.join(IDENTITY);
         self.evict(&file)?;
         if Identity::load(self.disk.as_ref(), dir)?.as_ref() != Some(&self.identity) {
-            return Err(Error::Corrupt { file, offset: 0, why: "it belongs to another data directory".to_owned() });
+            return Err(Error::Corrupt { file, offset: 0, why: "it is outdated".to_owned() });
         }
         Ok(())
     }
 
-    fn verify_snapshot(&self, position: LogPosition) -> Result<(), Error> {
+    fn verify_snapshot(&self, position: LogPosition, bad_files: &mut BadFiles) -> Result<(), Error> {
         if position == BOOTSTRAP {
             return Ok(());
         }
         let snapshots = Snapshots::open_read_only(self.disk.clone(), &self.data_dir);
         let LogPosition { index, term } = position;
-        match self.evict(&snapshots.path(index, term)).and_then(|()| snapshots.read(index, term)) {
+        let path = snapshots.path(index, term);
+        let verified = match self.evict(&path).and_then(|()| snapshots.read(index, term)) {
             // Purging removes the oldest snapshots first.
             Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
-            opened => {
-                let (_, mut data) = opened?;
-                // After a failure, `verify` reads the same block again, and returns the full error.
-                io::copy(&mut data, &mut Throttle::default()).map(drop).or_else(|_| data.verify())
-            }
-        }
+            Err(error) => Err(error),
+            // After a failure, `verify` reads the same block again, and returns the full error.
+            Ok((_, mut data)) => io::copy(&mut data, &mut Throttle::default()).map(drop).or_else(|_| data.verify()),
+        };
+        record(bad_files, path, verified)
     }
 
     /// Reads the newest segment first, because its header tells where the previous one must end.
-    fn verify_log(&self) -> Result<(), Error> {
+    fn verify_log(&self, bad_files: &mut BadFiles) -> Result<(), Error> {
+        let disk = self.disk.as_ref();
         let extent = *self.stats.extent.lock();
         let mut end = extent.next_sequence;
         for id in (extent.first_segment..=extent.last_segment).rev() {
             let path = segment::path(&self.data_dir.join(LOG_DIR), id);
-            let verified =
-                self.evict(&path).and_then(|()| recovery::verify_segment(self.disk.as_ref(), &path, id, end));
+            let verified = self.evict(&path).and_then(|()| recovery::verify_segment(disk, &path, id, end));
             if id < self.stats.extent.lock().first_segment {
                 break;
             }
-            end = verified?;
+            end = match &verified {
+                Ok(first_sequence) => *first_sequence,
+                // Without this header, only the header of the previous segment can be verified.
+                Err(_) => recovery::first_sequence(disk, &path, id).unwrap_or(0),
+            };
+            record(bad_files, path, verified.map(drop))?;
         }
         Ok(())
     }
@@ -110,4 +154,13 @@ impl Scrubber {
         }
         Ok(())
     }
+}
+
+/// Adds the file at `path` if its content has failed the check. Returns any other error.
+fn record(bad_files: &mut BadFiles, path: PathBuf, checked: Result<(), Error>) -> Result<(), Error> {
+    match checked {
+        Err(error) if error.is_bad_file() => bad_files.push((path, error)),
+        other => other?,
+    }
+    Ok(())
 }

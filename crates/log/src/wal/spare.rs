@@ -23,6 +23,12 @@ use crate::metrics::Metrics;
 const NAME: &str = "spare";
 const PREPARED: &str = "spare.new";
 
+/// Removes the spare of a log that will never continue.
+pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+    disk.remove_if_exists(&dir.join(PREPARED))?;
+    Ok(disk.remove_if_exists(&dir.join(NAME))?)
+}
+
 /// The spare segment of a log.
 pub struct Spare {
     disk: Arc<dyn Disk>,

@@ -99,9 +99,9 @@ impl Integrity {
         self.fault_request.is_some() || self.verifier.file_failures > FILE_REPAIRS_MAX
     }
 
-    /// Whether a file is bad, and the state is good enough to replace it.
+    /// Whether bad files were set aside, and the state is good enough to replace them.
     pub fn needs_new_files(&self) -> bool {
-        self.verifier.faults.keys().eq([&FindingKind::File]) && self.fault_request.is_none()
+        self.verifier.may_repair && self.verifier.faults.keys().eq([&FindingKind::File]) && self.fault_request.is_none()
     }
 
     /// Whether this member must not respond to clients from its state.
@@ -157,6 +157,7 @@ impl Integrity {
             comparisons: self.comparisons.results(),
             request: self.waiting.last().map(|waiting| waiting.request).max(self.fault_request),
             served: self.verifier.served(),
+            cannot_verify: self.verifier.is_blocked(),
         }
     }
 
@@ -282,7 +283,8 @@ impl Integrity {
             let (verified, unreachable): (Vec<_>, Vec<_>) =
                 members.iter().map(|member| member.id).partition(is_verified);
             let may_finish = |id| {
-                now - waiting.since < patience || report_of(id).is_some_and(|report| !report.header.health.is_hung)
+                let is_working = |report: &&IntegrityReport| !report.header.health.is_hung && !report.cannot_verify;
+                now - waiting.since < patience || report_of(id).is_some_and(is_working)
             };
             if is_stopping || !unreachable.iter().any(may_finish) {
                 let findings = self.findings.open_after(waiting.since);

@@ -29,6 +29,9 @@ pub struct IntegrityReport {
     pub request: Option<u64>,
     /// The last request of each member that the sender has served.
     pub served: BTreeMap<u64, u64>,
+    /// Whether the sender's last attempt could not read its files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cannot_verify: bool,
 }
 
 impl IntegrityReport {

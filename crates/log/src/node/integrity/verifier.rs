@@ -4,18 +4,20 @@
 //! writing a snapshot that goes nowhere.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use raftkv_net::blocking;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tracing::warn;
 
 use super::findings::Faults;
 use crate::cluster::LogPosition;
 use crate::node::commits::Commits;
 use crate::status::FindingKind;
-use crate::wal::Scrubber;
+use crate::wal::{ScrubError, Scrubber};
 
-/// Ticks until a repair of the files is verified. They double after each failure.
+/// Ticks until files that have not passed are verified again. They double after each failure.
 const REPAIR_TICKS: u64 = 10;
 
 /// Verification intervals after a restart in which a corrupt state counts as the same fault again.
@@ -26,7 +28,7 @@ pub struct Verifier {
     scrubber: Scrubber,
     interval_ticks: u64,
     due_at: u64,
-    running: JoinSet<Faults>,
+    running: JoinSet<Outcome>,
     completed: u64,
     /// The last request of each member, and the first verification that begins after it.
     pub requests: BTreeMap<u64, (u64, u64)>,
@@ -34,6 +36,16 @@ pub struct Verifier {
     pub faults: Faults,
     /// Consecutive verifications that have found a bad file.
     pub file_failures: u32,
+    /// Whether the last verification has set bad files aside, so that new ones may replace them.
+    pub may_repair: bool,
+    /// Consecutive attempts that could not read the files. They do not count as verifications.
+    inconclusive: u32,
+}
+
+/// The results for the memory and for the files.
+struct Outcome {
+    memory: io::Result<()>,
+    files: Result<(), ScrubError>,
 }
 
 impl Verifier {
@@ -48,11 +60,18 @@ impl Verifier {
             requests: BTreeMap::new(),
             faults: Faults::new(),
             file_failures: 0,
+            may_repair: false,
+            inconclusive: 0,
         }
     }
 
     pub fn is_idle(&self) -> bool {
         self.running.is_empty()
+    }
+
+    /// Whether the member waits to retry a verification that could not read its files.
+    pub fn is_blocked(&self) -> bool {
+        self.inconclusive > 0 && self.is_idle()
     }
 
     /// Makes the next verification due now.
@@ -88,31 +107,52 @@ impl Verifier {
             // The service only drops the request when the process exits.
             let Ok(write_state) = copy.await else { return std::future::pending().await };
             let verify = move || {
-                let mut faults = Faults::new();
-                if let Err(error) = write_state(&mut blocking::Throttle::default()) {
-                    faults.insert(FindingKind::Memory, error.to_string());
+                let memory = write_state(&mut blocking::Throttle::default());
+                if has_run_long
+                    && memory.is_ok()
+                    && let Err(error) = scrubber.clear_reloaded()
+                {
+                    warn!(%error, "cannot record that the reloaded state is sound; the next verification retries");
                 }
-                let cleared = if has_run_long && faults.is_empty() { scrubber.clear_reloaded() } else { Ok(()) };
-                if let Err(error) = scrubber.verify(snapshot).and(cleared) {
-                    faults.insert(FindingKind::File, error.without_advice());
-                }
-                faults
+                Outcome { memory, files: scrubber.verify(snapshot) }
             };
             blocking::run(verify).await
         });
     }
 
-    /// Collects the result of a verification. Returns whether one has ended.
+    /// Collects the result of a verification. Returns whether one is complete.
     pub fn collect(&mut self, now: u64) -> bool {
-        let Some(faults) = self.running.try_join_next().and_then(blocking::outcome) else { return false };
-        if faults.contains_key(&FindingKind::File) {
-            self.due_at = self.due_at.min(now + (REPAIR_TICKS << self.file_failures.min(16)));
-            self.file_failures += 1;
-        } else {
-            self.file_failures = 0;
+        let Some(Outcome { memory, files }) = self.running.try_join_next().and_then(blocking::outcome) else {
+            return false;
+        };
+        match memory {
+            Ok(()) => self.faults.remove(&FindingKind::Memory),
+            Err(error) => self.faults.insert(FindingKind::Memory, error.to_string()),
+        };
+        self.may_repair = matches!(files, Err(ScrubError::Repairable(_)));
+        match files {
+            Ok(()) => {
+                self.faults.remove(&FindingKind::File);
+                self.file_failures = 0;
+            }
+            Err(error @ (ScrubError::Repairable(_) | ScrubError::NotSetAside { .. })) => {
+                self.faults.insert(FindingKind::File, error.to_string());
+                self.retry(self.file_failures, now);
+                self.file_failures += 1;
+            }
+            Err(ScrubError::Inconclusive(error)) => {
+                warn!(%error, "cannot verify the files; retrying, and changing nothing");
+                self.retry(self.inconclusive, now);
+                self.inconclusive += 1;
+                return false;
+            }
         }
-        self.faults = faults;
+        self.inconclusive = 0;
         self.completed += 1;
         true
+    }
+
+    fn retry(&mut self, earlier_failures: u32, now: u64) {
+        self.due_at = self.due_at.min(now + (REPAIR_TICKS << earlier_failures.min(16)));
     }
 }

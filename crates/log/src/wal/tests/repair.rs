@@ -4,9 +4,9 @@ use std::path::Path;
 
 use super::*;
 use crate::cluster::BOOTSTRAP;
-use crate::wal::Scrubber;
 use crate::wal::identity::Identity;
 use crate::wal::snapshot::{Meta, Snapshots};
+use crate::wal::{ScrubError, Scrubber};
 
 const SNAPSHOT: LogPosition = position(4, 1);
 
@@ -68,19 +68,63 @@ fn scrubber_names_each_bad_or_missing_file() {
                 "truncated" => disk.set_content(&path, disk.content(&path).unwrap()[..offset as usize].to_vec()),
                 _ => disk.remove(&path).unwrap(),
             }
+            let bad_content = disk.content(&path);
             let error = scrubber.verify(SNAPSHOT).err().map(|error| error.to_string()).unwrap_or_default();
             assert!(error.contains(path.to_str().unwrap()), "{path:?} {fault} at {offset}: {error}");
             assert_eq!(scrubber.verify(SNAPSHOT).is_ok(), path.ends_with("identity"), "only that file is rewritten");
+            assert!(copies(&disk) == Vec::from_iter(bad_content), "{path:?} {fault} is set aside once");
         }
     }
 }
 
+/// Returns the content of the bad files that were set aside.
+fn copies(disk: &MemoryDisk) -> Vec<Vec<u8>> {
+    let dir = Path::new("/data/set-aside-corrupt");
+    disk.list(dir).unwrap().iter().map(|name| disk.content(&dir.join(name)).unwrap()).collect()
+}
+
 #[test]
-fn scrubber_replaces_a_foreign_identity() {
+fn scrubber_sets_all_bad_files_aside_durably() {
+    let Running { disk, snapshots, scrubber, last_frame, .. } = running();
+    let faults = [
+        ("/data/identity".into(), 45),
+        (snapshots.path(4, 1), 900),
+        (segment_path(2), HEADER_BYTES + 30),
+        (segment_path(3), last_frame + 30),
+    ];
+    let mut bad_contents = Vec::new();
+    for (path, offset) in &faults {
+        disk.flip(path, 8 * offset);
+        bad_contents.push(disk.content(path).unwrap());
+    }
+    assert!(matches!(scrubber.verify(SNAPSHOT), Err(ScrubError::Repairable(_))));
+    disk.crash(&mut || false);
+    assert_eq!(copies(&disk).len(), faults.len());
+    assert!(bad_contents.iter().all(|content| copies(&disk).contains(content)));
+}
+
+#[test]
+fn bad_file_without_room_for_a_copy_is_kept() {
     let Running { disk, scrubber, .. } = running();
-    Identity::create(&disk, "/data".as_ref(), 7, 2, None).unwrap();
-    assert!(scrubber.verify(SNAPSHOT).unwrap_err().without_advice().ends_with("another data directory"));
-    scrubber.verify(SNAPSHOT).unwrap();
+    let identity = Path::new("/data/identity");
+    disk.flip(identity, 8 * 45);
+    let bad_content = disk.content(identity);
+    disk.set_capacity(Some(disk.used_bytes() + 200));
+    assert!(matches!(scrubber.verify(SNAPSHOT), Err(ScrubError::NotSetAside { .. })));
+    assert_eq!(disk.content(identity), bad_content);
+    disk.set_capacity(None);
+    assert!(matches!(scrubber.verify(SNAPSHOT), Err(ScrubError::Repairable(_))));
+}
+
+#[test]
+fn scrubber_leaves_a_foreign_identity_alone() {
+    for dir in [Path::new("/data"), &options().dir] {
+        let Running { disk, scrubber, .. } = running();
+        let foreign = Identity { directory_id: 99, ..Identity::default() };
+        foreign.save(&disk, dir).unwrap();
+        assert!(matches!(scrubber.verify(SNAPSHOT), Err(ScrubError::Inconclusive(Error::ForeignFiles { .. }))));
+        assert_eq!(Identity::load(&disk, dir).unwrap(), Some(foreign));
+    }
 }
 
 #[test]

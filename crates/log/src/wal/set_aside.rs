@@ -1,0 +1,96 @@
+//! Keeps the files that a member no longer uses, but that may be the only copy of something.
+//!
+//! A member never deletes what it has set aside. The status lists it until an operator does.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::disk::{Disk, DiskError, DiskFile, failed};
+use super::error::Error;
+use super::identity::LOG_DIR;
+use super::{segment, spare};
+
+/// The directory within a data directory to which a healing member moves all its files. The names of
+/// the other directories with files that were set aside begin like this one.
+pub const SET_ASIDE: &str = "set-aside";
+
+/// The directory with a copy of each file that a repair has replaced.
+const CORRUPT: &str = "set-aside-corrupt";
+
+/// A copy that is not complete yet. The next copy replaces it.
+const UNFINISHED: &str = "copy.new";
+
+/// The unit in which a copy leaves out zeros and unreadable bytes.
+const BLOCK_BYTES: usize = 4096;
+
+/// Returns the directories with files that were set aside.
+pub fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
+    let mut dirs = Vec::new();
+    for name in disk.list(data_dir)?.iter().filter(|name| name.starts_with(SET_ASIDE)) {
+        // An operator may have left an archive beside the directory, which cannot be listed.
+        if disk.list(&data_dir.join(name)).is_ok_and(|files| !files.is_empty()) {
+            dirs.push(data_dir.join(name));
+        }
+    }
+    dirs.sort();
+    Ok(dirs)
+}
+
+/// Makes a durable copy of a bad file, which a repair is about to replace. Returns its path, or `None`
+/// if the file is gone.
+///
+/// The file is not moved, because a restart must find it until the repair is complete. The copy's
+/// name ends in its checksum, so a repeated repair adds no second one.
+pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option<PathBuf>, DiskError> {
+    let original = match disk.open(path) {
+        Err(error) if error.has_lost_data() => return Ok(None),
+        opened => opened?,
+    };
+    // The repair needs as much space again, and the log must not run out of it.
+    if disk.free_bytes(data_dir)? / 2 < original.size()? {
+        return Err(failed("copy", path)(io::ErrorKind::StorageFull.into()));
+    }
+    let dir = data_dir.join(CORRUPT);
+    let unfinished = dir.join(UNFINISHED);
+    disk.create_dir(&dir)?;
+    disk.sync_dir(data_dir)?;
+    disk.remove_if_exists(&unfinished)?;
+    let checksum = copy_sparse(original.as_ref(), disk.create(&unfinished)?.as_mut())?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let copy = dir.join(format!("{name}.{checksum:08x}"));
+    disk.rename(&unfinished, &copy)?;
+    disk.sync_dir(&dir)?;
+    Ok(Some(copy))
+}
+
+/// Copies a file with holes for its zeros and its unreadable blocks. Returns the copy's checksum.
+fn copy_sparse(from: &dyn DiskFile, to: &mut dyn DiskFile) -> Result<u32, DiskError> {
+    let size_bytes = from.size()?;
+    let mut buffer = [0; BLOCK_BYTES];
+    let mut checksum = 0;
+    for offset in (0..size_bytes).step_by(BLOCK_BYTES) {
+        let block = &mut buffer[..(size_bytes - offset).min(BLOCK_BYTES as u64) as usize];
+        match from.read_at(offset, block) {
+            Err(error) if error.has_lost_data() => block.fill(0),
+            read => read?,
+        }
+        // The last block gives the copy its size.
+        let is_last = offset + block.len() as u64 == size_bytes;
+        if is_last || *block != [0; BLOCK_BYTES] {
+            to.write_at(offset, block)?;
+        }
+        checksum = crc32c::crc32c_append(checksum, block);
+    }
+    to.sync_data()?;
+    Ok(checksum)
+}
+
+/// Frees the disk space that the log in `dir` has only reserved. Its segments read as before.
+pub fn release_reserved_space(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+    let log = dir.join(LOG_DIR);
+    spare::remove(disk, &log)?;
+    for id in segment::ids(disk, &log)? {
+        disk.open(&segment::path(&log, id))?.release_zeros()?;
+    }
+    Ok(())
+}

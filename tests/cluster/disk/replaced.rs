@@ -1,0 +1,122 @@
+//! The path of a running member's data directory comes to lead to other files.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use crate::harness::{Cluster, Node, run, wait_for};
+
+/// Returns the checksum of each file in a directory tree.
+fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
+    let mut found = BTreeMap::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            found.extend(checksums(&path));
+        } else {
+            found.insert(path.clone(), crc32c::crc32c(&fs::read(path).unwrap()));
+        }
+    }
+    found
+}
+
+/// Stores a key, and moves the member's files to the returned path, like a volume that is unmounted.
+fn unmounted_volume(node: &mut Node) -> PathBuf {
+    node.must_put("precious", "data");
+    node.stop();
+    let volume = node.dir.with_file_name("volume");
+    fs::rename(&node.dir, &volume).unwrap();
+    volume
+}
+
+/// Makes a symbolic link lead to `target` in one step, as a mount does.
+fn mount(target: &Path, link: &Path) {
+    symlink(target, link.with_extension("new")).unwrap();
+    fs::rename(link.with_extension("new"), link).unwrap();
+}
+
+fn must_stop(node: &mut Node, message: &str) {
+    assert_eq!(node.wait().code(), Some(1), "{}", node.log());
+    assert!(node.log().lines().last().unwrap().contains(message), "{}", node.log());
+}
+
+#[test]
+fn late_volume_stops_the_member_and_stays_intact() {
+    for part in ["", "wal", "snap"] {
+        let mut cluster = Cluster::with_flags(1, &["--snapshot-count=2", "--snapshot-keep=1"]);
+        cluster.start_all();
+        let node = &mut cluster.nodes[0];
+        let volume = unmounted_volume(node);
+        let before = checksums(&volume);
+
+        let underlying = node.dir.with_file_name("underlying");
+        let mount_point = PathBuf::from_iter(node.dir.join(part).components());
+        fs::create_dir_all(mount_point.parent().unwrap()).unwrap();
+        fs::create_dir(&underlying).unwrap();
+        mount(&underlying, &mount_point);
+        node.start();
+        node.wait_ready();
+        mount(&volume.join(part), &mount_point);
+        // Until it stops, the member takes snapshots, purges them, and verifies its files.
+        while node.put("late", "write").is_ok_and(|response| response.status == 204) {
+            run(&["verify", "--timeout=1s", "--endpoints", &node.endpoint()]);
+        }
+        must_stop(node, "is no longer the directory that this member has opened");
+        assert_eq!(checksums(&volume), before, "{part}");
+        assert!(!node.log().contains("integrity check"), "{}", node.log());
+
+        node.dir = volume;
+        node.start();
+        node.wait_ready();
+        assert_eq!(node.must_get("precious"), b"data");
+    }
+}
+
+#[test]
+fn waiting_member_notices_its_volume() {
+    let mut cluster = Cluster::new(3);
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_logged("waiting to start", 1);
+    fs::rename(&node.dir, node.dir.with_file_name("underlying")).unwrap();
+    fs::create_dir(&node.dir).unwrap();
+    must_stop(node, "is no longer the directory");
+    assert_eq!(checksums(&node.dir), BTreeMap::new());
+}
+
+#[test]
+fn moved_directory_stops_the_member() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    fs::rename(&node.dir, node.dir.with_file_name("moved")).unwrap();
+    must_stop(node, "is no longer the directory");
+    assert!(!node.dir.exists());
+}
+
+#[test]
+fn files_of_another_member_stop_the_member() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    let other = unmounted_volume(node);
+    node.start();
+    node.wait_ready();
+    fs::copy(other.join("identity"), node.dir.join("identity")).unwrap();
+    run(&["verify", "--timeout=1s", "--endpoints", &node.endpoint()]);
+    must_stop(node, "belongs to another data directory");
+    assert_eq!(fs::read(node.dir.join("identity")).unwrap(), fs::read(other.join("identity")).unwrap());
+}
+
+/// The memory has the only copy, so the member must not stop.
+#[test]
+fn deleted_directory_is_written_again_from_memory() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    node.must_put("precious", "data");
+    // The log may still be creating its spare segment.
+    wait_for("the deletion", || fs::remove_dir_all(&node.dir).ok());
+    wait_for("the repair", || (run(&["verify", "--endpoints", &node.endpoint()]).0 == Some(0)).then_some(()));
+    node.kill();
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("precious"), b"data");
+}
