@@ -36,6 +36,9 @@ pub struct NodeStatus {
     /// The open findings of all members, and those resolved within the last day.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub findings: Vec<Finding>,
+    /// Why this member's last attempt to verify its files could not read them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub verify_error: Option<String>,
     /// The directories with files that this member has set aside, until an operator deletes them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<String>,

@@ -53,6 +53,9 @@ impl Request for ShowStatus {
                     if status["leader"] == 0 {
                         problems.push(format!("{endpoint} has no leader"));
                     }
+                    if let Some(error) = status["verify_error"].as_str() {
+                        problems.push(format!("member {} cannot verify its files: {error}", status["id"]));
+                    }
                     statuses.push(status);
                 }
                 Err(error) => {

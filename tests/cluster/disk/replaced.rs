@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::harness::{Cluster, Node, run, wait_for};
+use crate::harness::{Cluster, Node, run, wait_for, wait_for_or};
 
 /// Returns the checksum of each file in a directory tree.
 fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
@@ -106,17 +106,44 @@ fn files_of_another_member_stop_the_member() {
     assert_eq!(fs::read(node.dir.join("identity")).unwrap(), fs::read(other.join("identity")).unwrap());
 }
 
+#[test]
+fn waiting_member_keeps_a_log_that_appears() {
+    let mut earlier = Cluster::start(1);
+    let log = unmounted_volume(&mut earlier.nodes[0]).join("wal");
+    let before = checksums(&log);
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_logged("waiting to start", 1);
+    mount(&log, &cluster.nodes[0].dir.join("wal"));
+    cluster.nodes[1].start();
+    must_stop(&mut cluster.nodes[0], "belongs to another data directory");
+    assert_eq!(checksums(&log), before);
+}
+
 /// The memory has the only copy, so the member must not stop.
 #[test]
 fn deleted_directory_is_written_again_from_memory() {
-    let mut cluster = Cluster::start(1);
-    let node = &mut cluster.nodes[0];
-    node.must_put("precious", "data");
-    // The log may still be creating its spare segment.
-    wait_for("the deletion", || fs::remove_dir_all(&node.dir).ok());
-    wait_for("the repair", || (run(&["verify", "--endpoints", &node.endpoint()]).0 == Some(0)).then_some(()));
-    node.kill();
-    node.start();
-    node.wait_ready();
-    assert_eq!(node.must_get("precious"), b"data");
+    for (deleted, is_created_again) in [("", false), ("data", false), ("data", true), ("data/wal", true)] {
+        let mut cluster = Cluster::new(1);
+        let node = &mut cluster.nodes[0];
+        let parent = node.dir.with_file_name("parent");
+        node.dir = parent.join("data");
+        node.start();
+        node.wait_ready();
+        node.must_put("precious", "data");
+        // The log may still be creating its spare segment.
+        wait_for("the deletion", || fs::remove_dir_all(parent.join(deleted)).ok());
+        if is_created_again {
+            fs::create_dir(parent.join(deleted)).unwrap();
+        }
+        let is_repaired = || run(&["verify", "--endpoints", &node.endpoint()]).0 == Some(0);
+        wait_for_or(|| format!("the repair of {deleted:?}\n{}", node.log()), || is_repaired().then_some(()));
+        let (_, _, second) = run(&["--port", "0", "--data-dir", node.dir.to_str().unwrap()]);
+        assert!(second.contains("is in use by another process"), "{second}");
+
+        node.kill();
+        node.start();
+        node.wait_ready();
+        assert_eq!(node.must_get("precious"), b"data");
+    }
 }

@@ -263,6 +263,7 @@ fn status(commit: u64) -> NodeStatus {
             followers: Vec::new(),
         },
         findings: Vec::new(),
+        verify_error: None,
         set_aside: Vec::new(),
         members: vec![MemberStatus {
             stays_learner: false,

@@ -55,6 +55,7 @@ impl<A: Send + 'static> Node<A> {
                 unapplied_bytes: self.commits.backlog_bytes(),
             },
             findings: self.integrity.findings.open_after(oldest_finding),
+            verify_error: self.integrity.verifier.error.clone(),
             set_aside: self.integrity.checks.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
         }
     }

@@ -120,6 +120,7 @@ impl DataDir {
     /// Returns the durable identity of a directory without a log. It keeps the first cluster that
     /// the member has `seen`, so that a restart does not forget that one exists.
     pub fn provisional_identity(&self, seen: Option<ClusterId>) -> Result<Identity, wal::Error> {
+        self.check_no_log()?;
         match Identity::load(self.disk.as_ref(), &self.path)? {
             Some(identity) if identity.cluster_id.is_some() || seen.is_none() => {
                 // The start that wrote it may have failed before its name was durable.
@@ -128,6 +129,13 @@ impl DataDir {
             }
             _ => Identity::create(self.disk.as_ref(), &self.path, 0, 0, seen),
         }
+    }
+
+    /// Fails if a log has appeared in a directory that had none at the start. A member may wait long
+    /// for its cluster, and would then overwrite that log with a new one.
+    fn check_no_log(&self) -> Result<(), wal::Error> {
+        let log = self.log().dir;
+        if Wal::exists(self.disk.as_ref(), &log)? { Err(wal::Error::ForeignFiles { path: log }) } else { Ok(()) }
     }
 
     /// Deletes a log that has no vote and no entry. The directory keeps its ID.
@@ -386,6 +394,7 @@ impl DataDir {
         initial_members: &[Member],
         now_micros: u64,
     ) -> Result<Opened<S>, StartError> {
+        self.check_no_log()?;
         let disk = self.disk.clone();
         let identity = Identity::create(disk.as_ref(), &self.path, bootstrap_hash, id, cluster_id)?;
         let (wal, recovered) =

@@ -11,6 +11,14 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 
+/// The errors for a bad sector, and for a file system that has found itself corrupt.
+const MEDIUM_ERRORS: &[Errno] = &[
+    Errno::IO,
+    Errno::BADMSG,
+    #[cfg(target_os = "linux")]
+    Errno::UCLEAN,
+];
+
 /// Directories and file names. A file name is durable only after [`Disk::sync_dir`] of its
 /// directory.
 pub trait Disk: Send + Sync {
@@ -98,7 +106,7 @@ impl DiskError {
     /// as a lack of file descriptors, say nothing about its content.
     pub(crate) fn has_lost_data(&self) -> bool {
         matches!(self.source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
-            || Errno::from_io_error(&self.source) == Some(Errno::IO)
+            || Errno::from_io_error(&self.source).is_some_and(|errno| MEDIUM_ERRORS.contains(&errno))
     }
 }
 

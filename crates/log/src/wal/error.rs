@@ -32,11 +32,11 @@ pub enum Error {
     )]
     DirectoryReplaced { dir: PathBuf },
     #[error(
-        "{} belongs to another data directory: files were copied here while the member ran. Stop a member before you \
-         replace its files, and copy them again, because it may have written to them",
-        identity.display()
+        "{} belongs to another data directory: files were copied or mounted here while the member ran. Stop a member \
+         before you replace its files. If you have copied them, do so again, because it may have written to them",
+        path.display()
     )]
-    ForeignFiles { identity: PathBuf },
+    ForeignFiles { path: PathBuf },
     #[error("{} is corrupt at byte {offset}: {why}; {REPLACE_OR_RESTORE}", file.display())]
     Corrupt { file: PathBuf, offset: u64, why: String },
     #[error("{} has format {version}, which this version does not read; use the version that wrote it", file.display())]

@@ -131,7 +131,7 @@ impl Identity {
             if let Ok(Some(found)) = Identity::load(disk, &dir)
                 && found.directory_id != self.directory_id
             {
-                return Err(Error::ForeignFiles { identity: dir.join(IDENTITY) });
+                return Err(Error::ForeignFiles { path: dir.join(IDENTITY) });
             }
         }
         Ok(())

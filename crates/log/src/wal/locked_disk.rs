@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -37,7 +37,8 @@ pub enum Durability {
 /// Each thread that changes the directory has a reference to its disk. So the directory stays locked
 /// until the last of them has ended, even if the member has stopped without a thread that hangs.
 pub struct LockedDisk {
-    _lock: Lock,
+    /// It changes only if the data directory was deleted and is created again.
+    lock: Mutex<Lock>,
     durability: Durability,
     data_dir: PathBuf,
     /// The working directory at the start, if `data_dir` is relative.
@@ -52,7 +53,7 @@ impl LockedDisk {
         let base = if data_dir.is_relative() { std::env::current_dir() } else { Ok(PathBuf::new()) };
         let base = base.map_err(failed("resolve", data_dir))?;
         let held = Mutex::new(BTreeMap::from([(data_dir.to_owned(), lock.dir.clone())]));
-        Ok(LockedDisk { _lock: lock, durability, data_dir: data_dir.to_owned(), base, held })
+        Ok(LockedDisk { lock: Mutex::new(lock), durability, data_dir: data_dir.to_owned(), base, held })
     }
 
     /// Returns a directory that is held, or else opens it.
@@ -60,16 +61,25 @@ impl LockedDisk {
         if let Some(dir) = self.held.lock().get(path) {
             return Ok(dir.clone());
         }
-        let dir = if path != self.data_dir && path.starts_with(&self.data_dir) {
-            let (parent, name) = self.locate(path)?;
-            Arc::new(open_at(&parent, name, OFlags::RDONLY | OFlags::DIRECTORY)?)
-        } else {
-            Arc::new(File::open(self.base.join(path))?)
-        };
-        if ["", LOG_DIR, SNAPSHOT_DIR].iter().any(|name| path == self.data_dir.join(name)) {
+        if !path.starts_with(&self.data_dir) {
+            return Ok(Arc::new(File::open(self.base.join(path))?));
+        }
+        let dir = self.open_dir(path)?;
+        if self.is_volume(path) {
             return Ok(self.held.lock().entry(path.to_owned()).or_insert(dir).clone());
         }
         Ok(dir)
+    }
+
+    /// Opens the directory that is at this path within the data directory now.
+    fn open_dir(&self, path: &Path) -> io::Result<Arc<File>> {
+        let (parent, name) = self.locate(path)?;
+        Ok(Arc::new(open_at(&parent, name, OFlags::RDONLY | OFlags::DIRECTORY)?))
+    }
+
+    /// Whether a directory may be a volume of its own, and must therefore be held.
+    fn is_volume(&self, path: &Path) -> bool {
+        ["", LOG_DIR, SNAPSHOT_DIR].iter().any(|name| path == self.data_dir.join(name))
     }
 
     /// Returns the directory that contains `path`, and the name in it.
@@ -84,34 +94,46 @@ impl LockedDisk {
     /// repair can write the state from memory.
     fn make_dir(&self, path: &Path) -> io::Result<()> {
         let held = self.held.lock().get(path).cloned();
-        if let Some(dir) = held {
-            if self.whereabouts(path, &dir)? != Whereabouts::Deleted {
-                return Ok(());
+        if let Some(dir) = held
+            && self.whereabouts(path, &dir)? != Whereabouts::Deleted
+        {
+            return Ok(());
+        }
+        let dir = if path == self.data_dir {
+            let lock = Lock::take(&self.base.join(path)).map_err(io::Error::other)?;
+            let dir = lock.dir.clone();
+            *self.lock.lock() = lock;
+            dir
+        } else {
+            let parent = path.parent().filter(|parent| parent.starts_with(&self.data_dir));
+            self.make_dir(parent.ok_or(ErrorKind::InvalidInput)?)?;
+            let (parent, name) = self.locate(path)?;
+            match mkdirat(parent, name, Mode::RWXU) {
+                Ok(()) | Err(rustix::io::Errno::EXIST) => self.open_dir(path)?,
+                Err(errno) => return Err(errno.into()),
             }
-            self.held.lock().remove(path);
+        };
+        if self.is_volume(path) {
+            self.held.lock().insert(path.to_owned(), dir);
         }
-        if let Some(parent) = path.parent().filter(|_| path != self.data_dir && path.starts_with(&self.data_dir)) {
-            self.make_dir(parent)?;
-        }
-        let (parent, name) = self.locate(path)?;
-        match mkdirat(parent, name, Mode::RWXU) {
-            Ok(()) | Err(rustix::io::Errno::EXIST) => self.dir(path).map(drop),
-            Err(errno) => Err(errno.into()),
-        }
+        Ok(())
     }
 
     /// Finds out whether `path` still leads to the open directory `dir`.
     fn whereabouts(&self, path: &Path, dir: &File) -> io::Result<Whereabouts> {
         let own = dir.metadata()?;
-        match fs::metadata(self.base.join(path)) {
-            Ok(found) if (found.dev(), found.ino()) == (own.dev(), own.ino()) => Ok(Whereabouts::AtItsPath),
-            Ok(_) => Ok(Whereabouts::Elsewhere),
-            // Only an empty directory can be deleted, and nothing can be created in it afterwards.
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                Ok(if names(dir)?.is_empty() { Whereabouts::Deleted } else { Whereabouts::Elsewhere })
+        let found = if_found(File::open(self.base.join(path)))?;
+        if let Some(found) = &found {
+            let other = found.metadata()?;
+            if (other.dev(), other.ino()) == (own.dev(), own.ino()) {
+                return Ok(Whereabouts::AtItsPath);
             }
-            Err(error) => Err(error),
+            if !names(found)?.is_empty() {
+                return Ok(Whereabouts::Elsewhere);
+            }
         }
+        // Only an empty directory can be deleted, and nothing can be created in it afterwards.
+        Ok(if names(dir)?.is_empty() { Whereabouts::Deleted } else { Whereabouts::Elsewhere })
     }
 
     fn open_file(&self, path: &Path, flags: OFlags) -> io::Result<Box<dyn DiskFile>> {
@@ -130,7 +152,7 @@ enum Whereabouts {
     AtItsPath,
     /// It was moved, or its path leads to another directory.
     Elsewhere,
-    /// It is gone, and nothing has taken its path.
+    /// It has no files, and neither has its path. A new directory can take its place.
     Deleted,
 }
 

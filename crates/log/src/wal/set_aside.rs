@@ -46,8 +46,13 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
         Err(error) if error.has_lost_data() => return Ok(None),
         opened => opened?,
     };
+    let mut content_bytes = 0;
+    read_content(original.as_ref(), |_, block| {
+        content_bytes += block.len() as u64;
+        Ok(())
+    })?;
     // The repair needs as much space again, and the log must not run out of it.
-    if disk.free_bytes(data_dir)? / 2 < original.size()? {
+    if disk.free_bytes(data_dir)? / 2 < content_bytes {
         return Err(failed("copy", path)(io::ErrorKind::StorageFull.into()));
     }
     let dir = data_dir.join(CORRUPT);
@@ -55,7 +60,9 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
     disk.create_dir(&dir)?;
     disk.sync_dir(data_dir)?;
     disk.remove_if_exists(&unfinished)?;
-    let checksum = copy_sparse(original.as_ref(), disk.create(&unfinished)?.as_mut())?;
+    let mut file = disk.create(&unfinished)?;
+    let checksum = read_content(original.as_ref(), |offset, block| file.write_at(offset, block))?;
+    file.sync_data()?;
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let copy = dir.join(format!("{name}.{checksum:08x}"));
     disk.rename(&unfinished, &copy)?;
@@ -63,8 +70,12 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
     Ok(Some(copy))
 }
 
-/// Copies a file with holes for its zeros and its unreadable blocks. Returns the copy's checksum.
-fn copy_sparse(from: &dyn DiskFile, to: &mut dyn DiskFile) -> Result<u32, DiskError> {
+/// Passes each block of a file to `take`, with its offset, unless it is all zeros or unreadable. Returns
+/// the checksum of the file, in which those count as zeros.
+fn read_content(
+    from: &dyn DiskFile,
+    mut take: impl FnMut(u64, &[u8]) -> Result<(), DiskError>,
+) -> Result<u32, DiskError> {
     let size_bytes = from.size()?;
     let mut buffer = [0; BLOCK_BYTES];
     let mut checksum = 0;
@@ -74,14 +85,13 @@ fn copy_sparse(from: &dyn DiskFile, to: &mut dyn DiskFile) -> Result<u32, DiskEr
             Err(error) if error.has_lost_data() => block.fill(0),
             read => read?,
         }
-        // The last block gives the copy its size.
+        // The last block gives a copy its size.
         let is_last = offset + block.len() as u64 == size_bytes;
         if is_last || *block != [0; BLOCK_BYTES] {
-            to.write_at(offset, block)?;
+            take(offset, block)?;
         }
         checksum = crc32c::crc32c_append(checksum, block);
     }
-    to.sync_data()?;
     Ok(checksum)
 }
 

@@ -40,6 +40,8 @@ pub struct Verifier {
     pub may_repair: bool,
     /// Consecutive attempts that could not read the files. They do not count as verifications.
     inconclusive: u32,
+    /// Why the last attempt could not read the files.
+    pub error: Option<String>,
 }
 
 /// The results for the memory and for the files.
@@ -62,6 +64,7 @@ impl Verifier {
             file_failures: 0,
             may_repair: false,
             inconclusive: 0,
+            error: None,
         }
     }
 
@@ -144,10 +147,12 @@ impl Verifier {
                 warn!(%error, "cannot verify the files; retrying, and changing nothing");
                 self.retry(self.inconclusive, now);
                 self.inconclusive += 1;
+                self.error = Some(error.to_string());
                 return false;
             }
         }
         self.inconclusive = 0;
+        self.error = None;
         self.completed += 1;
         true
     }

@@ -117,6 +117,16 @@ fn bad_file_without_room_for_a_copy_is_kept() {
 }
 
 #[test]
+fn copy_needs_no_room_for_zeros() {
+    let (disk, path) = (MemoryDisk::new(), Path::new("/data/mostly-zeros"));
+    disk.set_content(path, [vec![7; 100], vec![0; 1 << 20]].concat());
+    // This disk has no holes, so the copy itself takes the full size.
+    disk.set_capacity(Some(disk.used_bytes() + (3 << 19)));
+    let copy = crate::wal::set_aside::keep_copy(&disk, "/data".as_ref(), path).unwrap().unwrap();
+    assert!(disk.content(&copy) == disk.content(path));
+}
+
+#[test]
 fn scrubber_leaves_a_foreign_identity_alone() {
     for dir in [Path::new("/data"), &options().dir] {
         let Running { disk, scrubber, .. } = running();
