@@ -58,9 +58,10 @@ fn late_volume_stops_the_member_and_stays_intact() {
         node.wait_ready();
         mount(&volume.join(part), &mount_point);
         // Until it stops, the member takes snapshots, purges them, and verifies its files.
-        while node.put("late", "write").is_ok_and(|response| response.status == 204) {
+        wait_for("the end of the writes", || {
             run(&["verify", "--timeout=1s", "--endpoints", &node.endpoint()]);
-        }
+            (!node.put("late", "write").is_ok_and(|response| response.status == 204)).then_some(())
+        });
         must_stop(node, "is no longer the directory that this member has opened");
         assert_eq!(checksums(&volume), before, "{part}");
         assert!(!node.log().contains("integrity check"), "{}", node.log());
