@@ -1,12 +1,18 @@
 //! Requests from one node to another, besides raft messages and forwarded writes.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use super::integrity::IntegrityReport;
 use super::logged_change::LoggedChange;
+use crate::transport::Peers;
 
-/// A request for [`Peers::call`](crate::transport::Peers::call). It and its response are JSON.
+/// A request for [`Peers::call`]. It and its response are JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Call {
@@ -18,9 +24,33 @@ pub enum Call {
     Position,
     /// Exchanges integrity reports with any member.
     Integrity(IntegrityReport),
+    /// Asks any member which of these members respond to it now.
+    Reach(Vec<u64>),
 }
 
 /// Encodes a call or a response.
 pub fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).expect("calls and their responses are serializable").into()
+}
+
+/// Calls these members in parallel, and returns the valid responses that arrive within `limit`.
+pub fn call_all<T: DeserializeOwned>(
+    peers: &dyn Peers,
+    members: &[u64],
+    call: &Call,
+    limit: Duration,
+) -> impl Future<Output = BTreeMap<u64, T>> + use<T> {
+    let start = |id: &u64| (*id, tokio::spawn(timeout(limit, peers.call(*id, to_json(call)))));
+    let requests = Vec::from_iter(members.iter().map(start));
+    async move {
+        let mut responses = BTreeMap::new();
+        for (id, request) in requests {
+            if let Ok(Ok(Ok(body))) = request.await
+                && let Ok(response) = serde_json::from_slice(&body)
+            {
+                responses.insert(id, response);
+            }
+        }
+        responses
+    }
 }

@@ -416,6 +416,11 @@ impl Core {
         next.is_some()
     }
 
+    /// Whether this leader has begun a leadership transfer, and has not given up on it.
+    pub fn is_transferring(&self) -> bool {
+        self.raw.raft.lead_transferee.is_some()
+    }
+
     /// Returns a member's replication progress, if this node is the leader.
     pub fn progress(&self, id: u64) -> Option<Progress> {
         let progress = self.raw.raft.prs().get(id).filter(|_| self.is_leader())?;

@@ -12,7 +12,7 @@ use super::call::{Call, to_json};
 use super::durable_log::OnDurable;
 use super::members::DirectoryCheck;
 use super::snapshotter::Received;
-use super::{Node, Stopped};
+use super::{Node, Stopped, reach_check};
 use crate::channel::{self, COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use crate::clock::Timestamp;
 use crate::cluster::{LogSummary, Process};
@@ -301,6 +301,7 @@ impl<A: Send + 'static> Node<A> {
                 }
                 channel::respond(reply, to_json(&self.integrity.report(self.header(), &self.core, self.now)));
             }
+            Ok(Call::Reach(voters)) => reach_check::respond(&*self.peers, &self.members, &voters, reply),
             Err(error) => debug!(%error, "ignoring a call that this version does not know"),
         }
     }

@@ -12,6 +12,7 @@
 //! | `election`, `failure_detector` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
+//! | `reach_check` | whether a preferred member is able to lead |
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `messages`, `call` | requests and messages from peers |
 //! | `memory_log` | the recent entries, for raft |
@@ -53,6 +54,7 @@ mod messages;
 mod notice;
 mod pending;
 mod proposals;
+mod reach_check;
 mod reads;
 mod replay;
 mod report;
@@ -439,7 +441,8 @@ impl<A: Send + 'static> Node<A> {
         self.snapshotter.snapshot_stuck_members(&mut self.core, &self.election, self.commits.published(), now);
         let (header, up) = (self.header(), self.election.live_voters(&self.core, now));
         self.election.succession.health.insert(self.settings.id, header.health);
-        self.election.succession.tick(&mut self.core, &up, self.settings.election_ticks as u64, now);
+        let ask = |question: &_| reach_check::ask(&*self.peers, question);
+        self.election.succession.tick(&mut self.core, &up, &ask, self.settings.election_ticks as u64, now);
         let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
         self.proposals.expire(now, why);
         self.metrics.raft_voters.set(self.core.conf_state().voters.len() as i64);

@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::timeout;
 
 use super::Node;
-use super::call::{Call, to_json};
+use super::call::{Call, call_all, to_json};
 use super::timer::ticks;
 use crate::channel;
 use crate::cluster::{ClusterId, LogPosition};
@@ -97,18 +96,10 @@ impl<A: Send + 'static> Node<A> {
     /// Asks all connected members for their positions.
     pub(super) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
         let mut positions = Positions::from([(self.settings.id, self.position())]);
-        let requests = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| {
-            let asked = self.peers.call(peer.id, to_json(&Call::Position));
-            (peer.id, tokio::spawn(timeout(POSITION_TIMEOUT, asked)))
-        }));
+        let connected = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| peer.id));
+        let responses = call_all::<Position>(&*self.peers, &connected, &Call::Position, POSITION_TIMEOUT);
         tokio::spawn(async move {
-            for (id, request) in requests {
-                if let Ok(Ok(Ok(response))) = request.await
-                    && let Ok(position) = serde_json::from_slice(&response)
-                {
-                    positions.insert(id, position);
-                }
-            }
+            positions.extend(responses.await);
             channel::respond(reply, positions);
         });
     }

@@ -8,13 +8,17 @@
 //! probation. For example, member 1 has the highest priority, and a disk that stalls under load. It
 //! gives up leadership, recovers, and gets it back after one minute, then after two, and so on up
 //! to an hour.
+//!
+//! A transfer for priority is optional, so it must do no harm. It goes only to a member that reaches
+//! every voter that the leader reaches. A transfer for health waits for no such check.
 
 use std::collections::BTreeMap;
 
 use raftkv_net::rare_paths::mark_reached;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::core::Core;
+use super::reach_check::{Ask, Question, ReachCheck};
 use crate::transport::Health;
 
 /// A disk is slow if its median append takes this many times as long as the slowest appends of a
@@ -65,7 +69,12 @@ pub struct Succession {
     pub health: BTreeMap<u64, Health>,
     /// The commit index at the start of the previous election timeout, and of the current one.
     recent_commits: [u64; 2],
-    outranked_since: Option<u64>,
+    /// For how long a healthier member could have taken over, and one with a higher priority.
+    has_healthier: Streak,
+    has_preferred: Streak,
+    reach_check: ReachCheck,
+    /// The last logged reason for which this leader has passed over each preferred member.
+    passed_over: BTreeMap<u64, String>,
     backoff: Delay,
     urgent_backoff: Delay,
     probation: Delay,
@@ -73,39 +82,95 @@ pub struct Succession {
 
 impl Succession {
     /// Starts a leadership transfer if one is due. `timeout` is the election timeout.
-    pub fn tick(&mut self, core: &mut Core, up: &[u64], timeout: u64, now: u64) {
+    pub fn tick(&mut self, core: &mut Core, up: &[u64], ask: Ask<'_>, timeout: u64, now: u64) {
         if now.is_multiple_of(timeout) {
             self.recent_commits = [self.recent_commits[1], core.status().commit];
         }
         if !core.is_leader() {
-            self.outranked_since = None;
+            self.has_healthier = Streak::default();
+            self.has_preferred = Streak::default();
             self.urgent_backoff = Delay::default();
+            self.reach_check.cancel();
+            self.passed_over.clear();
             return;
         }
+        self.transfer_for_health(core, up, timeout, now);
+        self.transfer_for_priority(core, up, ask, timeout, now);
+    }
+
+    fn transfer_for_health(&mut self, core: &mut Core, up: &[u64], timeout: u64, now: u64) {
         let own = self.rank(core.status().id, core, up);
-        let is_urgent = own.condition < Condition::SlowDisk;
-        let is_better = |id: &u64| {
-            let rank = self.rank(*id, core, up);
+        let is_healthier = |id: &u64| {
+            let condition = self.rank(*id, core, up).condition;
             let is_electable = self.is_electable(*id, core, up);
             match own.condition {
-                Condition::HungDisk | Condition::FullDisk => rank.condition > Condition::FullDisk,
-                Condition::Corrupt => rank.condition > Condition::Corrupt && is_electable,
-                _ => rank > own && is_electable && !self.health_of(*id).is_on_probation,
+                Condition::HungDisk | Condition::FullDisk => condition > Condition::FullDisk,
+                Condition::Corrupt => condition > Condition::Corrupt && is_electable,
+                _ => condition > own.condition && is_electable && !self.health_of(*id).is_on_probation,
             }
         };
-        let better: Vec<u64> = up.iter().copied().filter(is_better).collect();
-        if better.is_empty() {
-            self.outranked_since = None;
-            return;
-        }
-        let is_stable = now - *self.outranked_since.get_or_insert(now) >= STABLE_TIMEOUTS * timeout;
+        let healthier: Vec<u64> = up.iter().copied().filter(is_healthier).collect();
+        let Some(outranked_ticks) = self.has_healthier.update(!healthier.is_empty(), now) else { return };
+        let is_stable = outranked_ticks >= STABLE_TIMEOUTS * timeout;
+        let is_urgent = own.condition < Condition::SlowDisk;
         let is_due = match is_urgent {
             true => self.urgent_backoff.begin(BACKOFF_MIN * timeout, URGENT_BACKOFF_MAX * timeout, now),
             false => is_stable && self.backoff.begin(BACKOFF_MIN * timeout, BACKOFF_MAX * timeout, now),
         };
-        if !is_due {
-            return;
+        if is_due {
+            self.give_way(&healthier, core, up, timeout, now);
         }
+    }
+
+    fn transfer_for_priority(&mut self, core: &mut Core, up: &[u64], ask: Ask<'_>, timeout: u64, now: u64) {
+        let preferred = self.preferred(core, up);
+        let outranked_ticks = self.has_preferred.update(!preferred.is_empty(), now);
+        let is_stable = outranked_ticks.is_some_and(|ticks| ticks >= STABLE_TIMEOUTS * timeout);
+        if !is_stable || now < self.backoff.until || core.is_transferring() {
+            return self.reach_check.cancel();
+        }
+        let question = Question { candidates: preferred.clone(), voters: up.to_vec() };
+        let Some(reached) = self.reach_check.poll(question, ask) else { return };
+        let mut able = Vec::new();
+        for id in preferred {
+            match reached.get(&id).map(|reached| up.iter().find(|voter| !reached.contains(voter))) {
+                Some(None) => able.push(id),
+                Some(Some(voter)) => self.pass_over(id, format!("it does not reach member {voter}")),
+                None => self.pass_over(id, "it does not report which voters it reaches; check its version".to_owned()),
+            }
+        }
+        if able.is_empty() {
+            // The next check follows after another wait.
+            self.has_preferred = Streak::default();
+        } else if self.backoff.begin(BACKOFF_MIN * timeout, BACKOFF_MAX * timeout, now) {
+            self.give_way(&able, core, up, timeout, now);
+        }
+    }
+
+    /// Returns the voters that have a higher priority than this leader, and are at least as healthy.
+    fn preferred(&self, core: &Core, up: &[u64]) -> Vec<u64> {
+        let own = self.rank(core.status().id, core, up);
+        if own.condition < Condition::SlowDisk {
+            return Vec::new();
+        }
+        let is_preferred = |id: &u64| {
+            let rank = self.rank(*id, core, up);
+            let outranks = rank.priority > own.priority && rank.condition >= own.condition;
+            outranks && self.is_electable(*id, core, up) && !self.health_of(*id).is_on_probation
+        };
+        up.iter().copied().filter(is_preferred).collect()
+    }
+
+    /// Logs why a preferred member does not get the leadership, unless the reason is unchanged.
+    fn pass_over(&mut self, member: u64, reason: String) {
+        if self.passed_over.get(&member) != Some(&reason) {
+            info!("not transferring leadership to member {member} despite its higher priority: {reason}");
+            self.passed_over.insert(member, reason);
+        }
+    }
+
+    fn give_way(&mut self, better: &[u64], core: &mut Core, up: &[u64], timeout: u64, now: u64) {
+        let own = self.rank(core.status().id, core, up);
         mark_reached("node: an outranked leader transfers leadership");
         warn!(condition = ?own.condition, own.priority, ?better, "transferring leadership to a better member");
         if own.condition != Condition::Healthy {
@@ -170,6 +235,20 @@ impl Succession {
     }
 }
 
+/// Measures for how long a condition has held without interruption.
+#[derive(Default)]
+struct Streak {
+    since: Option<u64>,
+}
+
+impl Streak {
+    /// Returns the length of the streak in ticks, or `None` if the condition does not hold.
+    fn update(&mut self, holds: bool, now: u64) -> Option<u64> {
+        self.since = holds.then(|| self.since.unwrap_or(now));
+        self.since.map(|since| now - since)
+    }
+}
+
 /// A delay that doubles each time, until it has not been needed for its maximum length.
 #[derive(Default)]
 struct Delay {
@@ -192,7 +271,9 @@ mod tests {
     use std::ops::Range;
 
     use raft::eraftpb::MessageType;
+    use tokio::sync::oneshot;
 
+    use super::super::reach_check::Reached;
     use super::super::tests::{agree, healthy, new_core, settle};
     use super::*;
     use crate::transport::DiskLatency;
@@ -208,11 +289,25 @@ mod tests {
     }
 
     /// Returns the tick and the target of each transfer. No target takes over.
-    fn transfers((succession, core): &mut (Succession, Core), ticks: Range<u64>) -> Vec<(u64, u64)> {
+    fn transfers(cluster: &mut (Succession, Core), ticks: Range<u64>) -> Vec<(u64, u64)> {
+        transfers_with(cluster, ticks, &responding(&[(2, &ALL), (3, &ALL)]))
+    }
+
+    /// Returns candidates that report at once which voters they reach.
+    fn responding(reached: &[(u64, &[u64])]) -> impl Fn(&Question) -> oneshot::Receiver<Reached> + use<> {
+        let reached = Reached::from_iter(reached.iter().map(|(id, voters)| (*id, voters.to_vec())));
+        move |_| {
+            let (reply, result) = oneshot::channel();
+            reply.send(reached.clone()).unwrap();
+            result
+        }
+    }
+
+    fn transfers_with((succession, core): &mut (Succession, Core), ticks: Range<u64>, ask: Ask<'_>) -> Vec<(u64, u64)> {
         let mut transfers = Vec::new();
         for now in ticks {
             core.tick();
-            succession.tick(core, &ALL, 10, now);
+            succession.tick(core, &ALL, ask, 10, now);
             for message in core.handle_ready().messages {
                 match message.get_msg_type() {
                     MessageType::MsgTimeoutNow => transfers.push((now, message.to)),
@@ -279,6 +374,39 @@ mod tests {
         let health = [healthy(), preferred(healthy()), Health { priority: 3, ..healthy() }];
         assert_eq!(transfers(&mut cluster(health, &ALL), 0..60), [(50, 3)]);
         assert_eq!(transfers(&mut cluster(health, &[2]), 0..60), [(50, 2)]);
+    }
+
+    #[test]
+    fn preferred_member_must_reach_all_voters() {
+        let health = [healthy(), preferred(healthy()), Health { priority: 3, ..healthy() }];
+        for (reached, expected) in [
+            (&[(2, &ALL[..]), (3, &ALL)][..], Some((50, 3))),
+            (&[(2, &ALL), (3, &[1, 3])], Some((50, 2))),
+            (&[(2, &ALL)], Some((50, 2))),
+            (&[(2, &[1, 2]), (3, &[1, 3])], None),
+            (&[], None),
+        ] {
+            let transfers = transfers_with(&mut cluster(health, &ALL), 0..200, &responding(reached));
+            assert_eq!(transfers.first().copied(), expected, "{reached:?}");
+        }
+    }
+
+    #[test]
+    fn failed_reach_check_is_repeated_without_backoff() {
+        let mut cluster = cluster([healthy(), preferred(healthy()), healthy()], &ALL);
+        assert_eq!(transfers_with(&mut cluster, 0..1020, &responding(&[])), []);
+        assert_eq!(transfers(&mut cluster, 1020..1080), [(1070, 2)]);
+    }
+
+    #[test]
+    fn transfer_for_health_needs_no_reach_check() {
+        let good = disk(1, 1);
+        for (own, tick) in [(Health { is_full: true, ..good }, 100), (disk(200, 200), 150)] {
+            let mut cluster = cluster([good, preferred(good), good], &ALL);
+            assert_eq!(transfers_with(&mut cluster, 0..100, &responding(&[])), []);
+            cluster.0.health.insert(1, own);
+            assert_eq!(transfers_with(&mut cluster, 100..160, &responding(&[]))[0], (tick, 2));
+        }
     }
 
     #[test]

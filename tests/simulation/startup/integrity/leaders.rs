@@ -74,6 +74,23 @@ impl Scenario {
         self.expect(transferred.is_err(), "a transfer to a lower priority succeeds");
     }
 
+    /// The preferred member leads only after its link to another follower is repaired.
+    pub async fn break_link_of_preferred(&mut self) {
+        let leader = self.leader().await;
+        let followers = Vec::from_iter(self.hosts.iter().copied().filter(|host| *host != leader));
+        let (preferred, other) = (followers[0], followers[1]);
+        self.pause_clients(self.is_idle);
+        lock(&self.world).net.separate(preferred, &[other]);
+        lock(&self.world).host(preferred).settings.leader_priority = 2;
+        self.restart(&[preferred]);
+        for _ in 0..3 {
+            self.expect_stable_leader().await;
+        }
+        self.write(other, "served").await;
+        lock(&self.world).net.cut.clear();
+        self.wait_until_leading(preferred).await;
+    }
+
     /// Restarts a host with the highest priority, and waits until it leads.
     async fn prefer(&mut self, host: u64) {
         lock(&self.world).host(host).settings.leader_priority = 3;

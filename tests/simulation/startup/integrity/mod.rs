@@ -53,10 +53,11 @@ enum Fault {
     SlowBeforeTransfer,
     SlowWhileLeading,
     Priorities,
+    BrokenLink,
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 18] = [
+const FAULTS: [(Fault, u64); 19] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -75,6 +76,7 @@ const FAULTS: [(Fault, u64); 18] = [
     (Fault::SlowBeforeTransfer, 3),
     (Fault::SlowWhileLeading, 3),
     (Fault::Priorities, 2),
+    (Fault::BrokenLink, 3),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -143,6 +145,7 @@ impl Scenario {
             Fault::SlowBeforeTransfer => self.slow_down_before_transfer().await,
             Fault::SlowWhileLeading => self.slow_down_while_leading().await,
             Fault::Priorities => self.vary_priorities().await,
+            Fault::BrokenLink => self.break_link_of_preferred().await,
         }
         self.converge().await;
     }
