@@ -11,7 +11,7 @@ use super::{Group, Printer, Request, Result};
 pub enum Command {
     /// Transfer leadership, for example before maintenance, and print the new leader
     ///
-    /// The leader rejects a member with a lower --leader-priority than another healthy voter.
+    /// The transfer overrules --leader-priority until the next election, or until the member is unhealthy.
     Transfer {
         /// The next leader [default: the most up-to-date follower]
         id: Option<u64>,

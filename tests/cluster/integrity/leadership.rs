@@ -13,9 +13,12 @@ fn highest_priority_leads_whenever_it_runs() {
     preferred.start();
     wait_for("member 3 leads", || (first.status()?["leader"] == 3).then_some(()));
 
-    let (code, _, stderr) = run_at(first, &["leader", "transfer", "1"]);
-    assert_eq!(code, Some(3), "{stderr}");
-    assert!(stderr.contains("member 1 has a lower leader priority than member 3"), "{stderr}");
+    // The first transfer moves the leadership, and the last one names the current leader.
+    for (id, chosen) in [("1", &*first), ("3", &*preferred), ("3", &*preferred)] {
+        let (code, _, stderr) = run_at(second, &["leader", "transfer", id]);
+        assert_eq!(code, Some(0), "{stderr}");
+        chosen.wait_logged("an operator has chosen this member as the leader", 1);
+    }
 
     assert_eq!(preferred.stop(), Some(0));
     first.put_with_retries("leader", "a member with priority 0");

@@ -8,7 +8,7 @@ use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
-use raftkv_kv::{Change, ChangeFailure, Conflict, Revisioned, etcd_padding};
+use raftkv_kv::{Change, ChangeFailure, Revisioned, etcd_padding};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
@@ -116,7 +116,6 @@ impl Etcd {
         }
         let changed = self.membership().await?.reconfigure(Change::Lead(target)).await;
         changed.map_err(|rejection| match rejection.value {
-            failure @ ChangeFailure::Conflict(Conflict::LowerPriority { .. }) => error::change(failure),
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
             failure => error::change(failure),
         })?;

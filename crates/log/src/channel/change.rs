@@ -152,6 +152,7 @@ pub enum Conflict {
     ReplacementInProgress(u64),
     #[error("member {0} did not take over leadership; check that it is running and has free disk space")]
     DoesNotTakeOver(u64),
+    /// Only a leader of version 0.1 rejects a transfer for this reason.
     #[error(
         "member {member} has a lower leader priority than member {preferred}, which would take the leadership back; \
          change their priorities first"

@@ -186,7 +186,14 @@ impl Changes {
 
     /// Proposes waiting changes and promotions if this member leads, or forwards changes to the
     /// leader.
-    pub fn propose(&mut self, core: &mut Core, members: &Members, election: &Election, peers: &dyn Peers, now: u64) {
+    pub fn propose(
+        &mut self,
+        core: &mut Core,
+        members: &Members,
+        election: &mut Election,
+        peers: &dyn Peers,
+        now: u64,
+    ) {
         if core.is_leader() {
             for _ in 0..self.waiting.len() {
                 let Some(waiting) = self.waiting.pop_front() else { return };
@@ -203,7 +210,9 @@ impl Changes {
     }
 
     fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
-        let is_done = |waiting: &Waiting| leader != 0 && waiting.logged.change == Change::Lead(leader);
+        // A transfer to the current leader is forwarded too, because it overrules the priorities.
+        let is_done =
+            |waiting: &Waiting| leader != 0 && waiting.proposed && waiting.logged.change == Change::Lead(leader);
         while let Some(done) = self.waiting.iter().position(is_done).and_then(|index| self.waiting.remove(index)) {
             done.requester.confirm(leader);
         }
@@ -234,7 +243,7 @@ impl Changes {
         waiting: Waiting,
         core: &mut Core,
         members: &Members,
-        election: &Election,
+        election: &mut Election,
         now: u64,
     ) -> Option<Waiting> {
         let request = waiting.logged.request;
@@ -276,23 +285,24 @@ impl Changes {
         match decision {
             Err(failure) => waiting.reject(failure),
             Ok(Decision::AlreadyApplied(member)) => {
+                if waiting.logged.change == Change::Lead(member) {
+                    election.succession.note_chosen(core.status().term);
+                }
                 waiting.requester.confirm(member);
                 None
             }
-            Ok(Decision::LeadershipTransfer(to)) => {
+            Ok(Decision::LeadershipTransfer(Some(to))) => {
                 let up = election.live_voters(core, now);
-                if let Some(member) = to
-                    && let Some(preferred) = election.succession.preferred_to(member, core, &up)
-                {
-                    return waiting.reject(Conflict::LowerPriority { member, preferred }.into());
+                match election.succession.transfer_for_operator(core, &up, to) {
+                    true => waiting.acknowledge(),
+                    false => waiting.reject(Conflict::DoesNotTakeOver(to).into()),
                 }
-                let begins = election.succession.transfer_to_best(core, &up, |id| to.is_none_or(|to| to == id));
-                match to {
-                    Some(_) if begins => waiting.acknowledge(),
-                    Some(to) => waiting.reject(Conflict::DoesNotTakeOver(to).into()),
-                    // The next leader removes this one.
-                    None => Some(waiting),
-                }
+            }
+            // The next leader removes this one.
+            Ok(Decision::LeadershipTransfer(None)) => {
+                let up = election.live_voters(core, now);
+                election.succession.transfer_to_best(core, &up, |_| true);
+                Some(waiting)
             }
             Ok(Decision::Propose(change)) => {
                 if core.propose_change(change).is_err() {

@@ -32,7 +32,8 @@ impl<A: Send + 'static> Node<A> {
             return;
         }
         let header = self.header();
-        let add_header = |message: Message| {
+        let add_header = |mut message: Message| {
+            self.election.succession.mark_transfer(&mut message);
             // The log may have changed while a former leader's append waited for the disk.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
             let previous_log_hash = if is_append { self.core.log_hash(message.index) } else { None };
@@ -211,6 +212,7 @@ impl<A: Send + 'static> Node<A> {
             MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("disk slow"),
             MessageType::MsgTimeoutNow => {
                 self.election.note_transfer(message.term);
+                self.election.succession.on_transfer(&message);
                 self.core.step(message);
             }
             // The leader must not count on this member, and the responses would block on the disk.

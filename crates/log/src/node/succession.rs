@@ -11,9 +11,12 @@
 //!
 //! A transfer for priority is optional, so it must do no harm. It goes only to a member that reaches
 //! every voter that the leader reaches. A transfer for health waits for no such check.
+//!
+//! An operator's transfer overrules the priorities for one term, while that leader is healthy.
 
 use std::collections::BTreeMap;
 
+use raft::eraftpb::{Message, MessageType};
 use raftkv_net::rare_paths::mark_reached;
 use tracing::{info, warn};
 
@@ -42,6 +45,9 @@ const BACKOFF_MAX: u64 = 600;
 /// The length of the probation, in election timeouts.
 const PROBATION_MIN: u64 = 60;
 const PROBATION_MAX: u64 = 3600;
+
+/// The context of a `MsgTimeoutNow` that an operator has requested. Raft and version 0.1 ignore it.
+const OPERATOR_CONTEXT: &[u8] = b"operator";
 
 /// The worst thing about a member, from worse to better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -75,6 +81,10 @@ pub struct Succession {
     reach_check: ReachCheck,
     /// The last logged reason for which this leader has passed over each preferred member.
     passed_over: BTreeMap<u64, String>,
+    /// Whether an operator has requested the last transfer that this member began.
+    is_operator_transfer: bool,
+    /// The term for which an operator has chosen this member as the leader.
+    chosen_term: Option<u64>,
     backoff: Delay,
     urgent_backoff: Delay,
     probation: Delay,
@@ -93,6 +103,9 @@ impl Succession {
             self.reach_check.cancel();
             self.passed_over.clear();
             return;
+        }
+        if self.rank(core.status().id, core, up).condition != Condition::Healthy {
+            self.chosen_term = None;
         }
         self.transfer_for_health(core, up, timeout, now);
         self.transfer_for_priority(core, up, ask, timeout, now);
@@ -150,7 +163,7 @@ impl Succession {
     /// Returns the voters that have a higher priority than this leader, and are at least as healthy.
     fn preferred(&self, core: &Core, up: &[u64]) -> Vec<u64> {
         let own = self.rank(core.status().id, core, up);
-        if own.condition < Condition::SlowDisk {
+        if own.condition < Condition::SlowDisk || self.chosen_term == Some(core.status().term) {
             return Vec::new();
         }
         let is_preferred = |id: &u64| {
@@ -180,7 +193,7 @@ impl Succession {
     }
 
     /// Starts a leadership transfer to the best candidate. Returns false if there is none.
-    pub fn transfer_to_best(&self, core: &mut Core, up: &[u64], is_candidate: impl Fn(u64) -> bool) -> bool {
+    pub fn transfer_to_best(&mut self, core: &mut Core, up: &[u64], is_candidate: impl Fn(u64) -> bool) -> bool {
         let mut scores = BTreeMap::new();
         for &id in up.iter().filter(|id| **id != core.status().id && is_candidate(**id)) {
             let rank = self.rank(id, core, up);
@@ -188,14 +201,36 @@ impl Succession {
             scores.insert(id, (rank.condition.min(Condition::SlowDisk), self.has_caught_up(id, core), rank));
         }
         let Some(best) = scores.values().max() else { return false };
+        self.is_operator_transfer = false;
         core.transfer_leadership(|id| scores.get(&id) == Some(best))
     }
 
-    /// Returns a voter that would take the leadership from `member` because of its priority.
-    pub fn preferred_to(&self, member: u64, core: &Core, up: &[u64]) -> Option<u64> {
-        let rank = self.rank(member, core, up);
-        let outranks = |other: Rank| other > rank && other.priority > rank.priority;
-        up.iter().copied().find(|id| up.contains(&member) && outranks(self.rank(*id, core, up)))
+    /// Starts an operator's transfer. Returns false if `member` is not a voter that is up.
+    pub fn transfer_for_operator(&mut self, core: &mut Core, up: &[u64], member: u64) -> bool {
+        let begins = self.transfer_to_best(core, up, |id| id == member);
+        self.is_operator_transfer |= begins;
+        begins
+    }
+
+    /// Marks an outgoing message if it completes an operator's transfer.
+    pub fn mark_transfer(&self, message: &mut Message) {
+        if self.is_operator_transfer && message.get_msg_type() == MessageType::MsgTimeoutNow {
+            message.context = OPERATOR_CONTEXT.into();
+        }
+    }
+
+    /// Handles the leader's `MsgTimeoutNow`, which starts the election for the next term.
+    pub fn on_transfer(&mut self, message: &Message) {
+        if message.context == OPERATOR_CONTEXT {
+            self.note_chosen(message.term + 1);
+        }
+    }
+
+    /// Records that an operator has chosen this member as the leader of `term`.
+    pub fn note_chosen(&mut self, term: u64) {
+        if self.chosen_term.replace(term) != Some(term) {
+            info!(term, "an operator has chosen this member as the leader; priorities do not apply in this term");
+        }
     }
 
     pub fn is_on_probation(&self, now: u64) -> bool {
@@ -441,17 +476,38 @@ mod tests {
     }
 
     #[test]
-    fn only_a_live_higher_priority_blocks_a_transfer() {
-        let full = Health { is_full: true, ..healthy() };
-        for (target, other, up, expected) in [
-            (healthy(), preferred(healthy()), &ALL[..], Some(3)),
-            (healthy(), preferred(healthy()), &[1, 2], None),
-            (healthy(), preferred(healthy()), &[1, 3], None),
-            (healthy(), preferred(full), &ALL, None),
-            (full, healthy(), &ALL, None),
-        ] {
-            let (succession, core) = cluster([healthy(), target, other], &ALL);
-            assert_eq!(succession.preferred_to(2, &core, up), expected, "{target:?}, {other:?}, {up:?}");
+    fn only_an_operators_transfer_is_marked() {
+        let (mut succession, mut core) = cluster([healthy(), healthy(), preferred(healthy())], &ALL);
+        let mut chosen_term_at_target = |is_operator| {
+            match is_operator {
+                true => assert!(succession.transfer_for_operator(&mut core, &ALL, 2)),
+                false => assert!(succession.transfer_to_best(&mut core, &ALL, |_| true)),
+            }
+            let mut message = core.handle_ready().messages.pop().unwrap();
+            succession.mark_transfer(&mut message);
+            let mut target = Succession::default();
+            target.on_transfer(&message);
+            target.chosen_term.map(|term| term - message.term)
+        };
+        assert_eq!([true, false].map(&mut chosen_term_at_target), [Some(1), None]);
+    }
+
+    #[test]
+    fn operators_choice_holds_for_one_term() {
+        for (terms_ago, expected) in [(0, None), (1, Some((50, 2)))] {
+            let mut cluster = cluster([healthy(), preferred(healthy()), healthy()], &ALL);
+            cluster.0.note_chosen(cluster.1.status().term - terms_ago);
+            assert_eq!(transfers(&mut cluster, 0..1000).first().copied(), expected);
         }
+    }
+
+    #[test]
+    fn operators_choice_ends_with_bad_health() {
+        let good = disk(1, 1);
+        let mut cluster = cluster([disk(200, 200), preferred(good), good], &ALL);
+        cluster.0.note_chosen(cluster.1.status().term);
+        assert_eq!(transfers(&mut cluster, 0..1), []);
+        cluster.0.health.insert(1, good);
+        assert_eq!(transfers(&mut cluster, 1..60), [(50, 2)]);
     }
 }

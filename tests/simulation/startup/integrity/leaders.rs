@@ -6,6 +6,7 @@ use raftkv_log::Change;
 use tokio::time::sleep;
 
 use super::{OBSERVATION, SYNC_MILLIS, Scenario};
+use crate::faults::pick;
 use crate::world::{Millis, World, lock};
 
 /// A better member takes over within this time.
@@ -58,7 +59,8 @@ impl Scenario {
         self.expect(changes == 3, &format!("the leader has changed {changes} times instead of 3"));
     }
 
-    /// The member with the highest priority leads, also after its restart.
+    /// The member with the highest priority leads, also after its restart. An operator's transfer
+    /// overrules it until the next election.
     pub async fn vary_priorities(&mut self) {
         let (preferred, other) = (self.hosts[0], self.hosts[1]);
         for host in &self.hosts {
@@ -69,9 +71,11 @@ impl Scenario {
         self.prefer(preferred).await;
         self.prefer(preferred).await;
         self.expect_stable_leader().await;
-        let operator = lock(&self.world).process_mut(other).handle.clone();
-        let transferred = operator.reconfigure(Change::Lead(other)).await;
-        self.expect(transferred.is_err(), "a transfer to a lower priority succeeds");
+        self.transfer_as_operator(other).await;
+        self.expect_stable_leader().await;
+        self.expect(self.leader().await == other, "the operator's transfer does not hold");
+        self.restart(&[other]);
+        self.wait_until_leading(preferred).await;
     }
 
     /// The preferred member leads only after its link to another follower is repaired.
@@ -89,6 +93,15 @@ impl Scenario {
         self.write(other, "served").await;
         lock(&self.world).net.cut.clear();
         self.wait_until_leading(preferred).await;
+    }
+
+    /// Requests a transfer through a random member.
+    async fn transfer_as_operator(&mut self, host: u64) {
+        let through = pick(&mut self.rng, &self.hosts);
+        let handle = lock(&self.world).process_mut(through).handle.clone();
+        let member = lock(&self.world).process_mut(host).member;
+        let result = handle.reconfigure(Change::Lead(member)).await;
+        self.expect(result.is_ok(), &format!("the operator's transfer returns {result:?}"));
     }
 
     /// Restarts a host with the highest priority, and waits until it leads.

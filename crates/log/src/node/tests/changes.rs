@@ -262,6 +262,20 @@ async fn operator_chooses_the_next_leader() {
     assert_eq!(node.handle.leadership().leader, 3);
 }
 
+/// The leader must learn that an operator wants it to stay.
+#[tokio::test(start_paused = true)]
+async fn transfer_to_current_leader_is_forwarded() {
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let _leader = Leader::of(&node);
+    node.leadership(|leader| leader == 2).await;
+    let handle = node.handle.clone();
+    let transfer = tokio::spawn(async move { handle.reconfigure(Change::Lead(2)).await });
+    let forwarded = timeout(TICK, node.forwarded.recv()).await;
+    let Ok(Some(Forwarded::Change(_, reply))) = forwarded else { panic!("the leader gets no call") };
+    reply.send(Ok(Bytes::from_static(br#"{"Applied":2}"#))).unwrap();
+    assert_eq!(transfer.await.unwrap(), Ok(2));
+}
+
 #[tokio::test(start_paused = true)]
 async fn transfer_to_silent_member_is_rejected() {
     let node = TestNode::leader().await;
