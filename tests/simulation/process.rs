@@ -387,7 +387,10 @@ impl World {
             return;
         }
         if self.is_supervised {
-            return self.on_stop(id, &outcome.expect_err("no shutdown was requested"));
+            return match outcome {
+                Ok(()) => self.on_shutdown(id),
+                Err(stopped) => self.on_stop(id, &stopped),
+            };
         }
         let (removed, text) = match &outcome {
             Ok(()) => (false, "stopped".to_owned()),

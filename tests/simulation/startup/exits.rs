@@ -27,6 +27,12 @@ enum Cause {
 }
 
 impl World {
+    /// Starts a host again after a graceful shutdown.
+    pub fn on_shutdown(&mut self, host: u64) {
+        assert!(self.process_mut(host).stopping, "no shutdown of host {host} was requested");
+        self.restart(host);
+    }
+
     pub fn on_stop(&mut self, host: u64, stopped: &Stopped) {
         let (row, cause) = match stopped {
             Stopped::Wal(error) if is_injected(error) => ("Disk error", Cause::Any),

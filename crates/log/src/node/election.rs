@@ -52,7 +52,7 @@ impl Election {
             leadership: Leadership::default(),
             published,
             last_heard: BTreeMap::new(),
-            succession: Succession::default(),
+            succession: Succession::new(tick),
             detector: FailureDetector::new(timeout_ticks as u64, tick),
             fast_ticks: 0,
             reported_gone: Leadership::default(),

@@ -177,7 +177,7 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("diverged");
             return Ok(());
         }
-        self.election.succession.health.insert(from, packet.header.health);
+        self.election.succession.note_health(from, packet.header.health, self.now);
         self.on_message(packet.message, packet.header.time)
     }
 
@@ -213,6 +213,10 @@ impl<A: Send + 'static> Node<A> {
             MessageType::MsgTimeoutNow => {
                 self.election.note_transfer(message.term);
                 self.election.succession.on_transfer(&message);
+                self.core.step(message);
+            }
+            MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
+                self.election.succession.failures.note_transfer(message.term);
                 self.core.step(message);
             }
             // The leader must not count on this member, and the responses would block on the disk.

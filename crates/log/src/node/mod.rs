@@ -12,7 +12,7 @@
 //! | `election`, `failure_detector` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
-//! | `reach_check` | whether a preferred member is able to lead |
+//! | `reach_check`, `leader_failures` | whether a preferred member is able to lead |
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `messages`, `call` | requests and messages from peers |
 //! | `memory_log` | the recent entries, for raft |
@@ -45,6 +45,7 @@ mod group_commit;
 mod hung_disk;
 mod integrity;
 mod iteration;
+mod leader_failures;
 mod liveness_check;
 mod logged_change;
 mod logger;

@@ -5,23 +5,26 @@
 //!
 //! A leader that is corrupt, or whose disk is hung or full, acts at once. One that is only slow, or
 //! has a lower priority, acts after [`STABLE_TIMEOUTS`], and passes over members that are on
-//! probation. For example, member 1 has the highest priority, and a disk that stalls under load. It
-//! gives up leadership, recovers, and gets it back after one minute, then after two, and so on up
-//! to an hour.
+//! probation. For example, member 1 has a disk that stalls under load. It gives up leadership, and
+//! is on probation for one minute, then for two, and so on up to an hour.
 //!
 //! A transfer for priority is optional, so it must do no harm. It goes only to a member that reaches
-//! every voter that the leader reaches. A transfer for health waits for no such check.
+//! every voter that the leader reaches, and that has not failed as the leader in the last ten
+//! minutes. A transfer for health has neither condition.
 //!
 //! An operator's transfer overrules the priorities for one term, while that leader is healthy.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 use raftkv_net::rare_paths::mark_reached;
 use tracing::{info, warn};
 
 use super::core::Core;
+use super::leader_failures::LeaderFailures;
 use super::reach_check::{Ask, Question, ReachCheck};
+use crate::status::Role;
 use crate::transport::Health;
 
 /// A disk is slow if its median append takes this many times as long as the slowest appends of a
@@ -79,6 +82,7 @@ pub struct Succession {
     has_healthier: Streak,
     has_preferred: Streak,
     reach_check: ReachCheck,
+    pub failures: LeaderFailures,
     /// The last logged reason for which this leader has passed over each preferred member.
     passed_over: BTreeMap<u64, String>,
     /// Whether an operator has requested the last transfer that this member began.
@@ -91,10 +95,27 @@ pub struct Succession {
 }
 
 impl Succession {
+    pub fn new(tick: Duration) -> Self {
+        Succession { failures: LeaderFailures::new(tick), ..Succession::default() }
+    }
+
+    /// Records the health that a peer reports.
+    pub fn note_health(&mut self, member: u64, health: Health, now: u64) {
+        let before = self.health.insert(member, health).unwrap_or_default();
+        if health.is_on_probation && !before.is_on_probation {
+            self.failures.note_failure(member, now);
+        }
+    }
+
     /// Starts a leadership transfer if one is due. `timeout` is the election timeout.
     pub fn tick(&mut self, core: &mut Core, up: &[u64], ask: Ask<'_>, timeout: u64, now: u64) {
+        let status = core.status();
         if now.is_multiple_of(timeout) {
-            self.recent_commits = [self.recent_commits[1], core.status().commit];
+            self.recent_commits = [self.recent_commits[1], status.commit];
+        }
+        // A learner gets no vote requests, so it cannot recognize a transfer.
+        if status.leader != 0 && core.role() != Role::Learner {
+            self.failures.note_leader(status.term, status.leader, now);
         }
         if !core.is_leader() {
             self.has_healthier = Streak::default();
@@ -104,7 +125,7 @@ impl Succession {
             self.passed_over.clear();
             return;
         }
-        if self.rank(core.status().id, core, up).condition != Condition::Healthy {
+        if self.rank(status.id, core, up).condition != Condition::Healthy {
             self.chosen_term = None;
         }
         self.transfer_for_health(core, up, timeout, now);
@@ -136,7 +157,13 @@ impl Succession {
     }
 
     fn transfer_for_priority(&mut self, core: &mut Core, up: &[u64], ask: Ask<'_>, timeout: u64, now: u64) {
-        let preferred = self.preferred(core, up);
+        let mut preferred = Vec::new();
+        for id in self.preferred(core, up) {
+            match self.health_of(id).is_on_probation || self.failures.has_failed_recently(id, now) {
+                true => self.pass_over(id, "it has recently failed as the leader".to_owned()),
+                false => preferred.push(id),
+            }
+        }
         let outranked_ticks = self.has_preferred.update(!preferred.is_empty(), now);
         let is_stable = outranked_ticks.is_some_and(|ticks| ticks >= STABLE_TIMEOUTS * timeout);
         if !is_stable || now < self.backoff.until || core.is_transferring() {
@@ -169,7 +196,7 @@ impl Succession {
         let is_preferred = |id: &u64| {
             let rank = self.rank(*id, core, up);
             let outranks = rank.priority > own.priority && rank.condition >= own.condition;
-            outranks && self.is_electable(*id, core, up) && !self.health_of(*id).is_on_probation
+            outranks && self.is_electable(*id, core, up)
         };
         up.iter().copied().filter(is_preferred).collect()
     }
@@ -221,6 +248,7 @@ impl Succession {
 
     /// Handles the leader's `MsgTimeoutNow`, which starts the election for the next term.
     pub fn on_transfer(&mut self, message: &Message) {
+        self.failures.note_transfer(message.term + 1);
         if message.context == OPERATOR_CONTEXT {
             self.note_chosen(message.term + 1);
         }
@@ -320,7 +348,10 @@ mod tests {
         let mut core = new_core(&ALL, &[]);
         core.campaign();
         settle(&mut core, followers);
-        (Succession { health: ALL.into_iter().zip(health).collect(), ..Succession::default() }, core)
+        (
+            Succession { health: ALL.into_iter().zip(health).collect(), ..Succession::new(Duration::from_millis(100)) },
+            core,
+        )
     }
 
     /// Returns the tick and the target of each transfer. No target takes over.
@@ -441,6 +472,25 @@ mod tests {
             assert_eq!(transfers_with(&mut cluster, 0..100, &responding(&[])), []);
             cluster.0.health.insert(1, own);
             assert_eq!(transfers_with(&mut cluster, 100..160, &responding(&[]))[0], (tick, 2));
+        }
+    }
+
+    #[test]
+    fn probation_suspends_priority_for_ten_minutes() {
+        let mut cluster = cluster([healthy(); 3], &ALL);
+        for (is_on_probation, now) in [(true, 0), (true, 599), (false, 600)] {
+            cluster.0.note_health(2, Health { is_on_probation, ..preferred(healthy()) }, now);
+        }
+        assert_eq!(transfers(&mut cluster, 600..6060), [(6050, 2)]);
+    }
+
+    #[test]
+    fn failed_leader_still_relieves_an_unhealthy_one() {
+        let good = disk(1, 1);
+        for (own, expected) in [(Health { is_full: true, ..good }, (0, 2)), (disk(200, 200), (50, 2))] {
+            let mut cluster = cluster([own, preferred(good), good], &ALL);
+            cluster.0.failures.note_failure(2, 0);
+            assert_eq!(transfers(&mut cluster, 0..60)[0], expected);
         }
     }
 

@@ -11,6 +11,8 @@ use crate::world::{Millis, World, lock};
 
 /// A better member takes over within this time.
 const TRANSFERRED_MILLIS_MAX: Millis = 12_000;
+/// A member that has failed as the leader is passed over for this time.
+const FAILED_MILLIS: Millis = 600_000;
 
 impl Scenario {
     pub async fn slow_down_leader(&mut self) {
@@ -45,22 +47,26 @@ impl Scenario {
     }
 
     /// The preferred member's disk is slow whenever it leads. It gives up leadership, gets it back
-    /// after one minute, and gives it up for two.
+    /// after ten minutes, and gives it up again.
     pub async fn slow_down_while_leading(&mut self) {
         let preferred = self.hosts[0];
         self.prefer(preferred).await;
         let before = lock(&self.world).oracle.elections();
-        for _ in 0..100 {
-            let is_leader = self.leader().await == preferred;
-            self.set_latency(preferred, if is_leader { 200 } else { SYNC_MILLIS });
-            sleep(Duration::from_secs(1)).await;
+        // The clients pause for most of the time, because their history would slow down the run.
+        for (seconds, is_idle, expected) in [(30, false, 1), (FAILED_MILLIS / 1000 - 30, true, 1), (50, false, 3)] {
+            self.pause_clients(is_idle);
+            for _ in 0..seconds {
+                let is_leader = self.leader().await == preferred;
+                self.set_latency(preferred, if is_leader { 200 } else { SYNC_MILLIS });
+                sleep(Duration::from_secs(1)).await;
+            }
+            let changes = lock(&self.world).oracle.elections() - before;
+            self.expect(changes == expected, &format!("the leader has changed {changes} times instead of {expected}"));
         }
-        let changes = lock(&self.world).oracle.elections() - before;
-        self.expect(changes == 3, &format!("the leader has changed {changes} times instead of 3"));
     }
 
-    /// The member with the highest priority leads, also after its restart. An operator's transfer
-    /// overrules it until the next election.
+    /// The member with the highest priority leads, also after a graceful restart. An operator's
+    /// transfer overrules it until the next election.
     pub async fn vary_priorities(&mut self) {
         let (preferred, other) = (self.hosts[0], self.hosts[1]);
         for host in &self.hosts {
@@ -95,6 +101,22 @@ impl Scenario {
         self.wait_until_leading(preferred).await;
     }
 
+    /// The preferred member crashes as the leader, and leads again after ten minutes.
+    pub async fn crash_preferred_leader(&mut self) {
+        let preferred = self.hosts[0];
+        self.prefer(preferred).await;
+        self.pause_clients(true);
+        lock(&self.world).keep_stopped(preferred);
+        let crashed_at = lock(&self.world).now();
+        self.leader().await;
+        self.restart(&[preferred]);
+        while lock(&self.world).now() < crashed_at + FAILED_MILLIS {
+            self.expect(self.leader().await != preferred, "the failed member leads again too early");
+            sleep(Duration::from_secs(1)).await;
+        }
+        self.wait_until_leading(preferred).await;
+    }
+
     /// Requests a transfer through a random member.
     async fn transfer_as_operator(&mut self, host: u64) {
         let through = pick(&mut self.rng, &self.hosts);
@@ -107,8 +129,19 @@ impl Scenario {
     /// Restarts a host with the highest priority, and waits until it leads.
     async fn prefer(&mut self, host: u64) {
         lock(&self.world).host(host).settings.leader_priority = 3;
-        self.restart(&[host]);
+        self.restart_gracefully(host).await;
         self.wait_until_leading(host).await;
+    }
+
+    /// Returns when the old process has ended.
+    async fn restart_gracefully(&self, host: u64) {
+        if lock(&self.world).hosts[&host].process.is_none() {
+            return self.restart(&[host]);
+        }
+        lock(&self.world).stop(host);
+        while lock(&self.world).hosts[&host].process.is_some() {
+            sleep(Duration::from_millis(20)).await;
+        }
     }
 
     async fn wait_until_leading(&mut self, host: u64) {

@@ -54,10 +54,11 @@ enum Fault {
     SlowWhileLeading,
     Priorities,
     BrokenLink,
+    PreferredCrashes,
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 19] = [
+const FAULTS: [(Fault, u64); 20] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -77,6 +78,7 @@ const FAULTS: [(Fault, u64); 19] = [
     (Fault::SlowWhileLeading, 3),
     (Fault::Priorities, 2),
     (Fault::BrokenLink, 3),
+    (Fault::PreferredCrashes, 3),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -146,6 +148,7 @@ impl Scenario {
             Fault::SlowWhileLeading => self.slow_down_while_leading().await,
             Fault::Priorities => self.vary_priorities().await,
             Fault::BrokenLink => self.break_link_of_preferred().await,
+            Fault::PreferredCrashes => self.crash_preferred_leader().await,
         }
         self.converge().await;
     }

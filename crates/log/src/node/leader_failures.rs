@@ -1,0 +1,73 @@
+//! Remembers which members have recently failed as the leader.
+//!
+//! A leader has failed if an election without a transfer ends its term, or if it goes on probation
+//! for its health. A leader that crashes forgets that, so each voter keeps its own record. A
+//! graceful shutdown is no failure, because it begins with a transfer.
+//!
+//! A voter that misses the transfer's vote request blames the leader wrongly. That only delays a
+//! transfer for priority.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::timer::ticks;
+
+/// How long a failure counts.
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(600);
+
+/// The failures that this member has seen since its start. Times are in ticks.
+#[derive(Default)]
+pub struct LeaderFailures {
+    age_max: u64,
+    /// The last known term and its leader, unless that leader has transferred leadership.
+    last: Option<(u64, u64)>,
+    failed_at: BTreeMap<u64, u64>,
+}
+
+impl LeaderFailures {
+    pub fn new(tick: Duration) -> Self {
+        LeaderFailures { age_max: ticks(FAILURE_AGE_MAX, tick), ..LeaderFailures::default() }
+    }
+
+    /// Records the leader of the current term, and blames its predecessor unless that gave way.
+    pub fn note_leader(&mut self, term: u64, leader: u64, now: u64) {
+        if let Some((last_term, last_leader)) = self.last.replace((term, leader))
+            && last_term < term
+        {
+            self.note_failure(last_leader, now);
+        }
+    }
+
+    /// Records that a transfer has caused the election for `term`.
+    pub fn note_transfer(&mut self, term: u64) {
+        self.last.take_if(|(last_term, _)| *last_term + 1 == term);
+    }
+
+    pub fn note_failure(&mut self, member: u64, now: u64) {
+        self.failed_at.insert(member, now);
+    }
+
+    pub fn has_failed_recently(&self, member: u64, now: u64) -> bool {
+        self.failed_at.get(&member).is_some_and(|failed_at| now - failed_at < self.age_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Member 2 leads term 5.
+    #[test]
+    fn term_that_ends_without_transfer_is_a_failure() {
+        for (transfer_term, next_term, has_failed) in
+            [(None, 5, false), (None, 6, true), (Some(6), 6, false), (Some(6), 7, false), (Some(7), 7, true)]
+        {
+            let mut failures = LeaderFailures::new(Duration::from_millis(100));
+            failures.note_leader(5, 2, 0);
+            transfer_term.into_iter().for_each(|term| failures.note_transfer(term));
+            failures.note_leader(next_term, if next_term == 5 { 2 } else { 3 }, 10);
+            let recently = [6009, 6010].map(|now| failures.has_failed_recently(2, now));
+            assert_eq!(recently, [has_failed, false], "{transfer_term:?}, {next_term}");
+        }
+    }
+}
