@@ -109,8 +109,10 @@ pub struct Config {
 
     /// Preference for this member as the leader, 0 to 255. The healthy voter with the highest value leads
     ///
-    /// For example, use 0 for a member in a distant region. It can still win an election, and then
-    /// transfers leadership. Members with equal priorities never take leadership from a healthy leader.
+    /// For example, use 0 for a member in a distant region. It campaigns later than the others, and
+    /// transfers leadership promptly if it wins. A preferred member must reach the other voters, and
+    /// must not have failed as the leader in the last 10 minutes. `raftkv leader transfer` overrules
+    /// priorities. Members with equal priorities never take leadership from a healthy leader.
     #[arg(long, value_name = "PRIORITY", default_value = "1", value_parser = number(0..=u8::MAX))]
     #[arg(help_heading = "Membership")]
     pub leader_priority: u8,

@@ -42,6 +42,8 @@ pub struct Core {
     election_ticks: usize,
     /// Seeds this node's election timeouts.
     seed: u64,
+    /// Whether this node lets the other voters campaign first.
+    campaigns_late: bool,
     /// Messages that wait until the write with the given number is durable.
     waiting_messages: VecDeque<(u64, Vec<Message>)>,
     /// Number of the last write issued.
@@ -119,6 +121,7 @@ impl Core {
         let config = Config {
             id,
             election_tick: election_ticks,
+            max_election_tick: 3 * election_ticks,
             heartbeat_tick: 1,
             applied: applied.index,
             check_quorum: true,
@@ -138,6 +141,7 @@ impl Core {
             raw: RawNode::new(&config, log, &logger::into_tracing()).expect("configuration and log are valid"),
             election_ticks,
             seed: xxh3_64_with_seed(&id.to_le_bytes(), seed),
+            campaigns_late: false,
             waiting_messages: VecDeque::new(),
             last_write: 0,
             durable_write: 0,
@@ -248,10 +252,24 @@ impl Core {
     ///
     /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
     /// timeout is also between one and two times the minimum (Raft paper, §5.2).
+    ///
+    /// A follower that campaigns late waits for one more minimum. As a candidate, it retries as
+    /// early as any other, because no other voter has won by then.
     fn replace_election_timeout(&mut self) {
+        let delay = if self.campaigns_late() && self.role() == Role::Follower { self.election_ticks } else { 0 };
         let raft = &mut self.raw.raft;
         let random = xxh3_64_with_seed(&raft.term.to_le_bytes(), self.seed) % self.election_ticks as u64;
-        raft.set_randomized_election_timeout(self.election_ticks + random as usize);
+        raft.set_randomized_election_timeout(delay + self.election_ticks + random as usize);
+    }
+
+    /// Makes this node campaign later than the other voters. It votes as early as before.
+    pub fn delay_campaigns(&mut self) {
+        self.campaigns_late = true;
+    }
+
+    /// Whether this node lets other voters campaign first.
+    pub fn campaigns_late(&self) -> bool {
+        self.campaigns_late && !self.is_only_voter()
     }
 
     /// Ends the lease of a leader that is presumed dead.
@@ -414,6 +432,11 @@ impl Core {
             self.raw.transfer_leader(next);
         }
         next.is_some()
+    }
+
+    /// Whether the target of this node's last leadership transfer leads now.
+    pub fn follows_successor(&self) -> bool {
+        self.last_successor != 0 && self.last_successor == self.raw.raft.leader_id
     }
 
     /// Whether this leader has begun a leadership transfer, and has not given up on it.

@@ -83,9 +83,10 @@ impl Election {
     /// Campaigns at startup, as soon as a quorum is connected and has no leader.
     ///
     /// Only the connected voter with the lowest ID does so. If a lower ID may still connect, it
-    /// waits for the next tick. Randomized timeouts remain the fallback.
+    /// waits for the next tick. Randomized timeouts remain the fallback, also if that voter
+    /// campaigns late.
     pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, at_tick: bool) {
-        if !self.is_starting || !members.may_vote() {
+        if !self.is_starting || !members.may_vote() || core.campaigns_late() {
             return;
         }
         if members.first_candidate() == Some(self.id) && (at_tick || members.is_lowest()) {
@@ -286,6 +287,32 @@ mod tests {
             has_fast_ticks
         });
         assert!(ticks.count() < 30, "the clock runs fast for two elections at most");
+    }
+
+    #[test]
+    fn late_member_campaigns_after_all_others() {
+        for term in 2..30 {
+            for (is_late, expected) in [(false, 10..20), (true, 20..30)] {
+                let (mut election, members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
+                if is_late {
+                    core.delay_campaigns();
+                }
+                follow(&mut core, &mut election, term);
+                settle(&mut core, &[]);
+                let ticks = (1..99).find(|_| {
+                    election.tick(&mut core, &members);
+                    core.role() == Role::Candidate
+                });
+                assert!(ticks.is_some_and(|ticks| expected.contains(&ticks)), "{ticks:?} in term {term}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_voter_never_campaigns_late() {
+        let mut core = new_core(&[1], &[2]);
+        core.delay_campaigns();
+        assert!(!core.campaigns_late());
     }
 
     /// Member 3 knew no leader at its handshake. A campaign now would depose it just as it wins.

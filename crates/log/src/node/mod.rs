@@ -139,7 +139,7 @@ pub struct Settings {
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
-    /// Among equally healthy voters, the one with the highest priority leads.
+    /// Among equally healthy voters, the one with the highest priority leads. 0 also delays campaigns.
     pub leader_priority: u8,
     /// How often the member verifies its memory and its files.
     pub verify_interval: Duration,
@@ -306,8 +306,11 @@ impl<A: Send + 'static> Node<A> {
         let integrity = Integrity::new(&settings, &io);
         io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
         let metrics = io.metrics;
-        let Replayed { core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
+        let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
+        if settings.leader_priority == 0 {
+            core.delay_campaigns();
+        }
         let Settings { id, process: Process { boot, .. }, election_ticks, reserve_bytes, request_timeout, .. } =
             settings;
         metrics.raft_commit_index.set(core.status().commit.cast_signed());

@@ -38,9 +38,11 @@ const ELECTABLE_MILLIS_MAX: u32 = 250;
 
 /// Election timeouts for which a healthy or slow leader must be outranked.
 const STABLE_TIMEOUTS: u64 = 5;
+/// The same for a leader with priority 0. It only needs to hear from all voters that are up.
+const PROMPT_TIMEOUTS: u64 = 1;
 
 /// Backoff between transfers, in election timeouts. It doubles each time, because writes wait
-/// during a transfer that fails.
+/// during a transfer that fails. A transfer that succeeds resets it.
 const BACKOFF_MIN: u64 = 2;
 const URGENT_BACKOFF_MAX: u64 = 32;
 const BACKOFF_MAX: u64 = 600;
@@ -117,6 +119,9 @@ impl Succession {
         if status.leader != 0 && core.role() != Role::Learner {
             self.failures.note_leader(status.term, status.leader, now);
         }
+        if core.follows_successor() {
+            self.backoff = Delay::default();
+        }
         if !core.is_leader() {
             self.has_healthier = Streak::default();
             self.has_preferred = Streak::default();
@@ -165,7 +170,8 @@ impl Succession {
             }
         }
         let outranked_ticks = self.has_preferred.update(!preferred.is_empty(), now);
-        let is_stable = outranked_ticks.is_some_and(|ticks| ticks >= STABLE_TIMEOUTS * timeout);
+        let timeouts = if self.health_of(core.status().id).priority == 0 { PROMPT_TIMEOUTS } else { STABLE_TIMEOUTS };
+        let is_stable = outranked_ticks.is_some_and(|ticks| ticks >= timeouts * timeout);
         if !is_stable || now < self.backoff.until || core.is_transferring() {
             return self.reach_check.cancel();
         }
@@ -513,6 +519,22 @@ mod tests {
             let ticks: Vec<u64> = transfers(&mut cluster, 0..1000).iter().map(|(tick, _)| *tick).collect();
             assert_eq!(ticks, expected);
             assert_eq!(cluster.0.is_on_probation(1000), is_full, "a low priority is no fault");
+        }
+    }
+
+    #[test]
+    fn priority_zero_hands_over_promptly_each_time() {
+        let mut cluster = cluster([Health { priority: 0, ..healthy() }, preferred(healthy()), healthy()], &ALL);
+        for start in (0..120).step_by(12) {
+            assert_eq!(transfers(&mut cluster, start..start + 11), [(start + 10, 2)]);
+            let term = cluster.1.status().term + 1;
+            cluster.1.step(Message { msg_type: MessageType::MsgHeartbeat, from: 2, to: 1, term, ..Message::default() });
+            settle(&mut cluster.1, &[]);
+            transfers(&mut cluster, start + 11..start + 12);
+            // Member 2 shuts down gracefully, so it stays preferred.
+            cluster.0.failures.note_transfer(term + 1);
+            cluster.1.campaign();
+            settle(&mut cluster.1, &ALL);
         }
     }
 

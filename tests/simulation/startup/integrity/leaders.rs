@@ -7,10 +7,16 @@ use tokio::time::sleep;
 
 use super::{OBSERVATION, SYNC_MILLIS, Scenario};
 use crate::faults::pick;
+use crate::startup::wait_for;
 use crate::world::{Millis, World, lock};
 
 /// A better member takes over within this time.
 const TRANSFERRED_MILLIS_MAX: Millis = 12_000;
+/// A leader with priority 0 hands over within this time.
+const HANDED_OVER_MILLIS_MAX: Millis = 1600;
+/// A member with priority 0 wins within this time if no other member can. It covers a restart and a
+/// split vote.
+const LATE_ELECTION_MILLIS_MAX: Millis = 6000;
 /// A member that has failed as the leader is passed over for this time.
 const FAILED_MILLIS: Millis = 600_000;
 
@@ -115,6 +121,42 @@ impl Scenario {
             sleep(Duration::from_secs(1)).await;
         }
         self.wait_until_leading(preferred).await;
+    }
+
+    /// A member with priority 0 wins each election in which no other member can, and hands over
+    /// promptly each time. A cluster in which all have priority 0 elects a leader, too.
+    pub async fn elect_priority_zero(&mut self) {
+        let (zero, others) = (self.hosts[0], self.hosts[1..].to_vec());
+        lock(&self.world).host(zero).settings.leader_priority = 0;
+        self.restart_gracefully(zero).await;
+        self.converge().await;
+        self.pause_clients(self.is_idle);
+        for _ in 0..6 {
+            // The member leads before the election, so that no other one has a newer log or fails.
+            self.transfer_as_operator(zero).await;
+            lock(&self.world).message_rules.holds_pre_votes = true;
+            lock(&self.world).net.separate(zero, &others);
+            wait_for(&self.world, "the leader steps down", |world| world.leader().is_none()).await;
+            lock(&self.world).net.cut.clear();
+            let deadline = lock(&self.world).now() + LATE_ELECTION_MILLIS_MAX;
+            while lock(&self.world).leader() != Some(zero) {
+                let is_in_time = lock(&self.world).now() < deadline;
+                self.expect(is_in_time, "the member with priority 0 does not win");
+                lock(&self.world).release_pre_votes(&[zero]);
+                sleep(Duration::from_millis(20)).await;
+            }
+            lock(&self.world).message_rules.holds_pre_votes = false;
+            self.begin(&[zero], &[]);
+            let has_moved = |world: &World| world.leader().is_some_and(|leader| leader != zero);
+            self.reach("handed over", HANDED_OVER_MILLIS_MAX, has_moved).await;
+            sleep(Duration::from_millis(200)).await;
+        }
+
+        others.iter().for_each(|host| lock(&self.world).host(*host).settings.leader_priority = 0);
+        self.restart(&self.hosts);
+        self.begin(&[], &[]);
+        self.reach("elected", LATE_ELECTION_MILLIS_MAX, |world| world.leader().is_some()).await;
+        self.expect_stable_leader().await;
     }
 
     /// Requests a transfer through a random member.

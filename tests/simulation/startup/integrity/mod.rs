@@ -55,10 +55,11 @@ enum Fault {
     Priorities,
     BrokenLink,
     PreferredCrashes,
+    PriorityZero,
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 20] = [
+const FAULTS: [(Fault, u64); 21] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -79,6 +80,7 @@ const FAULTS: [(Fault, u64); 20] = [
     (Fault::Priorities, 2),
     (Fault::BrokenLink, 3),
     (Fault::PreferredCrashes, 3),
+    (Fault::PriorityZero, 2),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -149,6 +151,7 @@ impl Scenario {
             Fault::Priorities => self.vary_priorities().await,
             Fault::BrokenLink => self.break_link_of_preferred().await,
             Fault::PreferredCrashes => self.crash_preferred_leader().await,
+            Fault::PriorityZero => self.elect_priority_zero().await,
         }
         self.converge().await;
     }
