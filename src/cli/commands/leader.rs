@@ -1,5 +1,7 @@
 //! `raftkv leader`.
 
+use std::cmp::Reverse;
+
 use clap::Subcommand;
 use raftkv_client::{Client, Error};
 use serde_json::json;
@@ -13,7 +15,7 @@ pub enum Command {
     ///
     /// The transfer overrules --leader-priority until the next election, or until the member is unhealthy.
     Transfer {
-        /// The next leader [default: the most up-to-date follower]
+        /// The next leader [default: the follower with the highest priority, and then the smallest lag]
         id: Option<u64>,
     },
 }
@@ -21,15 +23,16 @@ pub enum Command {
 impl Request for Group<Command> {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let Command::Transfer { id } = self.command;
-        let id = if let Some(id) = id { id } else { most_current_follower(client).await? };
+        let id = if let Some(id) = id { id } else { best_follower(client).await? };
         client.transfer_leadership(id).await?;
         out.result(&json!({ "leader": id }), &format!("member {id} is the leader"))
     }
 }
 
-async fn most_current_follower(client: &Client) -> Result<u64, Error> {
+/// The transfer holds until the next election, so it must not pick a member with priority 0 by chance.
+async fn best_follower(client: &Client) -> Result<u64, Error> {
     let members = client.members().await?;
     let candidates = members.iter().filter(|member| member.votes && !member.leads && member.up == Some(true));
-    let best = candidates.min_by_key(|member| member.behind).map(|member| member.id);
+    let best = candidates.min_by_key(|member| (Reverse(member.leader_priority), member.behind)).map(|member| member.id);
     best.ok_or_else(|| Error::NotApplied("not applied: no other voter is up".to_owned()))
 }

@@ -94,7 +94,7 @@ async fn list(client: &Client, out: &mut Printer) -> Result<()> {
     let has_secrets = members.iter().any(|member| !member.secrets.is_empty());
     let columns = if has_secrets { COLUMNS } else { &COLUMNS[..COLUMNS.len() - 1] };
     for member in members {
-        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind } = &member;
+        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind, leader_priority: _ } = &member;
         let role = match (leads, votes) {
             (true, _) => "leader",
             (false, true) => "follower",

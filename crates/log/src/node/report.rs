@@ -127,7 +127,8 @@ impl<A: Send + 'static> Node<A> {
         let lag = |id: u64| {
             let progress = self.core.progress(id)?;
             let is_up = self.election.is_up(id, self.now);
-            Some((id, Lag { entries: last.saturating_sub(progress.matched), is_up }))
+            let priority = is_up.then(|| self.election.succession.health_of(id).priority);
+            Some((id, Lag { entries: last.saturating_sub(progress.matched), is_up, priority }))
         };
         self.members.iter().map(|member| lag(member.id)).collect()
     }

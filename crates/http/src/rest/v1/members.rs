@@ -127,6 +127,7 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
         leads: *leads,
         up: lag.map(|lag| lag.is_up).or(status.connection.as_ref().map(|peer| peer.stream_in)),
         behind: lag.map(|lag| lag.entries),
+        leader_priority: lag.and_then(|lag| lag.priority),
     })
 }
 
