@@ -4,6 +4,9 @@
 //! for its health. A leader that crashes forgets that, so each voter keeps its own record. A
 //! graceful shutdown is no failure, because it begins with a transfer.
 //!
+//! A leader that takes part in the election of its successor has not failed either. It is running and
+//! reachable, so the network has probably failed for all members at once.
+//!
 //! A voter that misses the transfer's vote request blames the leader wrongly. That only delays a
 //! transfer for priority.
 
@@ -43,6 +46,11 @@ impl LeaderFailures {
         self.last.take_if(|(last_term, _)| *last_term + 1 == term);
     }
 
+    /// Records that `member` has asked for a vote or responded, while this member knew no leader.
+    pub fn note_voting(&mut self, member: u64) {
+        self.last.take_if(|(_, last_leader)| *last_leader == member);
+    }
+
     pub fn note_failure(&mut self, member: u64, now: u64) {
         self.failed_at.insert(member, now);
     }
@@ -55,6 +63,17 @@ impl LeaderFailures {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn leader_that_takes_part_in_the_election_has_not_failed() {
+        for (voting, has_failed) in [(2, false), (3, true)] {
+            let mut failures = LeaderFailures::new(Duration::from_millis(100));
+            failures.note_leader(5, 2, 0);
+            failures.note_voting(voting);
+            failures.note_leader(6, 1, 10);
+            assert_eq!(failures.has_failed_recently(2, 10), has_failed, "{voting}");
+        }
+    }
 
     /// Member 2 leads term 5.
     #[test]

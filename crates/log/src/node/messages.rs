@@ -26,6 +26,14 @@ fn is_from_leader(message: &Message) -> bool {
     matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgReadIndexResp | MsgTimeoutNow)
 }
 
+fn is_about_a_vote(message: &Message) -> bool {
+    use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse};
+    matches!(
+        message.get_msg_type(),
+        MsgRequestPreVote | MsgRequestPreVoteResponse | MsgRequestVote | MsgRequestVoteResponse
+    )
+}
+
 impl<A: Send + 'static> Node<A> {
     pub(super) fn send(&self, messages: Vec<Message>) {
         if messages.is_empty() {
@@ -196,6 +204,9 @@ impl<A: Send + 'static> Node<A> {
             return self.on_rejected(&message, rejection);
         }
         self.election.heard(message.from, self.now);
+        if is_about_a_vote(&message) && self.core.status().leader == 0 {
+            self.election.succession.failures.note_voting(message.from);
+        }
         if let Some(time) = time
             && is_from_leader(&message)
             && message.term >= self.core.status().term
