@@ -19,11 +19,12 @@ use tracing::{debug, info, warn};
 use super::call::{Call, to_json};
 use super::core::Core;
 use super::decision::{Decision, voters_after};
-use super::election::Election;
 use super::liveness_check::{Liveness, LivenessCheck};
 use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
+use super::peer_table::PeerTable;
+use super::succession::Succession;
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, JoinRequest, Rejection, RequestId};
 use crate::status::{Progress, ProgressState};
 use crate::transport::{ForwardError, Peers};
@@ -139,9 +140,7 @@ pub struct Changes {
     applied: VecDeque<(RequestId, u64)>,
     /// The current catch-up round of each learner.
     rounds: BTreeMap<u64, Round>,
-    pub liveness_check: LivenessCheck,
-    /// The last tick at which this leader considered each member up, or else its first tick.
-    last_up: BTreeMap<u64, u64>,
+    liveness_check: LivenessCheck,
     pub forwards: JoinSet<Forwarded>,
 }
 
@@ -190,19 +189,20 @@ impl Changes {
         &mut self,
         core: &mut Core,
         members: &Members,
-        election: &mut Election,
+        table: &PeerTable,
+        succession: &mut Succession,
         peers: &dyn Peers,
         now: u64,
     ) {
         if core.is_leader() {
             for _ in 0..self.waiting.len() {
                 let Some(waiting) = self.waiting.pop_front() else { return };
-                if let Some(waiting) = self.propose_one(waiting, core, members, election, now) {
+                if let Some(waiting) = self.propose_one(waiting, core, members, table, succession, now) {
                     self.waiting.push_back(waiting);
                 }
             }
             if !core.conf_state().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
-                self.promote_learner(core, members, election, now);
+                self.promote_learner(core, members, table, now);
             }
         } else {
             self.forward(core.status().leader, peers, now);
@@ -243,7 +243,8 @@ impl Changes {
         waiting: Waiting,
         core: &mut Core,
         members: &Members,
-        election: &mut Election,
+        table: &PeerTable,
+        succession: &mut Succession,
         now: u64,
     ) -> Option<Waiting> {
         let request = waiting.logged.request;
@@ -261,7 +262,7 @@ impl Changes {
         }
         let decision = match (decision, &waiting.logged.change) {
             (Ok(decision @ Decision::Propose(_)), Change::Join(JoinRequest { replaces: Some(old), .. })) => {
-                self.check_replacement(*old, core, members, election, now).map(|()| decision).map_err(Into::into)
+                self.check_replacement(*old, core, members, table, now).map(|()| decision).map_err(Into::into)
             }
             (Ok(Decision::Propose(_)), Change::Promote(id))
                 if !self.rounds.get(id).is_some_and(|round| round.has_caught_up) =>
@@ -272,7 +273,7 @@ impl Changes {
         };
         let decision = match decision {
             Ok(Decision::LeadershipTransfer(_) | Decision::Propose(_)) => {
-                match check_liveness(&mut self.liveness_check, &waiting.logged.change, core, now) {
+                match check_liveness(&mut self.liveness_check, &waiting.logged.change, core, table, now) {
                     Liveness::Majority => decision,
                     Liveness::Unknown => return Some(waiting),
                     Liveness::Silent(silent) => {
@@ -286,22 +287,20 @@ impl Changes {
             Err(failure) => waiting.reject(failure),
             Ok(Decision::AlreadyApplied(member)) => {
                 if waiting.logged.change == Change::Lead(member) {
-                    election.succession.note_chosen(core.status().term);
+                    succession.note_chosen(core.status().term);
                 }
                 waiting.requester.confirm(member);
                 None
             }
             Ok(Decision::LeadershipTransfer(Some(to))) => {
-                let up = election.live_voters(core, now);
-                match election.succession.transfer_for_operator(core, &up, to) {
+                match succession.transfer_for_operator(core, table, now, to) {
                     true => waiting.acknowledge(),
                     false => waiting.reject(Conflict::DoesNotTakeOver(to).into()),
                 }
             }
             // The next leader removes this one.
             Ok(Decision::LeadershipTransfer(None)) => {
-                let up = election.live_voters(core, now);
-                election.succession.transfer_to_best(core, &up, |_| true);
+                succession.transfer_to_best(core, table, now, |_| true);
                 Some(waiting)
             }
             Ok(Decision::Propose(change)) => {
@@ -368,21 +367,16 @@ impl Changes {
         self.in_flight = None;
         self.liveness_check.leader_changed();
         self.rounds.clear();
-        self.last_up.clear();
         self.waiting.iter_mut().for_each(|waiting| waiting.retry_at = 0);
     }
 
     /// Fails changes that have timed out. The leader also proposes its own address and profiles.
-    pub fn tick(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {
+    pub fn tick(&mut self, core: &mut Core, members: &Members, now: u64) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
             let no_leader = ChangeFailure::Rejected(Rejection::NoLeader);
             let failure = if waiting.is_in_doubt() { ChangeFailure::Unknown } else { no_leader };
             waiting.requester.reject(failure);
-        }
-        if core.is_leader() {
-            let last_up = |id| self.last_up.get(&id).copied().filter(|_| !election.is_up(id, now)).unwrap_or(now);
-            self.last_up = members.iter().map(|member| (member.id, last_up(member.id))).collect();
         }
         // With other voters, one of them must first reach this member at its new URL.
         let is_only_voter = core.conf_state().voters == [self.id];
@@ -407,18 +401,17 @@ impl Changes {
     /// Evicts a voter that has been silent for `timeout_ticks` under this leader. 0 turns this off.
     ///
     /// Only an even number of voters shrinks, because only that lowers the quorum: four voters need
-    /// three, and three need two. Call it after [`Changes::tick`].
-    pub fn evict_dead_voter(&mut self, core: &mut Core, timeout_ticks: u64, now: u64) {
+    /// three, and three need two.
+    pub fn evict_dead_voter(&mut self, core: &mut Core, table: &PeerTable, timeout_ticks: u64, now: u64) {
         let voters = &core.conf_state().voters;
         let may_shrink = voters.len() >= 4 && voters.len().is_multiple_of(2);
         if timeout_ticks == 0 || !may_shrink || !core.may_change() || self.in_flight.is_some() {
             return;
         }
-        let last_up = self.last_up.iter().filter(|(id, _)| voters.contains(id));
-        let dead = last_up.filter(|(_, tick)| now - **tick >= timeout_ticks);
-        let Some((&id, _)) = dead.min_by_key(|(_, tick)| **tick) else { return };
+        let dead = voters.iter().filter(|id| table.down_ticks(**id, now) >= timeout_ticks);
+        let Some(&id) = dead.min_by_key(|id| (now - table.down_ticks(**id, now), **id)) else { return };
         let logged = LoggedChange { request: self.next_request(), change: Change::Evict(id) };
-        if check_liveness(&mut self.liveness_check, &logged.change, core, now) == Liveness::Majority
+        if check_liveness(&mut self.liveness_check, &logged.change, core, table, now) == Liveness::Majority
             && core.propose_change(logged.to_raft(ConfChangeType::RemoveNode, id)).is_ok()
         {
             warn!(id, "evicting a dead voter to lower the quorum; its machine may rejoin under a new ID");
@@ -432,19 +425,16 @@ impl Changes {
         old: u64,
         core: &Core,
         members: &Members,
-        election: &Election,
+        table: &PeerTable,
         now: u64,
     ) -> Result<(), Conflict> {
-        let is_silent = |id, timeouts| {
-            let has_timed_out = |tick: &u64| now - tick >= timeouts * election.timeout_ticks();
-            !election.is_up(id, now) && self.last_up.get(&id).is_some_and(has_timed_out)
-        };
+        let is_silent = |id, timeouts| table.down_ticks(id, now) >= timeouts * table.timeout_ticks();
         let url = members.get(old).ok_or(Conflict::NoMember(old))?.urls[0].clone();
         if !is_silent(old, 1) {
             return Err(Conflict::AddressInUse { url, id: old });
         }
         let ConfState { voters, learners, .. } = core.conf_state();
-        let is_stuck = |round: &Round| now - round.since >= ROUND_TIMEOUTS_MAX * election.timeout_ticks();
+        let is_stuck = |round: &Round| now - round.since >= ROUND_TIMEOUTS_MAX * table.timeout_ticks();
         let is_catching_up = |id: &&u64| {
             !members.is_held(**id)
                 && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
@@ -456,17 +446,17 @@ impl Changes {
         }
     }
 
-    fn promote_learner(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {
+    fn promote_learner(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
         let commit = core.status().commit;
         let learners = core.conf_state().learners.clone();
         self.rounds.retain(|id, _| learners.contains(id));
         for id in learners {
             let round = self.rounds.entry(id).or_insert(Round { target: commit, since: now, has_caught_up: false });
-            let is_short = now - round.since < election.timeout_ticks();
+            let is_short = now - round.since < table.timeout_ticks();
             // If no writes arrive, raft may keep probing a learner that has everything.
             let caught_up =
                 |progress: &Progress| progress.matched >= round.target && progress.state != ProgressState::Snapshot;
-            if !election.may_lead(id, now) || !core.progress(id).as_ref().is_some_and(caught_up) {
+            if !table.may_lead(id, now) || !core.progress(id).as_ref().is_some_and(caught_up) {
                 round.has_caught_up &= is_short;
                 continue;
             }
@@ -480,7 +470,7 @@ impl Changes {
             }
             let logged = LoggedChange { request: self.next_request(), change: Change::Promote(id) };
             if let Ok(Decision::Propose(change)) = members.validate(&logged, core.conf_state())
-                && check_liveness(&mut self.liveness_check, &logged.change, core, now) == Liveness::Majority
+                && check_liveness(&mut self.liveness_check, &logged.change, core, table, now) == Liveness::Majority
                 && core.propose_change(change).is_ok()
             {
                 info!(id, "the learner has caught up: promoting it to voter");
@@ -504,9 +494,15 @@ pub(super) fn remember(applied: &mut VecDeque<(RequestId, u64)>, change: &Logged
 }
 
 /// Checks that a quorum of voters would be alive after a change.
-fn check_liveness(liveness_check: &mut LivenessCheck, change: &Change, core: &mut Core, now: u64) -> Liveness {
+fn check_liveness(
+    liveness_check: &mut LivenessCheck,
+    change: &Change,
+    core: &mut Core,
+    table: &PeerTable,
+    now: u64,
+) -> Liveness {
     let Some(voters) = voters_after(change, core.conf_state()) else { return Liveness::Majority };
-    liveness_check.poll(change, &voters, core, now, LIVENESS_TICKS)
+    liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS)
 }
 
 impl Requester {

@@ -1,6 +1,5 @@
-//! Tracks the leader and member liveness, and starts elections early when it can.
+//! Tracks the leader, and starts elections early when it can.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use tracing::info;
 use super::core::Core;
 use super::failure_detector::FailureDetector;
 use super::members::Members;
-use super::succession::Succession;
+use super::peer_table::PeerTable;
 use crate::channel::Leadership;
 use crate::metrics::Metrics;
 use crate::status::Role;
@@ -23,9 +22,6 @@ pub struct Election {
     timeout_ticks: usize,
     leadership: Leadership,
     published: watch::Sender<Leadership>,
-    /// The tick of the last message from each member.
-    last_heard: BTreeMap<u64, u64>,
-    pub succession: Succession,
     detector: FailureDetector,
     /// Remaining fast ticks. The election clock runs faster until they are used up.
     fast_ticks: usize,
@@ -51,8 +47,6 @@ impl Election {
             timeout_ticks,
             leadership: Leadership::default(),
             published,
-            last_heard: BTreeMap::new(),
-            succession: Succession::new(tick),
             detector: FailureDetector::new(timeout_ticks as u64, tick),
             fast_ticks: 0,
             reported_gone: Leadership::default(),
@@ -67,17 +61,18 @@ impl Election {
     }
 
     /// Advances the election clock by one tick.
-    pub fn tick(&mut self, core: &mut Core, members: &Members) {
+    pub fn tick(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
         // A new member must not campaign before it may vote.
         if members.may_vote() || core.is_leader() {
             core.tick();
         }
-        if self.detector.tick() && self.leader() != 0 && may_campaign(core, members) {
+        let follows = ![0, self.id].contains(&self.leader());
+        if follows && self.detector.tick(table.silent_ticks(self.leader(), now)) && may_campaign(core, members) {
             mark_reached("node: the leader has fallen silent");
             info!(leader = self.leader(), "the leader has fallen silent");
             self.speed_up_election(core);
         }
-        self.campaign_at_start(core, members, true);
+        self.campaign_at_start(core, members, table, true);
     }
 
     /// Campaigns at startup, as soon as a quorum is connected and has no leader.
@@ -85,11 +80,11 @@ impl Election {
     /// Only the connected voter with the lowest ID does so. If a lower ID may still connect, it
     /// waits for the next tick. Randomized timeouts remain the fallback, also if that voter
     /// campaigns late.
-    pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, at_tick: bool) {
+    pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, table: &PeerTable, at_tick: bool) {
         if !self.is_starting || !members.may_vote() || core.campaigns_late() {
             return;
         }
-        if members.first_candidate() == Some(self.id) && (at_tick || members.is_lowest()) {
+        if first_candidate(core, table) == Some(self.id) && (at_tick || members.is_lowest()) {
             self.is_starting = false;
             core.campaign();
         }
@@ -129,14 +124,8 @@ impl Election {
         }
     }
 
-    /// Marks `member` as down after a broken connection or message loss, until its next message.
-    pub fn lost(&mut self, member: u64) {
-        self.last_heard.remove(&member);
-    }
-
     /// Records a message from `member`.
-    pub fn heard(&mut self, member: u64, now: u64) {
-        self.last_heard.insert(member, now);
+    pub fn heard(&mut self, member: u64) {
         self.detector.heard(member);
         if member == self.leadership.leader {
             self.fast_ticks = 0;
@@ -146,32 +135,6 @@ impl Election {
     /// Records that the leader of `term` transfers leadership to this member.
     pub fn note_transfer(&mut self, term: u64) {
         self.transferred_term = term + 1;
-    }
-
-    /// Returns the voters that are up.
-    pub fn live_voters(&self, core: &Core, now: u64) -> Vec<u64> {
-        core.conf_state().voters.iter().copied().filter(|id| self.is_up(*id, now)).collect()
-    }
-
-    /// Whether a member is up and could serve as leader immediately.
-    pub fn may_lead(&self, member: u64, now: u64) -> bool {
-        self.is_up(member, now) && !self.succession.health_of(member).is_congested
-    }
-
-    /// Returns the minimum election timeout in ticks.
-    pub fn timeout_ticks(&self) -> u64 {
-        self.timeout_ticks as u64
-    }
-
-    /// Whether a member sent a message within the last election timeout.
-    pub fn is_up(&self, member: u64, now: u64) -> bool {
-        self.was_up_within(1, member, now)
-    }
-
-    /// Whether a member sent a message within this many election timeouts.
-    pub fn was_up_within(&self, timeouts: u64, member: u64, now: u64) -> bool {
-        let recent = |tick: &u64| now - tick <= timeouts * self.timeout_ticks as u64;
-        member == self.id || self.last_heard.get(&member).is_some_and(recent)
     }
 
     /// Publishes term and leader if they changed, and returns them.
@@ -205,12 +168,22 @@ impl Election {
     }
 }
 
+/// Returns the connected voter with the lowest ID, if a quorum is connected and has no leader.
+fn first_candidate(core: &Core, table: &PeerTable) -> Option<u64> {
+    let voters = &core.conf_state().voters;
+    let is_connected = |id: &u64| *id == core.status().id || table.get(*id).is_attached && table.get(*id).is_leaderless;
+    let connected = Vec::from_iter(voters.iter().copied().filter(is_connected));
+    if connected.len() > voters.len() / 2 { connected.into_iter().min() } else { None }
+}
+
 fn may_campaign(core: &Core, members: &Members) -> bool {
     members.may_vote() && core.role() == Role::Follower
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use raft::eraftpb::{Message, MessageType};
 
     use super::super::tests::{new_core, settle};
@@ -236,16 +209,20 @@ mod tests {
     }
 
     #[test]
-    fn silent_member_is_down_after_timeout() {
-        let mut election = election();
-        assert!(election.is_up(1, 99) && !election.is_up(2, 0), "member 2 was never heard");
-        election.heard(2, 5);
-        assert_eq!([15, 16].map(|now| election.is_up(2, now)), [true, false]);
-        election.succession.health.entry(2).or_default().is_congested = true;
-        assert!(election.is_up(2, 15) && !election.may_lead(2, 15), "its service would respond late");
-        election.succession.health.entry(2).or_default().is_congested = false;
-        assert!(election.may_lead(2, 15));
-        assert_eq!([35, 36].map(|now| election.was_up_within(3, 2, now)), [true, false]);
+    fn lowest_id_of_connected_quorum_campaigns_first() {
+        let (core, mut table) = (new_core(&[1, 2, 3], &[4]), PeerTable::new(1, 10));
+        table.note_accepted(4, 0);
+        table.note_attached(4);
+        assert_eq!(first_candidate(&core, &table), None, "member 4 does not vote");
+        table.note_accepted(3, 0);
+        assert_eq!(first_candidate(&core, &table), None, "member 3 does not receive our messages yet");
+        table.note_attached(3);
+        assert_eq!(first_candidate(&core, &table), Some(1));
+        table.note_accepted(3, 2);
+        assert_eq!(first_candidate(&core, &table), None, "it has a leader");
+        table.note_unreachable(3);
+        table.note_accepted(3, 0);
+        assert_eq!(first_candidate(&core, &table), None, "it no longer receives our messages");
     }
 
     /// After a false alarm, the leader's next message ends the fast ticks, and further reports are
@@ -256,9 +233,9 @@ mod tests {
         follow(&mut core, &mut election, 2);
         election.on_leader_gone(&mut core, &members);
         assert!(election.has_fast_ticks());
-        election.heard(3, 1);
+        election.heard(3);
         assert!(election.has_fast_ticks(), "another member says nothing about the leader");
-        election.heard(2, 1);
+        election.heard(2);
         assert!(!election.has_fast_ticks());
         election.on_leader_gone(&mut core, &members);
         assert!(!election.has_fast_ticks(), "the leader was alive after the first report");
@@ -300,7 +277,7 @@ mod tests {
                 follow(&mut core, &mut election, term);
                 settle(&mut core, &[]);
                 let ticks = (1..99).find(|_| {
-                    election.tick(&mut core, &members);
+                    election.tick(&mut core, &members, &PeerTable::new(1, 10), 1);
                     core.role() == Role::Candidate
                 });
                 assert!(ticks.is_some_and(|ticks| expected.contains(&ticks)), "{ticks:?} in term {term}");
@@ -318,15 +295,16 @@ mod tests {
     /// Member 3 knew no leader at its handshake. A campaign now would depose it just as it wins.
     #[test]
     fn later_election_gets_no_startup_campaign() {
-        let (mut election, mut members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
+        let (mut election, members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
         follow(&mut core, &mut election, 2);
-        members.vote_guard.accepted(3, 0);
-        members.vote_guard.attached(3);
+        let mut table = PeerTable::new(1, 10);
+        table.note_accepted(3, 0);
+        table.note_attached(3);
         let context = raft::CAMPAIGN_TRANSFER.into();
         core.step(Message { msg_type: MessageType::MsgRequestVote, from: 3, term: 3, context, ..Message::default() });
         assert_eq!(election.publish_change(&core).unwrap().leader, 0);
         settle(&mut core, &[]);
-        election.tick(&mut core, &members);
+        election.tick(&mut core, &members, &table, 1);
         assert_eq!(core.role(), Role::Follower);
     }
 
@@ -335,7 +313,7 @@ mod tests {
     fn fresh_member_calls_no_election() {
         for is_fresh in [true, false] {
             let (mut election, members, mut core) = (election(), members(is_fresh), new_core(&[1, 2, 3], &[]));
-            (0..40).for_each(|_| election.tick(&mut core, &members));
+            (0..40).for_each(|_| election.tick(&mut core, &members, &PeerTable::new(1, 10), 1));
             assert_eq!(core.role() == Role::Follower, is_fresh);
         }
     }

@@ -33,9 +33,8 @@ pub struct FailureDetector {
     gap_max: Duration,
     /// The last known leader. It stays while this member campaigns, to notice a false alarm.
     watched: Leadership,
-    heard_at: Instant,
-    /// Ticks that have begun since then. Unlike the clock, they stop while this member is paused.
-    ticks_since_heard: u64,
+    /// When the current gap began. Ticks are too coarse to measure it.
+    gap_start: Instant,
     /// Remaining ticks with a message from the leader before the early timeout applies. At startup,
     /// this is one election timeout.
     probation_ticks: u64,
@@ -49,18 +48,16 @@ impl FailureDetector {
             suspect_ticks,
             gap_max: tick + tick * suspect_ticks as u32 / 8,
             watched: Leadership::default(),
-            heard_at: Instant::now(),
-            ticks_since_heard: 0,
+            gap_start: Instant::now(),
             probation_ticks: timeout_ticks,
         }
     }
 
-    /// Restarts the timeout if the leader or the term has changed.
+    /// Restarts the gap if the leader or the term has changed.
     pub fn watch(&mut self, leadership: Leadership) {
         if self.watched != leadership {
             self.watched = leadership;
-            self.heard_at = Instant::now();
-            self.ticks_since_heard = 0;
+            self.gap_start = Instant::now();
         }
     }
 
@@ -70,17 +67,16 @@ impl FailureDetector {
             return;
         }
         let now = Instant::now();
-        if now - self.heard_at > self.gap_max {
+        if now - self.gap_start > self.gap_max {
             self.probation_ticks = PROBATION_TIMEOUTS * self.timeout_ticks;
         }
-        self.heard_at = now;
-        self.ticks_since_heard = 0;
+        self.gap_start = now;
     }
 
     /// Begins a tick. Returns true if the leader has just become a suspect.
-    pub fn tick(&mut self) -> bool {
-        let silent_ticks = self.ticks_since_heard;
-        self.ticks_since_heard += 1;
+    ///
+    /// The silence is in ticks, because they stop while this member is paused.
+    pub fn tick(&mut self, silent_ticks: u64) -> bool {
         if silent_ticks == 0 {
             self.probation_ticks = self.probation_ticks.saturating_sub(1);
         }
@@ -105,15 +101,15 @@ mod tests {
     fn hear(detector: &mut FailureDetector, ticks: u64) {
         for _ in 0..ticks {
             detector.heard(detector.watched.leader);
-            assert!(!detector.tick());
+            assert!(!detector.tick(0));
         }
     }
 
     /// Returns the silent tick at which the leader becomes a suspect. Member 3 is never silent.
     fn suspected_at(detector: &mut FailureDetector) -> Option<u64> {
-        (1..99).find(|_| {
+        (1..99).find(|silent_ticks| {
             detector.heard(3);
-            detector.tick()
+            detector.tick(*silent_ticks)
         })
     }
 

@@ -35,12 +35,12 @@ impl<A: Send + 'static> Node<A> {
     fn propose(&mut self) {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
-        self.election.campaign_at_start(&mut self.core, &self.members, false);
+        self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, false);
         // The next steps forward requests to the leader.
         self.note_leadership();
         self.note_full_followers();
         self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
-        self.changes.propose(&mut self.core, &self.members, &mut self.election, &*self.peers, now);
+        self.changes.propose(&mut self.core, &self.members, &self.peer_table, &mut self.succession, &*self.peers, now);
         // Reads wait for the cluster ID, because a reader may need it.
         if self.members.cluster_id().is_some() {
             self.reads.request_index(&mut self.core, now);
@@ -184,7 +184,7 @@ impl<A: Send + 'static> Node<A> {
             self.last_index_at_start = None;
             self.connect_members();
         }
-        self.snapshotter.shrink_memory(&mut self.core, &self.members, &self.election, published, now);
+        self.snapshotter.shrink_memory(&mut self.core, &self.members, &self.peer_table, published, now);
     }
 
     /// Sends the batch of this iteration into the commit channel.

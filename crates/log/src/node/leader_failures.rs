@@ -1,4 +1,4 @@
-//! Remembers which members have recently failed as the leader.
+//! Decides which members have recently failed as the leader.
 //!
 //! A leader has failed if an election without a transfer ends its term, or if it goes on probation
 //! for its health. A leader that crashes forgets that, so each voter keeps its own record. A
@@ -10,34 +10,33 @@
 //! A voter that misses the transfer's vote request blames the leader wrongly. That only delays a
 //! transfer for priority.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::peer_table::PeerTable;
 use super::timer::ticks;
 
 /// How long a failure counts.
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// The failures that this member has seen since its start. Times are in ticks.
+/// Follows the leaders, and records their failures in the table of peers. Times are in ticks.
 #[derive(Default)]
 pub struct LeaderFailures {
     age_max: u64,
     /// The last known term and its leader, unless that leader has transferred leadership.
     last: Option<(u64, u64)>,
-    failed_at: BTreeMap<u64, u64>,
 }
 
 impl LeaderFailures {
     pub fn new(tick: Duration) -> Self {
-        LeaderFailures { age_max: ticks(FAILURE_AGE_MAX, tick), ..LeaderFailures::default() }
+        LeaderFailures { age_max: ticks(FAILURE_AGE_MAX, tick), last: None }
     }
 
     /// Records the leader of the current term, and blames its predecessor unless that gave way.
-    pub fn note_leader(&mut self, term: u64, leader: u64, now: u64) {
+    pub fn note_leader(&mut self, term: u64, leader: u64, table: &mut PeerTable, now: u64) {
         if let Some((last_term, last_leader)) = self.last.replace((term, leader))
             && last_term < term
         {
-            self.note_failure(last_leader, now);
+            table.note_failure(last_leader, now);
         }
     }
 
@@ -51,12 +50,8 @@ impl LeaderFailures {
         self.last.take_if(|(_, last_leader)| *last_leader == member);
     }
 
-    pub fn note_failure(&mut self, member: u64, now: u64) {
-        self.failed_at.insert(member, now);
-    }
-
-    pub fn has_failed_recently(&self, member: u64, now: u64) -> bool {
-        self.failed_at.get(&member).is_some_and(|failed_at| now - failed_at < self.age_max)
+    pub fn has_failed_recently(&self, member: u64, table: &PeerTable, now: u64) -> bool {
+        table.get(member).failed_at.is_some_and(|failed_at| now - failed_at < self.age_max)
     }
 }
 
@@ -67,11 +62,12 @@ mod tests {
     #[test]
     fn leader_that_takes_part_in_the_election_has_not_failed() {
         for (voting, has_failed) in [(2, false), (3, true)] {
+            let mut table = PeerTable::new(1, 10);
             let mut failures = LeaderFailures::new(Duration::from_millis(100));
-            failures.note_leader(5, 2, 0);
+            failures.note_leader(5, 2, &mut table, 0);
             failures.note_voting(voting);
-            failures.note_leader(6, 1, 10);
-            assert_eq!(failures.has_failed_recently(2, 10), has_failed, "{voting}");
+            failures.note_leader(6, 1, &mut table, 10);
+            assert_eq!(failures.has_failed_recently(2, &table, 10), has_failed, "{voting}");
         }
     }
 
@@ -81,11 +77,12 @@ mod tests {
         for (transfer_term, next_term, has_failed) in
             [(None, 5, false), (None, 6, true), (Some(6), 6, false), (Some(6), 7, false), (Some(7), 7, true)]
         {
+            let mut table = PeerTable::new(1, 10);
             let mut failures = LeaderFailures::new(Duration::from_millis(100));
-            failures.note_leader(5, 2, 0);
+            failures.note_leader(5, 2, &mut table, 0);
             transfer_term.into_iter().for_each(|term| failures.note_transfer(term));
-            failures.note_leader(next_term, if next_term == 5 { 2 } else { 3 }, 10);
-            let recently = [6009, 6010].map(|now| failures.has_failed_recently(2, now));
+            failures.note_leader(next_term, if next_term == 5 { 2 } else { 3 }, &mut table, 10);
+            let recently = [6009, 6010].map(|now| failures.has_failed_recently(2, &table, now));
             assert_eq!(recently, [has_failed, false], "{transfer_term:?}, {next_term}");
         }
     }

@@ -5,11 +5,8 @@
 //! member 3, so no write could succeed. The leader therefore sends heartbeats first, and proceeds
 //! only if a majority of the new voters respond.
 
-use std::collections::BTreeSet;
-
-use raft::eraftpb::Message;
-
 use super::core::Core;
+use super::peer_table::PeerTable;
 use crate::channel::Change;
 
 /// Runs the leader's liveness checks, one change at a time.
@@ -27,7 +24,6 @@ struct Check {
     /// The tick of the last heartbeats.
     sent_at: Option<u64>,
     deadline: u64,
-    responded: BTreeSet<u64>,
 }
 
 /// The result of a liveness check.
@@ -46,11 +42,19 @@ impl LivenessCheck {
     ///
     /// They have `timeout` ticks to respond. Returns `Unknown` while another change is being
     /// checked.
-    pub fn poll(&mut self, change: &Change, voters: &[u64], core: &mut Core, now: u64, timeout: u64) -> Liveness {
+    pub fn poll(
+        &mut self,
+        change: &Change,
+        voters: &[u64],
+        core: &mut Core,
+        table: &PeerTable,
+        now: u64,
+        timeout: u64,
+    ) -> Liveness {
         let check = self.current.get_or_insert_with(|| {
             self.last_number += 1;
             let (change, number) = (change.clone(), self.last_number);
-            Check { change, number, sent_at: None, deadline: now + timeout, responded: BTreeSet::new() }
+            Check { change, number, sent_at: None, deadline: now + timeout }
         });
         if check.change != *change {
             // Drop a check that its client has abandoned.
@@ -60,7 +64,7 @@ impl LivenessCheck {
             return Liveness::Unknown;
         }
         let own = core.status().id;
-        let is_silent = |id: &&u64| **id != own && !check.responded.contains(id);
+        let is_silent = |id: &&u64| **id != own && table.get(**id).last_check != check.number;
         let silent: Vec<u64> = voters.iter().filter(is_silent).copied().collect();
         if silent.len() < voters.len().div_ceil(2) {
             self.current = None;
@@ -75,15 +79,6 @@ impl LivenessCheck {
             core.send_liveness_probes(check.number);
         }
         Liveness::Unknown
-    }
-
-    /// Records a heartbeat response from the current term.
-    pub fn heard(&mut self, response: &Message) {
-        if let Some(check) = &mut self.current
-            && response.context == check.number.to_le_bytes()[..]
-        {
-            check.responded.insert(response.from);
-        }
     }
 
     /// Cancels the check after a leader change.
@@ -118,13 +113,16 @@ mod tests {
         voters: &[u64],
         up: &[u64],
     ) -> Liveness {
+        let mut table = PeerTable::new(1, TIMEOUT);
         for now in 1.. {
-            let liveness = liveness_check.poll(change, voters, core, now, TIMEOUT);
+            let liveness = liveness_check.poll(change, voters, core, &table, now, TIMEOUT);
             if liveness != Liveness::Unknown {
                 return liveness;
             }
             let heartbeats = core.handle_ready().messages.into_iter().filter(|message| up.contains(&message.to));
-            heartbeats.filter_map(|heartbeat| agree(&heartbeat)).for_each(|response| liveness_check.heard(&response));
+            heartbeats
+                .filter_map(|heartbeat| agree(&heartbeat))
+                .for_each(|response| table.note_heartbeat_response(&response));
         }
         unreachable!("the check ends after {TIMEOUT} ticks")
     }
@@ -146,9 +144,10 @@ mod tests {
 
     #[test]
     fn abandoned_check_blocks_others_until_deadline() {
+        let table = PeerTable::new(1, TIMEOUT);
         let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
-        assert_eq!(liveness_check.poll(&Change::Remove(2), &[1, 3], &mut core, 0, TIMEOUT), Liveness::Unknown);
-        let mut poll_next = |now| liveness_check.poll(&Change::Remove(3), &[1], &mut core, now, TIMEOUT);
+        assert_eq!(liveness_check.poll(&Change::Remove(2), &[1, 3], &mut core, &table, 0, TIMEOUT), Liveness::Unknown);
+        let mut poll_next = |now| liveness_check.poll(&Change::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
         assert_eq!(poll_next(TIMEOUT), Liveness::Unknown);
         assert_eq!(poll_next(TIMEOUT + 1), Liveness::Unknown, "this poll drops the abandoned check");
         assert_eq!(poll_next(TIMEOUT + 1), Liveness::Majority);
@@ -157,14 +156,15 @@ mod tests {
     /// Member 3 responded to the heartbeats for an earlier change, and then died.
     #[test]
     fn response_to_earlier_check_is_ignored() {
+        let mut table = PeerTable::new(1, TIMEOUT);
         let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
         let change = Change::Remove(2);
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 1, TIMEOUT), Liveness::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 1, TIMEOUT), Liveness::Unknown);
         let heartbeat = core.handle_ready().messages.into_iter().find(|message| message.to == 3).unwrap();
         assert_eq!(heartbeat.get_msg_type(), MessageType::MsgHeartbeat);
         liveness_check.leader_changed();
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 2, TIMEOUT), Liveness::Unknown);
-        liveness_check.heard(&agree(&heartbeat).unwrap());
-        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 3, TIMEOUT), Liveness::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 2, TIMEOUT), Liveness::Unknown);
+        table.note_heartbeat_response(&agree(&heartbeat).unwrap());
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 3, TIMEOUT), Liveness::Unknown);
     }
 }

@@ -41,7 +41,7 @@ impl<A: Send + 'static> Node<A> {
         }
         let header = self.header();
         let add_header = |mut message: Message| {
-            self.election.succession.mark_transfer(&mut message);
+            self.succession.mark_transfer(&mut message);
             // The log may have changed while a former leader's append waited for the disk.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
             let previous_log_hash = if is_append { self.core.log_hash(message.index) } else { None };
@@ -50,19 +50,22 @@ impl<A: Send + 'static> Node<A> {
         self.peers.send(messages.into_iter().map(add_header).collect());
     }
 
-    pub(super) fn header(&self) -> Header {
-        let health = Health {
+    pub(super) fn health(&self) -> Health {
+        Health {
             is_hung: self.hung_disk.is_left_behind(),
             is_full: self.wal.is_full(),
             is_congested: self.commits.is_congested(),
             is_corrupt: self.integrity.is_corrupt(),
-            is_on_probation: self.election.succession.is_on_probation(self.now),
+            is_on_probation: self.succession.is_on_probation(self.now),
             priority: self.settings.leader_priority,
             disk_latency: self.wal.latency.current,
-        };
+        }
+    }
+
+    pub(super) fn header(&self) -> Header {
         let time = self.core.is_leader().then(|| self.clock.now());
         let hashes = self.integrity.comparisons.hashes_at(self.commits.applied(), &self.core);
-        Header { term: self.core.status().term, time, health, hashes, previous_log_hash: None }
+        Header { term: self.core.status().term, time, health: self.health(), hashes, previous_log_hash: None }
     }
 
     pub(super) fn on_peer(&mut self, event: Event) -> Result<(), Stopped> {
@@ -97,26 +100,26 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::CheckPeer { peer, process, log, reply } => self.check_peer(peer, process, log, reply),
             Event::Accepted { peer, leader } => {
-                self.members.vote_guard.accepted(peer, leader);
+                self.members.vote_guard.accepted(peer);
+                self.peer_table.note_accepted(peer, leader);
                 self.write_directory_ids();
                 for request in self.members.release_votes() {
                     self.on_message(request, None)?;
                 }
-                self.election.campaign_at_start(&mut self.core, &self.members, false);
+                self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, false);
             }
             Event::StreamOpened { peer } => {
-                self.members.vote_guard.attached(peer);
+                self.peer_table.note_attached(peer);
                 // The peer's response resumes its replication without waiting for a tick.
                 self.core.send_heartbeats();
-                self.election.campaign_at_start(&mut self.core, &self.members, false);
+                self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, false);
             }
             Event::Unreachable { peer } => {
-                self.members.vote_guard.unreachable(peer);
-                self.election.lost(peer);
+                self.peer_table.note_unreachable(peer);
                 self.core.report_unreachable(peer);
             }
             Event::ConnectionRefused { peer } => {
-                self.election.lost(peer);
+                self.peer_table.note_refused(peer);
                 if peer == self.election.leader() {
                     self.election.on_leader_gone(&mut self.core, &self.members);
                 }
@@ -185,7 +188,7 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("diverged");
             return Ok(());
         }
-        self.election.succession.note_health(from, packet.header.health, self.now);
+        self.peer_table.note_health(from, packet.header.health, self.now);
         self.on_message(packet.message, packet.header.time)
     }
 
@@ -203,9 +206,10 @@ impl<A: Send + 'static> Node<A> {
         if let Err(rejection) = admit(&message, &self.core) {
             return self.on_rejected(&message, rejection);
         }
-        self.election.heard(message.from, self.now);
-        if is_about_a_vote(&message) && self.core.status().leader == 0 {
-            self.election.succession.failures.note_voting(message.from);
+        self.peer_table.note_message(message.from, self.now);
+        self.election.heard(message.from);
+        if is_about_a_vote(&message) {
+            self.succession.on_vote(&message, &self.core);
         }
         if let Some(time) = time
             && is_from_leader(&message)
@@ -223,11 +227,7 @@ impl<A: Send + 'static> Node<A> {
             MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("disk slow"),
             MessageType::MsgTimeoutNow => {
                 self.election.note_transfer(message.term);
-                self.election.succession.on_transfer(&message);
-                self.core.step(message);
-            }
-            MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => {
-                self.election.succession.failures.note_transfer(message.term);
+                self.succession.on_transfer(&message);
                 self.core.step(message);
             }
             // The leader must not count on this member, and the responses would block on the disk.
@@ -244,12 +244,12 @@ impl<A: Send + 'static> Node<A> {
                 self.core.step(message);
             }
             MessageType::MsgAppendResponse => {
-                self.snapshotter.note_response(message.from, self.now);
+                self.peer_table.note_append_response(message.from, self.now);
                 self.core.step(message);
             }
             MessageType::MsgHeartbeatResponse => {
                 if message.term == self.core.status().term {
-                    self.changes.liveness_check.heard(&message);
+                    self.peer_table.note_heartbeat_response(&message);
                 }
                 self.core.step(message);
             }

@@ -9,7 +9,8 @@
 //! |---|---|
 //! | `iteration` | the steps that follow each event, and their order |
 //! | `core` | raft and its `Ready`, and which message must wait for which write |
-//! | `election`, `failure_detector` | the current leader, member liveness, early elections |
+//! | `election`, `failure_detector` | the current leader, early elections |
+//! | `peer_table` | which members are up, their health, and for how long they have been silent |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
 //! | `reach_check`, `leader_failures` | whether a preferred member is able to lead |
@@ -53,6 +54,7 @@ mod members;
 mod memory_log;
 mod messages;
 mod notice;
+mod peer_table;
 mod pending;
 mod proposals;
 mod reach_check;
@@ -90,6 +92,7 @@ use self::hung_disk::HungDisk;
 use self::integrity::Integrity;
 use self::members::Members;
 use self::notice::Notice;
+use self::peer_table::PeerTable;
 use self::proposals::Proposals;
 use self::reads::Reads;
 pub use self::replay::Replay;
@@ -99,6 +102,7 @@ pub use self::retention::Policy;
 pub use self::retention::SMALL_STATE_BYTES;
 pub use self::rules::Rules;
 use self::snapshotter::{Finished, Snapshotter};
+use self::succession::Succession;
 use crate::channel::{
     self, ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, ServiceGone, Space, StateCopy,
 };
@@ -282,7 +286,9 @@ pub struct Node<A> {
 
     requests: mpsc::Receiver<Request<A>>,
     core: Core,
+    peer_table: PeerTable,
     election: Election,
+    succession: Succession,
     members: Members,
     wal: DurableLog,
     hung_disk: HungDisk,
@@ -324,7 +330,9 @@ impl<A: Send + 'static> Node<A> {
             request_ticks,
             stop_by: None,
             core,
+            peer_table: PeerTable::new(id, election_ticks as u64),
             election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
+            succession: Succession::new(settings.tick),
             members,
             changes: Changes::new(id, boot, applied_changes),
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
@@ -425,38 +433,68 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
+    /// Runs the steps of one tick. Their order matters: all steps act on the observations, and the
+    /// election clock may depose this leader before it acts as one. Membership changes come before
+    /// a leadership transfer, which would block them.
     fn tick(&mut self) -> Result<(), Stopped> {
         self.now += 1;
-        let now = self.now;
+        self.observe();
+        self.advance_election_clock();
+        self.maintain_members();
+        self.transfer_if_outranked();
+        self.expire_requests();
+        self.check_integrity()
+    }
+
+    /// Updates what this member knows about the time, its disk and its peers.
+    fn observe(&mut self) {
         if self.core.is_leader() {
             self.clock.synchronize(self.peers.system_clocks());
         }
         self.wal.latency.tick();
-        self.hung_disk.tick(&self.wal, &mut self.core, now);
+        self.hung_disk.tick(&self.wal, &mut self.core, self.now);
+        self.peer_table.note_health(self.settings.id, self.health(), self.now);
+        self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
+    }
+
+    fn advance_election_clock(&mut self) {
         // A candidate must be able to persist its vote.
         if self.core.is_leader() || !self.hung_disk.is_late() {
-            self.election.tick(&mut self.core, &self.members);
+            self.election.tick(&mut self.core, &self.members, &self.peer_table, self.now);
         }
-        self.changes.tick(&mut self.core, &self.members, &self.election, now);
+    }
+
+    /// Proposes the membership changes that are due, and sends snapshots to members that need one.
+    fn maintain_members(&mut self) {
+        self.changes.tick(&mut self.core, &self.members, self.now);
         let dead_voter_ticks = timer::ticks(self.settings.dead_voter_timeout, self.settings.tick);
-        self.changes.evict_dead_voter(&mut self.core, dead_voter_ticks, now);
-        self.peers.set_log_summary(self.log_summary());
-        self.snapshotter.tick(&mut self.core, now);
-        self.snapshotter.snapshot_stuck_members(&mut self.core, &self.election, self.commits.published(), now);
-        let (header, up) = (self.header(), self.election.live_voters(&self.core, now));
-        self.election.succession.health.insert(self.settings.id, header.health);
-        let ask = |question: &_| reach_check::ask(&*self.peers, question);
-        self.election.succession.tick(&mut self.core, &up, &ask, self.settings.election_ticks as u64, now);
-        let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
-        self.proposals.expire(now, why);
+        self.changes.evict_dead_voter(&mut self.core, &self.peer_table, dead_voter_ticks, self.now);
+        self.snapshotter.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
         self.metrics.raft_voters.set(self.core.conf_state().voters.len() as i64);
         self.metrics.raft_learners.set(self.core.conf_state().learners.len() as i64);
-        let reads = self.reads.expire(now);
+    }
+
+    fn transfer_if_outranked(&mut self) {
+        let ask = |question: &_| reach_check::ask(&*self.peers, question);
+        self.succession.tick(&mut self.core, &mut self.peer_table, &ask, self.now);
+    }
+
+    /// Fails the writes and reads that have reached their deadline.
+    fn expire_requests(&mut self) {
+        let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
+        self.proposals.expire(self.now, why);
+        let reads = self.reads.expire(self.now);
         if reads > 0 {
             self.metrics.proposals_unresolved.get_or_create(&Reason { reason: "read" }).inc_by(reads);
         }
+    }
+
+    /// Verifies this member's data, and compares it with that of its peers. This may stop the node.
+    fn check_integrity(&mut self) -> Result<(), Stopped> {
+        self.peers.set_log_summary(self.log_summary());
+        let header = self.header();
         self.verify();
-        self.integrity.tick(header, &self.core, &self.members, &*self.peers, now)
+        self.integrity.tick(header, &self.core, &self.members, &*self.peers, self.now)
     }
 
     /// Starts a verification that is due, and replaces the files if the last one found a bad one.
@@ -475,7 +513,7 @@ impl<A: Send + 'static> Node<A> {
     fn note_full_followers(&mut self) {
         // Only the leader hears when the disks of all others have space again.
         let is_follower = |id| self.core.is_leader() && id != self.settings.id;
-        let is_full = |id| self.election.succession.health_of(id).is_full;
+        let is_full = |id| self.peer_table.get(id).health.is_full;
         self.wal.note_full_followers(&self.core.conf_state().voters, |id| is_follower(id) && is_full(id));
     }
 
@@ -498,6 +536,7 @@ impl<A: Send + 'static> Node<A> {
             self.core.propose_notice(&Notice::Bootstrap { id, command_format }).expect("a new leader accepts an entry");
         }
         self.peers.set_leader(leader);
+        self.peer_table.leader_changed();
         self.changes.leader_changed();
         self.proposals.leader_changed(leader);
         if leader != 0 {
@@ -612,8 +651,7 @@ impl<A: Send + 'static> Node<A> {
 
     /// Begins a graceful shutdown. A leader first transfers leadership.
     fn begin_stop(&mut self) {
-        let up = self.election.live_voters(&self.core, self.now);
-        let has_successor = self.election.succession.transfer_to_best(&mut self.core, &up, |_| true);
+        let has_successor = self.succession.transfer_to_best(&mut self.core, &self.peer_table, self.now, |_| true);
         let wait_ticks = if has_successor { self.settings.election_ticks as u64 } else { 0 };
         self.stop_by = Some(self.now + wait_ticks);
     }

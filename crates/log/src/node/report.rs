@@ -126,8 +126,8 @@ impl<A: Send + 'static> Node<A> {
         let last = self.core.last_index();
         let lag = |id: u64| {
             let progress = self.core.progress(id)?;
-            let is_up = self.election.is_up(id, self.now);
-            let priority = is_up.then(|| self.election.succession.health_of(id).priority);
+            let is_up = self.peer_table.is_up(id, self.now);
+            let priority = is_up.then(|| self.peer_table.get(id).health.priority);
             Some((id, Lag { entries: last.saturating_sub(progress.matched), is_up, priority }))
         };
         self.members.iter().map(|member| lag(member.id)).collect()

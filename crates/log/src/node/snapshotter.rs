@@ -20,8 +20,8 @@ use tracing::{info, warn};
 use super::commits::Commits;
 use super::core::Core;
 use super::durable_log::DurableLog;
-use super::election::Election;
 use super::members::Members;
+use super::peer_table::PeerTable;
 use super::retention::{Growth, Retention};
 use crate::channel::WriteSnapshot;
 use crate::cluster::{BOOTSTRAP, LogPosition};
@@ -110,8 +110,6 @@ pub struct Snapshotter {
     maybe_unused: Vec<LogPosition>,
     /// Files of such snapshots are being removed.
     is_removing: bool,
-    /// The members that are missing entries.
-    lagging: BTreeMap<u64, Lag>,
     /// The members whose last transfer failed.
     failed: BTreeMap<u64, FailedTransfers>,
     work: JoinSet<Finished>,
@@ -123,15 +121,6 @@ struct FailedTransfers {
     failures: u64,
     /// The tick at which raft learns of the last failure.
     report_at: u64,
-}
-
-/// The leader's view of a lagging member.
-struct Lag {
-    /// The member's last index, and the tick at which it got there.
-    reached: u64,
-    since: u64,
-    /// The tick of the member's last append response.
-    responded_at: u64,
 }
 
 /// The snapshot and log state at startup.
@@ -165,7 +154,6 @@ impl Snapshotter {
             received: None,
             maybe_unused: Vec::new(),
             is_removing: false,
-            lagging: BTreeMap::new(),
             failed: BTreeMap::new(),
             work: JoinSet::new(),
         }
@@ -343,17 +331,12 @@ impl Snapshotter {
         *report_at = now + (*failures * FAILURE_TICKS).min(FAILURE_TICKS_MAX);
     }
 
-    pub fn tick(&self, core: &mut Core, now: u64) {
+    /// Retries the failed transfers that are due, and starts those for stuck members.
+    pub fn tick(&self, core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
         for (peer, _) in self.failed.iter().filter(|(_, failed)| failed.report_at == now) {
             core.report_snapshot(*peer, false);
         }
-    }
-
-    /// Records an append response from a member.
-    pub fn note_response(&mut self, id: u64, now: u64) {
-        if let Some(lag) = self.lagging.get_mut(&id) {
-            lag.responded_at = now;
-        }
+        Self::snapshot_stuck_members(core, members, table, now);
     }
 
     /// Makes raft send a snapshot to live members that accept no entries.
@@ -363,20 +346,18 @@ impl Snapshotter {
     ///
     /// Its disk may be full, and deletions may since have shrunk the state enough for a snapshot to
     /// fit.
-    pub fn snapshot_stuck_members(&mut self, core: &mut Core, election: &Election, published: u64, now: u64) {
-        let ids = core.conf_state().voters.iter().chain(&core.conf_state().learners);
-        let lacking = ids.filter(|id| election.is_up(**id, now) && !core.is_sending_snapshot(**id));
-        let lacking = lacking.filter_map(|id| Some((*id, core.reached(*id).filter(|reached| *reached < published)?)));
-        let lacking: BTreeMap<u64, u64> = lacking.collect();
-        self.lagging.retain(|id, lag| lacking.get(id) == Some(&lag.reached));
-        for (id, reached) in lacking {
-            let lag = self.lagging.entry(id).or_insert(Lag { reached, since: now, responded_at: 0 });
-            let is_stuck = now - lag.since >= STUCK_TIMEOUTS * election.timeout_ticks();
-            if is_stuck && now - lag.responded_at <= election.timeout_ticks() {
+    fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
+        for id in members.iter().map(|member| member.id) {
+            let is_stuck = table.stalled_ticks(id, now) >= STUCK_TIMEOUTS * table.timeout_ticks();
+            let responds = now - table.get(id).append_response_at <= table.timeout_ticks();
+            if is_stuck
+                && responds
+                && let Some(reached) = core.reached(id)
+            {
                 info!(member = id, "the member is not accepting entries: sending a snapshot");
                 // Without the next entry, raft has nothing else to send.
                 core.shrink(reached + 1, 0);
-                self.lagging.remove(&id);
+                table.reset_stall(id);
             }
         }
     }
@@ -468,21 +449,20 @@ impl Snapshotter {
     /// Returns the lowest index reached by a member that is up or receiving a snapshot.
     ///
     /// The entries after that snapshot must be retained, or the member would need another one.
-    fn slowest_follower(&self, core: &Core, members: &Members, election: &Election, now: u64) -> Option<u64> {
+    fn slowest_follower(&self, core: &Core, members: &Members, table: &PeerTable, now: u64) -> Option<u64> {
         let ids = members.iter().map(|member| member.id);
-        let followers =
-            ids.filter(|id| election.was_up_within(SLOW_TIMEOUTS, *id, now) || core.is_sending_snapshot(*id));
+        let followers = ids.filter(|id| table.was_up_within(SLOW_TIMEOUTS, *id, now) || core.is_sending_snapshot(*id));
         followers.filter_map(|id| core.reached(id)).min()
     }
 
     /// Trims the in-memory log. Entries that a slow follower needs stay, up to `slow_bytes_max`.
     /// Beyond that, only those after the newest snapshot stay, up to `memory_bytes_max`.
-    pub fn shrink_memory(&self, core: &mut Core, members: &Members, election: &Election, published: u64, now: u64) {
+    pub fn shrink_memory(&self, core: &mut Core, members: &Members, table: &PeerTable, published: u64, now: u64) {
         let policy = self.retention.policy();
         if core.log_memory_bytes() <= policy.memory_bytes() || core.is_restoring() {
             return;
         }
-        let needed = self.slowest_follower(core, members, election, now).unwrap_or(published);
+        let needed = self.slowest_follower(core, members, table, now).unwrap_or(published);
         core.shrink(published.min(needed), policy.memory_bytes());
         // Entries after the newest snapshot stay, or a slow follower could not catch up at all.
         core.shrink(self.retention.index(), policy.slow_bytes_max());
@@ -556,16 +536,15 @@ pub fn conf_state(meta: &Meta) -> ConfState {
 
 #[cfg(test)]
 mod tests {
-    use raft::eraftpb::{Entry, HardState};
     use std::time::Duration;
 
-    use tokio::sync::watch;
+    use raft::eraftpb::{Entry, HardState};
 
     use super::super::core::{Start, bootstrap};
     use super::super::retention::Policy;
     use super::super::tests::{new_core, new_log, settle};
     use super::*;
-    use crate::channel::{self, Leadership};
+    use crate::channel;
     use crate::cluster::{Member, PeerUrl};
     use crate::wal::FreeSpace;
     use crate::wal::disk::DiskError;
@@ -623,29 +602,16 @@ mod tests {
     #[test]
     fn slow_member_holds_256_mib_of_log_at_most() {
         let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
-        let mut election =
-            Election::new(1, 10, Duration::from_millis(100), watch::channel(Leadership::default()).0, Arc::default());
-        election.heard(3, 0);
+        let mut table = PeerTable::new(1, 10);
+        table.note_message(3, 0);
         for (snapshot, dropped) in [(30, 8), (5, 5)] {
             let snapshotter = new_snapshotter(1, snapshot, 0);
             let mut core = leader();
-            snapshotter.shrink_memory(&mut core, &members, &election, 72, 100);
+            snapshotter.shrink_memory(&mut core, &members, &table, 72, 100);
             assert_eq!(core.compacted_to().index, dropped, "the newest snapshot is at {snapshot}");
-            snapshotter.shrink_memory(&mut core, &members, &election, 72, 101);
+            snapshotter.shrink_memory(&mut core, &members, &table, 72, 101);
             assert_eq!(core.compacted_to().index, 70, "member 3 is gone");
         }
-    }
-
-    /// Otherwise a member would get a snapshot as soon as it returns.
-    #[test]
-    fn downtime_does_not_count_as_being_stuck() {
-        let (mut snapshotter, mut core) = (new_snapshotter(1, 5, 0), leader());
-        let mut election =
-            Election::new(1, 10, Duration::from_millis(100), watch::channel(Leadership::default()).0, Arc::default());
-        snapshotter.snapshot_stuck_members(&mut core, &election, 72, 100);
-        election.heard(3, 500);
-        snapshotter.snapshot_stuck_members(&mut core, &election, 72, 500);
-        assert_eq!(snapshotter.lagging[&3].since, 500);
     }
 
     #[test]

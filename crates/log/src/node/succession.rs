@@ -23,6 +23,7 @@ use tracing::{info, warn};
 
 use super::core::Core;
 use super::leader_failures::LeaderFailures;
+use super::peer_table::PeerTable;
 use super::reach_check::{Ask, Question, ReachCheck};
 use crate::status::Role;
 use crate::transport::Health;
@@ -72,19 +73,15 @@ struct Rank {
 }
 
 /// Ranks the voters, and decides when the leader gives way. Times are in ticks.
-///
-/// The parameter `up` lists the voters that are up, including this one.
 #[derive(Default)]
 pub struct Succession {
-    /// The last reported health of each member, including this one.
-    pub health: BTreeMap<u64, Health>,
     /// The commit index at the start of the previous election timeout, and of the current one.
     recent_commits: [u64; 2],
     /// For how long a healthier member could have taken over, and one with a higher priority.
     has_healthier: Streak,
     has_preferred: Streak,
     reach_check: ReachCheck,
-    pub failures: LeaderFailures,
+    failures: LeaderFailures,
     /// The last logged reason for which this leader has passed over each preferred member.
     passed_over: BTreeMap<u64, String>,
     /// Whether an operator has requested the last transfer that this member began.
@@ -101,23 +98,15 @@ impl Succession {
         Succession { failures: LeaderFailures::new(tick), ..Succession::default() }
     }
 
-    /// Records the health that a peer reports.
-    pub fn note_health(&mut self, member: u64, health: Health, now: u64) {
-        let before = self.health.insert(member, health).unwrap_or_default();
-        if health.is_on_probation && !before.is_on_probation {
-            self.failures.note_failure(member, now);
-        }
-    }
-
-    /// Starts a leadership transfer if one is due. `timeout` is the election timeout.
-    pub fn tick(&mut self, core: &mut Core, up: &[u64], ask: Ask<'_>, timeout: u64, now: u64) {
+    /// Starts a leadership transfer if one is due.
+    pub fn tick(&mut self, core: &mut Core, table: &mut PeerTable, ask: Ask<'_>, now: u64) {
         let status = core.status();
-        if now.is_multiple_of(timeout) {
+        if now.is_multiple_of(table.timeout_ticks()) {
             self.recent_commits = [self.recent_commits[1], status.commit];
         }
         // A learner gets no vote requests, so it cannot recognize a transfer.
         if status.leader != 0 && core.role() != Role::Learner {
-            self.failures.note_leader(status.term, status.leader, now);
+            self.failures.note_leader(status.term, status.leader, table, now);
         }
         if core.follows_successor() {
             self.backoff = Delay::default();
@@ -130,25 +119,26 @@ impl Succession {
             self.passed_over.clear();
             return;
         }
-        if self.rank(status.id, core, up).condition != Condition::Healthy {
+        if Rank::of(status.id, core, table, now).condition != Condition::Healthy {
             self.chosen_term = None;
         }
-        self.transfer_for_health(core, up, timeout, now);
-        self.transfer_for_priority(core, up, ask, timeout, now);
+        self.transfer_for_health(core, table, now);
+        self.transfer_for_priority(core, table, ask, now);
     }
 
-    fn transfer_for_health(&mut self, core: &mut Core, up: &[u64], timeout: u64, now: u64) {
-        let own = self.rank(core.status().id, core, up);
+    fn transfer_for_health(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+        let timeout = table.timeout_ticks();
+        let own = Rank::of(core.status().id, core, table, now);
         let is_healthier = |id: &u64| {
-            let condition = self.rank(*id, core, up).condition;
-            let is_electable = self.is_electable(*id, core, up);
+            let condition = Rank::of(*id, core, table, now).condition;
+            let is_electable = self.is_electable(*id, core, table, now);
             match own.condition {
                 Condition::HungDisk | Condition::FullDisk => condition > Condition::FullDisk,
                 Condition::Corrupt => condition > Condition::Corrupt && is_electable,
-                _ => condition > own.condition && is_electable && !self.health_of(*id).is_on_probation,
+                _ => condition > own.condition && is_electable && !table.get(*id).health.is_on_probation,
             }
         };
-        let healthier: Vec<u64> = up.iter().copied().filter(is_healthier).collect();
+        let healthier: Vec<u64> = table.live_voters(core, now).into_iter().filter(is_healthier).collect();
         let Some(outranked_ticks) = self.has_healthier.update(!healthier.is_empty(), now) else { return };
         let is_stable = outranked_ticks >= STABLE_TIMEOUTS * timeout;
         let is_urgent = own.condition < Condition::SlowDisk;
@@ -157,25 +147,27 @@ impl Succession {
             false => is_stable && self.backoff.begin(BACKOFF_MIN * timeout, BACKOFF_MAX * timeout, now),
         };
         if is_due {
-            self.give_way(&healthier, core, up, timeout, now);
+            self.give_way(&healthier, core, table, now);
         }
     }
 
-    fn transfer_for_priority(&mut self, core: &mut Core, up: &[u64], ask: Ask<'_>, timeout: u64, now: u64) {
+    fn transfer_for_priority(&mut self, core: &mut Core, table: &PeerTable, ask: Ask<'_>, now: u64) {
+        let timeout = table.timeout_ticks();
         let mut preferred = Vec::new();
-        for id in self.preferred(core, up) {
-            match self.health_of(id).is_on_probation || self.failures.has_failed_recently(id, now) {
+        for id in self.preferred(core, table, now) {
+            match table.get(id).health.is_on_probation || self.failures.has_failed_recently(id, table, now) {
                 true => self.pass_over(id, "it has recently failed as the leader".to_owned()),
                 false => preferred.push(id),
             }
         }
         let outranked_ticks = self.has_preferred.update(!preferred.is_empty(), now);
-        let timeouts = if self.health_of(core.status().id).priority == 0 { PROMPT_TIMEOUTS } else { STABLE_TIMEOUTS };
+        let timeouts = if table.get(core.status().id).health.priority == 0 { PROMPT_TIMEOUTS } else { STABLE_TIMEOUTS };
         let is_stable = outranked_ticks.is_some_and(|ticks| ticks >= timeouts * timeout);
         if !is_stable || now < self.backoff.until || core.is_transferring() {
             return self.reach_check.cancel();
         }
-        let question = Question { candidates: preferred.clone(), voters: up.to_vec() };
+        let up = table.live_voters(core, now);
+        let question = Question { candidates: preferred.clone(), voters: up.clone() };
         let Some(reached) = self.reach_check.poll(question, ask) else { return };
         let mut able = Vec::new();
         for id in preferred {
@@ -189,22 +181,22 @@ impl Succession {
             // The next check follows after another wait.
             self.has_preferred = Streak::default();
         } else if self.backoff.begin(BACKOFF_MIN * timeout, BACKOFF_MAX * timeout, now) {
-            self.give_way(&able, core, up, timeout, now);
+            self.give_way(&able, core, table, now);
         }
     }
 
     /// Returns the voters that have a higher priority than this leader, and are at least as healthy.
-    fn preferred(&self, core: &Core, up: &[u64]) -> Vec<u64> {
-        let own = self.rank(core.status().id, core, up);
+    fn preferred(&self, core: &Core, table: &PeerTable, now: u64) -> Vec<u64> {
+        let own = Rank::of(core.status().id, core, table, now);
         if own.condition < Condition::SlowDisk || self.chosen_term == Some(core.status().term) {
             return Vec::new();
         }
         let is_preferred = |id: &u64| {
-            let rank = self.rank(*id, core, up);
+            let rank = Rank::of(*id, core, table, now);
             let outranks = rank.priority > own.priority && rank.condition >= own.condition;
-            outranks && self.is_electable(*id, core, up)
+            outranks && self.is_electable(*id, core, table, now)
         };
-        up.iter().copied().filter(is_preferred).collect()
+        table.live_voters(core, now).into_iter().filter(is_preferred).collect()
     }
 
     /// Logs why a preferred member does not get the leadership, unless the reason is unchanged.
@@ -215,23 +207,30 @@ impl Succession {
         }
     }
 
-    fn give_way(&mut self, better: &[u64], core: &mut Core, up: &[u64], timeout: u64, now: u64) {
-        let own = self.rank(core.status().id, core, up);
+    fn give_way(&mut self, better: &[u64], core: &mut Core, table: &PeerTable, now: u64) {
+        let timeout = table.timeout_ticks();
+        let own = Rank::of(core.status().id, core, table, now);
         mark_reached("node: an outranked leader transfers leadership");
         warn!(condition = ?own.condition, own.priority, ?better, "transferring leadership to a better member");
         if own.condition != Condition::Healthy {
             self.probation.begin(PROBATION_MIN * timeout, PROBATION_MAX * timeout, now);
         }
-        self.transfer_to_best(core, up, |id| better.contains(&id));
+        self.transfer_to_best(core, table, now, |id| better.contains(&id));
     }
 
     /// Starts a leadership transfer to the best candidate. Returns false if there is none.
-    pub fn transfer_to_best(&mut self, core: &mut Core, up: &[u64], is_candidate: impl Fn(u64) -> bool) -> bool {
+    pub fn transfer_to_best(
+        &mut self,
+        core: &mut Core,
+        table: &PeerTable,
+        now: u64,
+        is_candidate: impl Fn(u64) -> bool,
+    ) -> bool {
         let mut scores = BTreeMap::new();
-        for &id in up.iter().filter(|id| **id != core.status().id && is_candidate(**id)) {
-            let rank = self.rank(id, core, up);
+        for id in table.live_voters(core, now).into_iter().filter(|id| *id != core.status().id && is_candidate(*id)) {
+            let rank = Rank::of(id, core, table, now);
             // A lagging member would not take over in time, however good it is otherwise.
-            scores.insert(id, (rank.condition.min(Condition::SlowDisk), self.has_caught_up(id, core), rank));
+            scores.insert(id, (rank.condition.min(Condition::SlowDisk), self.has_caught_up(id, core, table), rank));
         }
         let Some(best) = scores.values().max() else { return false };
         self.is_operator_transfer = false;
@@ -239,8 +238,8 @@ impl Succession {
     }
 
     /// Starts an operator's transfer. Returns false if `member` is not a voter that is up.
-    pub fn transfer_for_operator(&mut self, core: &mut Core, up: &[u64], member: u64) -> bool {
-        let begins = self.transfer_to_best(core, up, |id| id == member);
+    pub fn transfer_for_operator(&mut self, core: &mut Core, table: &PeerTable, now: u64, member: u64) -> bool {
+        let begins = self.transfer_to_best(core, table, now, |id| id == member);
         self.is_operator_transfer |= begins;
         begins
     }
@@ -260,6 +259,16 @@ impl Succession {
         }
     }
 
+    /// Learns from a vote request or response whether the last leader has failed.
+    pub fn on_vote(&mut self, message: &Message, core: &Core) {
+        if core.status().leader == 0 {
+            self.failures.note_voting(message.from);
+        }
+        if message.get_msg_type() == MessageType::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER {
+            self.failures.note_transfer(message.term);
+        }
+    }
+
     /// Records that an operator has chosen this member as the leader of `term`.
     pub fn note_chosen(&mut self, term: u64) {
         if self.chosen_term.replace(term) != Some(term) {
@@ -271,27 +280,25 @@ impl Succession {
         now < self.probation.until
     }
 
-    pub fn health_of(&self, member: u64) -> Health {
-        self.health.get(&member).copied().unwrap_or_default()
-    }
-
-    fn is_electable(&self, member: u64, core: &Core, up: &[u64]) -> bool {
-        let latency = |id| self.health_of(id).disk_latency;
+    fn is_electable(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
+        let latency = |id| table.get(id).health.disk_latency;
         let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
-        let fast_voters = up.iter().filter(|id| is_fast(**id)).count();
-        self.has_caught_up(member, core) && is_fast(member) && fast_voters > core.conf_state().voters.len() / 2
+        let fast_voters = table.live_voters(core, now).into_iter().filter(|id| is_fast(*id)).count();
+        self.has_caught_up(member, core, table) && is_fast(member) && fast_voters > core.conf_state().voters.len() / 2
     }
 
-    fn has_caught_up(&self, member: u64, core: &Core) -> bool {
+    fn has_caught_up(&self, member: u64, core: &Core, table: &PeerTable) -> bool {
         let has_entries = core.progress(member).is_some_and(|progress| progress.matched >= self.recent_commits[0]);
-        has_entries && !self.health_of(member).is_congested
+        has_entries && !table.get(member).health.is_congested
     }
+}
 
-    fn rank(&self, member: u64, core: &Core, up: &[u64]) -> Rank {
-        let health = self.health_of(member);
+impl Rank {
+    fn of(member: u64, core: &Core, table: &PeerTable, now: u64) -> Rank {
+        let health = table.get(member).health;
         let median_millis = health.disk_latency.map_or(0, |latency| latency.median_millis);
         let fast_millis = (median_millis / SLOW_FACTOR).min(median_millis.saturating_sub(SLOW_MILLIS_MIN));
-        let latencies = up.iter().filter_map(|id| self.health_of(*id).disk_latency);
+        let latencies = table.live_voters(core, now).into_iter().filter_map(|id| table.get(id).health.disk_latency);
         let much_faster = latencies.filter(|latency| latency.slowest_millis < fast_millis).count();
         let condition = match health {
             Health { is_hung: true, .. } => Condition::HungDisk,
@@ -349,19 +356,27 @@ mod tests {
 
     const ALL: [u64; 3] = [1, 2, 3];
 
+    struct Cluster {
+        succession: Succession,
+        core: Core,
+        table: PeerTable,
+    }
+
     /// Elects member 1. Only the `followers` have its entries.
-    fn cluster(health: [Health; 3], followers: &[u64]) -> (Succession, Core) {
+    fn cluster(health: [Health; 3], followers: &[u64]) -> Cluster {
         let mut core = new_core(&ALL, &[]);
         core.campaign();
         settle(&mut core, followers);
-        (
-            Succession { health: ALL.into_iter().zip(health).collect(), ..Succession::new(Duration::from_millis(100)) },
-            core,
-        )
+        let mut table = PeerTable::new(1, 10);
+        for (id, health) in ALL.into_iter().zip(health) {
+            table.note_health(id, health, 0);
+            table.note_message(id, 0);
+        }
+        Cluster { succession: Succession::new(Duration::from_millis(100)), core, table }
     }
 
     /// Returns the tick and the target of each transfer. No target takes over.
-    fn transfers(cluster: &mut (Succession, Core), ticks: Range<u64>) -> Vec<(u64, u64)> {
+    fn transfers(cluster: &mut Cluster, ticks: Range<u64>) -> Vec<(u64, u64)> {
         transfers_with(cluster, ticks, &responding(&[(2, &ALL), (3, &ALL)]))
     }
 
@@ -375,11 +390,16 @@ mod tests {
         }
     }
 
-    fn transfers_with((succession, core): &mut (Succession, Core), ticks: Range<u64>, ask: Ask<'_>) -> Vec<(u64, u64)> {
+    fn transfers_with(
+        Cluster { succession, core, table }: &mut Cluster,
+        ticks: Range<u64>,
+        ask: Ask<'_>,
+    ) -> Vec<(u64, u64)> {
         let mut transfers = Vec::new();
         for now in ticks {
             core.tick();
-            succession.tick(core, &ALL, ask, 10, now);
+            ALL.into_iter().for_each(|id| table.note_message(id, now));
+            succession.tick(core, table, ask, now);
             for message in core.handle_ready().messages {
                 match message.get_msg_type() {
                     MessageType::MsgTimeoutNow => transfers.push((now, message.to)),
@@ -476,7 +496,7 @@ mod tests {
         for (own, tick) in [(Health { is_full: true, ..good }, 100), (disk(200, 200), 150)] {
             let mut cluster = cluster([good, preferred(good), good], &ALL);
             assert_eq!(transfers_with(&mut cluster, 0..100, &responding(&[])), []);
-            cluster.0.health.insert(1, own);
+            cluster.table.note_health(1, own, 0);
             assert_eq!(transfers_with(&mut cluster, 100..160, &responding(&[]))[0], (tick, 2));
         }
     }
@@ -485,7 +505,7 @@ mod tests {
     fn probation_suspends_priority_for_ten_minutes() {
         let mut cluster = cluster([healthy(); 3], &ALL);
         for (is_on_probation, now) in [(true, 0), (true, 599), (false, 600)] {
-            cluster.0.note_health(2, Health { is_on_probation, ..preferred(healthy()) }, now);
+            cluster.table.note_health(2, Health { is_on_probation, ..preferred(healthy()) }, now);
         }
         assert_eq!(transfers(&mut cluster, 600..6060), [(6050, 2)]);
     }
@@ -495,7 +515,7 @@ mod tests {
         let good = disk(1, 1);
         for (own, expected) in [(Health { is_full: true, ..good }, (0, 2)), (disk(200, 200), (50, 2))] {
             let mut cluster = cluster([own, preferred(good), good], &ALL);
-            cluster.0.failures.note_failure(2, 0);
+            cluster.table.note_failure(2, 0);
             assert_eq!(transfers(&mut cluster, 0..60)[0], expected);
         }
     }
@@ -504,7 +524,7 @@ mod tests {
     fn interrupted_advantage_restarts_the_wait() {
         let mut cluster = cluster([healthy(); 3], &ALL);
         for (priority, ticks) in [(2, 0..49), (1, 49..50), (2, 50..100)] {
-            cluster.0.health.insert(2, Health { priority, ..healthy() });
+            cluster.table.note_health(2, Health { priority, ..healthy() }, 0);
             assert_eq!(transfers(&mut cluster, ticks), []);
         }
         assert_eq!(transfers(&mut cluster, 100..101), [(100, 2)]);
@@ -518,7 +538,7 @@ mod tests {
             let mut cluster = cluster([Health { is_full, ..healthy() }, preferred(healthy()), healthy()], &ALL);
             let ticks: Vec<u64> = transfers(&mut cluster, 0..1000).iter().map(|(tick, _)| *tick).collect();
             assert_eq!(ticks, expected);
-            assert_eq!(cluster.0.is_on_probation(1000), is_full, "a low priority is no fault");
+            assert_eq!(cluster.succession.is_on_probation(1000), is_full, "a low priority is no fault");
         }
     }
 
@@ -527,14 +547,20 @@ mod tests {
         let mut cluster = cluster([Health { priority: 0, ..healthy() }, preferred(healthy()), healthy()], &ALL);
         for start in (0..120).step_by(12) {
             assert_eq!(transfers(&mut cluster, start..start + 11), [(start + 10, 2)]);
-            let term = cluster.1.status().term + 1;
-            cluster.1.step(Message { msg_type: MessageType::MsgHeartbeat, from: 2, to: 1, term, ..Message::default() });
-            settle(&mut cluster.1, &[]);
+            let term = cluster.core.status().term + 1;
+            cluster.core.step(Message {
+                msg_type: MessageType::MsgHeartbeat,
+                from: 2,
+                to: 1,
+                term,
+                ..Message::default()
+            });
+            settle(&mut cluster.core, &[]);
             transfers(&mut cluster, start + 11..start + 12);
             // Member 2 shuts down gracefully, so it stays preferred.
-            cluster.0.failures.note_transfer(term + 1);
-            cluster.1.campaign();
-            settle(&mut cluster.1, &ALL);
+            cluster.succession.failures.note_transfer(term + 1);
+            cluster.core.campaign();
+            settle(&mut cluster.core, &ALL);
         }
     }
 
@@ -543,17 +569,21 @@ mod tests {
         let mut cluster = cluster([Health { is_full: true, ..healthy() }, healthy(), healthy()], &ALL);
         for (start, end) in [(0, 600), (100, 600), (1000, 2200), (38_200, 40_600), (76_601, 77_201)] {
             transfers(&mut cluster, start..start + 1);
-            assert_eq!([end - 1, end].map(|now| cluster.0.is_on_probation(now)), [true, false], "from {start}");
+            assert_eq!(
+                [end - 1, end].map(|now| cluster.succession.is_on_probation(now)),
+                [true, false],
+                "from {start}"
+            );
         }
     }
 
     #[test]
     fn only_an_operators_transfer_is_marked() {
-        let (mut succession, mut core) = cluster([healthy(), healthy(), preferred(healthy())], &ALL);
+        let Cluster { mut succession, mut core, table } = cluster([healthy(), healthy(), preferred(healthy())], &ALL);
         let mut chosen_term_at_target = |is_operator| {
             match is_operator {
-                true => assert!(succession.transfer_for_operator(&mut core, &ALL, 2)),
-                false => assert!(succession.transfer_to_best(&mut core, &ALL, |_| true)),
+                true => assert!(succession.transfer_for_operator(&mut core, &table, 0, 2)),
+                false => assert!(succession.transfer_to_best(&mut core, &table, 0, |_| true)),
             }
             let mut message = core.handle_ready().messages.pop().unwrap();
             succession.mark_transfer(&mut message);
@@ -568,7 +598,7 @@ mod tests {
     fn operators_choice_holds_for_one_term() {
         for (terms_ago, expected) in [(0, None), (1, Some((50, 2)))] {
             let mut cluster = cluster([healthy(), preferred(healthy()), healthy()], &ALL);
-            cluster.0.note_chosen(cluster.1.status().term - terms_ago);
+            cluster.succession.note_chosen(cluster.core.status().term - terms_ago);
             assert_eq!(transfers(&mut cluster, 0..1000).first().copied(), expected);
         }
     }
@@ -577,9 +607,9 @@ mod tests {
     fn operators_choice_ends_with_bad_health() {
         let good = disk(1, 1);
         let mut cluster = cluster([disk(200, 200), preferred(good), good], &ALL);
-        cluster.0.note_chosen(cluster.1.status().term);
+        cluster.succession.note_chosen(cluster.core.status().term);
         assert_eq!(transfers(&mut cluster, 0..1), []);
-        cluster.0.health.insert(1, good);
+        cluster.table.note_health(1, good, 0);
         assert_eq!(transfers(&mut cluster, 1..60), [(50, 2)]);
     }
 }

@@ -420,11 +420,6 @@ impl Members {
         if self.may_vote() { self.vote_guard.take_votes() } else { Vec::new() }
     }
 
-    /// Returns the voter that should campaign immediately. See [`VoteGuard::first_candidate`].
-    pub fn first_candidate(&self) -> Option<u64> {
-        self.vote_guard.first_candidate(&self.voters)
-    }
-
     /// Whether this node has the lowest ID of all voters.
     pub fn is_lowest(&self) -> bool {
         self.voters.first() == Some(&self.id)

@@ -32,7 +32,7 @@ fn foreign_directory_ids_are_not_persisted() {
     members.check_process(3, process(33));
     assert_eq!(members.take_directory_ids_to_write(), BTreeMap::new());
     assert_eq!(members.check_process(3, process(34)), DirectoryCheck::Other, "the ID is enforced from memory");
-    members.vote_guard.accepted(2, 0);
+    members.vote_guard.accepted(2);
     assert_eq!(members.take_directory_ids_to_write(), BTreeMap::from([(2, 22)]));
     members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
     assert_eq!(members.take_directory_ids_to_write(), BTreeMap::from([(3, 33)]));
@@ -78,9 +78,9 @@ fn fresh_member_votes_after_quorum_accepted_it() {
     let mut five = members(1, 5, true);
     five.vote_guard.hold_vote(Message { from: 2, term: 2, ..Message::default() });
     five.vote_guard.hold_vote(Message { from: 2, term: 3, ..Message::default() });
-    five.vote_guard.accepted(2, 0);
+    five.vote_guard.accepted(2);
     assert!(!five.may_vote() && five.release_votes().is_empty());
-    five.vote_guard.accepted(3, 0);
+    five.vote_guard.accepted(3);
     assert!(five.may_vote());
     assert_eq!(five.release_votes().iter().map(|vote| vote.term).collect::<Vec<_>>(), [3]);
     assert!(five.release_votes().is_empty());
@@ -90,22 +90,6 @@ fn fresh_member_votes_after_quorum_accepted_it() {
     five.cluster_id = ClusterId::new(7);
     assert!(five.may_vote(), "the others have bootstrapped the cluster");
     assert!(members(1, 5, false).may_vote());
-}
-
-#[test]
-fn lowest_id_of_connected_quorum_campaigns_first() {
-    let mut members = members(2, 3, true);
-    assert_eq!(members.first_candidate(), None);
-    members.vote_guard.accepted(3, 0);
-    assert_eq!(members.first_candidate(), None, "it does not receive our messages yet");
-    members.vote_guard.attached(3);
-    assert_eq!(members.first_candidate(), Some(2));
-    members.vote_guard.accepted(1, 0);
-    members.vote_guard.attached(1);
-    assert_eq!(members.first_candidate(), Some(1));
-    members.vote_guard.accepted(3, 1);
-    members.vote_guard.accepted(1, 1);
-    assert_eq!(members.first_candidate(), None);
 }
 
 fn conf_state(members: &Members) -> ConfState {
@@ -231,15 +215,10 @@ fn only_change_of_voters_needs_a_quorum() {
 #[test]
 fn removed_voter_no_longer_counts() {
     let mut members = members(2, 3, true);
-    members.vote_guard.accepted(3, 0);
-    members.vote_guard.attached(3);
+    members.vote_guard.accepted(3);
     assert!(!members.is_lowest() && members.may_vote());
     members.apply(&Change::Remove(1), &(vec![2, 3], vec![]).into());
-    assert_eq!((members.is_lowest(), members.first_candidate()), (true, Some(2)));
-    members.vote_guard.unreachable(3);
-    assert_eq!(members.first_candidate(), None, "one of two is no quorum");
-    members.vote_guard.accepted(3, 0);
-    assert_eq!(members.first_candidate(), None, "member 3 does not receive our messages");
+    assert!(members.is_lowest());
 }
 
 #[test]

@@ -21,10 +21,6 @@ pub struct VoteGuard {
     accepted_by: BTreeSet<u64>,
     /// Peers that know this member under a different directory ID.
     rejected_by: BTreeSet<u64>,
-    /// Peers that knew no leader when they accepted the last handshake.
-    leaderless: BTreeSet<u64>,
-    /// Peers that receive messages from this node.
-    attached: BTreeSet<u64>,
     /// The newest vote request of each candidate, kept until this node may vote.
     held_votes: BTreeMap<u64, Message>,
 }
@@ -42,26 +38,10 @@ impl VoteGuard {
         self.rejected_by.contains(&peer)
     }
 
-    /// Records that `peer` accepted this node's handshake, and the leader it reported (0 for none).
-    pub fn accepted(&mut self, peer: u64, leader: u64) {
+    /// Records that `peer` accepted this node's handshake.
+    pub fn accepted(&mut self, peer: u64) {
         self.accepted_by.insert(peer);
         self.rejected_by.remove(&peer);
-        if leader == 0 {
-            self.leaderless.insert(peer);
-        } else {
-            self.leaderless.remove(&peer);
-        }
-    }
-
-    /// Records that `peer` receives messages from this node.
-    pub fn attached(&mut self, peer: u64) {
-        self.attached.insert(peer);
-    }
-
-    /// Records that the connection to `peer` broke.
-    pub fn unreachable(&mut self, peer: u64) {
-        self.attached.remove(&peer);
-        self.leaderless.remove(&peer);
     }
 
     /// Whether this data directory has never participated, as far as this node knows.
@@ -96,14 +76,5 @@ impl VoteGuard {
 
     pub fn take_votes(&mut self) -> Vec<Message> {
         mem::take(&mut self.held_votes).into_values().collect()
-    }
-
-    /// Returns the voter that should campaign immediately: the connected one with the lowest ID.
-    ///
-    /// Returns `None` unless a quorum is connected and leaderless.
-    pub fn first_candidate(&self, voters: &BTreeSet<u64>) -> Option<u64> {
-        let is_connected = |id: &u64| *id == self.id || (self.attached.contains(id) && self.leaderless.contains(id));
-        let connected: Vec<u64> = voters.iter().copied().filter(is_connected).collect();
-        (connected.len() > voters.len() / 2).then(|| connected[0])
     }
 }

@@ -344,7 +344,7 @@ pub fn new_log(segment_bytes: u64, reserve_bytes: u64) -> (DurableLog, ManualWri
     (DurableLog::new(writer, events, reserve_bytes), disk)
 }
 
-fn member(id: u64) -> Member {
+pub fn member(id: u64) -> Member {
     Member { id, urls: vec![PeerUrl::parse(&format!("http://a:{id}")).unwrap()] }
 }
 

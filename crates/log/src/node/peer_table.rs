@@ -1,0 +1,248 @@
+//! The table of peers: what this member has observed about each member. Times are in ticks.
+//!
+//! The table decides nothing. Elections, leadership transfers, membership changes and snapshots
+//! each apply their own policy to it.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::Message;
+
+use super::core::Core;
+use super::members::Members;
+use crate::transport::Health;
+
+/// One row per member, including this one, which is always up.
+pub struct PeerTable {
+    id: u64,
+    timeout_ticks: u64,
+    rows: BTreeMap<u64, Peer>,
+}
+
+/// What is known about one member.
+#[derive(Clone, Copy, Default)]
+pub struct Peer {
+    /// The health in its last message.
+    pub health: Health,
+    /// Whether it receives messages from this member.
+    pub is_attached: bool,
+    /// Whether it knew no leader when it accepted the last handshake.
+    pub is_leaderless: bool,
+    /// When it last failed as the leader.
+    pub failed_at: Option<u64>,
+    /// When it last responded to an append.
+    pub append_response_at: u64,
+    /// The number of the newest liveness check to which it has responded.
+    pub last_check: u64,
+    /// When its last message arrived, unless the connection has failed since.
+    heard_at: Option<u64>,
+    /// The first whole tick without a message, under the current leader.
+    silent_since: Option<u64>,
+    /// The last tick at which it was up, or else its first tick under the current leader.
+    down_since: Option<u64>,
+    stall: Option<Stall>,
+}
+
+/// The last index of a live member that lacks entries, and the tick at which it got there.
+#[derive(Clone, Copy)]
+struct Stall {
+    reached: u64,
+    since: u64,
+}
+
+impl PeerTable {
+    pub fn new(id: u64, timeout_ticks: u64) -> Self {
+        PeerTable { id, timeout_ticks, rows: BTreeMap::new() }
+    }
+
+    pub fn get(&self, id: u64) -> Peer {
+        self.rows.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Returns the minimum election timeout.
+    pub fn timeout_ticks(&self) -> u64 {
+        self.timeout_ticks
+    }
+
+    /// Whether a member sent a message within the last election timeout, and is still connected.
+    pub fn is_up(&self, id: u64, now: u64) -> bool {
+        self.was_up_within(1, id, now)
+    }
+
+    /// Like [`PeerTable::is_up`], for this many election timeouts.
+    pub fn was_up_within(&self, timeouts: u64, id: u64, now: u64) -> bool {
+        id == self.id || self.get(id).heard_at.is_some_and(|tick| now - tick <= timeouts * self.timeout_ticks)
+    }
+
+    /// Returns the voters that are up.
+    pub fn live_voters(&self, core: &Core, now: u64) -> Vec<u64> {
+        core.conf_state().voters.iter().copied().filter(|id| self.is_up(*id, now)).collect()
+    }
+
+    /// Whether a member is up and could serve as leader immediately.
+    pub fn may_lead(&self, id: u64, now: u64) -> bool {
+        self.is_up(id, now) && !self.get(id).health.is_congested
+    }
+
+    /// Returns the whole ticks since a member's last message.
+    ///
+    /// Followers exchange no messages, so the count restarts with each leader and term. For a new
+    /// member, it starts with the addition.
+    pub fn silent_ticks(&self, id: u64, now: u64) -> u64 {
+        self.get(id).silent_since.filter(|_| id != self.id).map_or(0, |since| now.saturating_sub(since))
+    }
+
+    /// Returns for how long a member has not been up. It restarts like [`PeerTable::silent_ticks`].
+    pub fn down_ticks(&self, id: u64, now: u64) -> u64 {
+        self.get(id).down_since.filter(|_| !self.is_up(id, now)).map_or(0, |since| now - since)
+    }
+
+    /// Returns for how long a live member that lacks entries has accepted none from this leader.
+    pub fn stalled_ticks(&self, id: u64, now: u64) -> u64 {
+        self.get(id).stall.map_or(0, |stall| now - stall.since)
+    }
+
+    /// Follows the membership, and records who is down and who lacks entries up to `published`.
+    pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: u64) {
+        self.rows.retain(|id, _| !members.is_removed(*id));
+        for id in members.iter().map(|member| member.id) {
+            let is_up = self.is_up(id, now);
+            let peer = self.row(id);
+            peer.silent_since.get_or_insert(now);
+            if is_up || peer.down_since.is_none() {
+                peer.down_since = Some(now);
+            }
+            let lags_at =
+                core.reached(id).filter(|reached| is_up && *reached < published && !core.is_sending_snapshot(id));
+            if lags_at != peer.stall.map(|stall| stall.reached) {
+                peer.stall = lags_at.map(|reached| Stall { reached, since: now });
+            }
+        }
+    }
+
+    pub fn leader_changed(&mut self) {
+        for peer in self.rows.values_mut() {
+            peer.silent_since = None;
+            peer.down_since = None;
+        }
+    }
+
+    pub fn note_message(&mut self, id: u64, now: u64) {
+        let peer = self.row(id);
+        peer.heard_at = Some(now);
+        peer.silent_since = Some(now + 1);
+    }
+
+    /// Records a member's health. The start of its probation is a failure as the leader.
+    pub fn note_health(&mut self, id: u64, health: Health, now: u64) {
+        if health.is_on_probation && !self.get(id).health.is_on_probation {
+            self.note_failure(id, now);
+        }
+        self.row(id).health = health;
+    }
+
+    pub fn note_failure(&mut self, id: u64, now: u64) {
+        self.row(id).failed_at = Some(now);
+    }
+
+    pub fn note_append_response(&mut self, id: u64, now: u64) {
+        self.row(id).append_response_at = now;
+    }
+
+    /// Records a heartbeat response from the current term, if it belongs to a liveness check.
+    pub fn note_heartbeat_response(&mut self, response: &Message) {
+        if let Ok(number) = response.context[..].try_into() {
+            let peer = self.row(response.from);
+            peer.last_check = peer.last_check.max(u64::from_le_bytes(number));
+        }
+    }
+
+    /// Records that a peer accepted this member's handshake, and its leader (0 for none).
+    pub fn note_accepted(&mut self, id: u64, leader: u64) {
+        self.row(id).is_leaderless = leader == 0;
+    }
+
+    pub fn note_attached(&mut self, id: u64) {
+        self.row(id).is_attached = true;
+    }
+
+    /// Records a refused connection. The peer is down until its next message.
+    pub fn note_refused(&mut self, id: u64) {
+        self.row(id).heard_at = None;
+    }
+
+    /// Records a broken connection or lost messages. The peer is down until its next message.
+    pub fn note_unreachable(&mut self, id: u64) {
+        let peer = self.row(id);
+        *peer = Peer { heard_at: None, is_attached: false, is_leaderless: false, ..*peer };
+    }
+
+    /// Restarts [`PeerTable::stalled_ticks`].
+    pub fn reset_stall(&mut self, id: u64) {
+        self.row(id).stall = None;
+    }
+
+    fn row(&mut self, id: u64) -> &mut Peer {
+        self.rows.entry(id).or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{member, new_core, settle};
+    use super::*;
+    use crate::wal::snapshot::Meta;
+
+    /// Runs one tick on member 1, which leads. Member 3 has none of its entries.
+    fn tick(table: &mut PeerTable, ids: &[u64], now: u64) {
+        let mut core = new_core(ids, &[]);
+        core.campaign();
+        settle(&mut core, &[2]);
+        let meta = Meta::bootstrap(&Vec::from_iter(ids.iter().copied().map(member)));
+        table.tick(&core, &Members::new(1, &meta, BTreeMap::new(), false), core.last_index(), now);
+    }
+
+    #[test]
+    fn silent_member_is_down_after_timeout() {
+        let mut table = PeerTable::new(1, 10);
+        assert!(table.is_up(1, 99) && !table.is_up(2, 0), "member 2 was never heard");
+        table.note_message(2, 5);
+        assert_eq!([15, 16].map(|now| table.is_up(2, now)), [true, false]);
+        assert_eq!([35, 36].map(|now| table.was_up_within(3, 2, now)), [true, false]);
+        assert!(table.may_lead(2, 15));
+        table.note_health(2, Health { is_congested: true, ..Health::default() }, 5);
+        assert!(table.is_up(2, 15) && !table.may_lead(2, 15), "its service would respond late");
+    }
+
+    #[test]
+    fn silence_counts_from_election_or_addition() {
+        let mut table = PeerTable::new(1, 10);
+        table.note_message(2, 5);
+        table.leader_changed();
+        tick(&mut table, &[1, 2], 100);
+        assert_eq!([1, 2, 3].map(|id| table.silent_ticks(id, 150)), [0, 50, 0]);
+        tick(&mut table, &[1, 2, 3], 150);
+        assert_eq!([1, 2, 3].map(|id| table.silent_ticks(id, 170)), [0, 70, 20]);
+    }
+
+    #[test]
+    fn message_between_ticks_ends_the_silence() {
+        let mut table = PeerTable::new(1, 10);
+        tick(&mut table, &[1, 2], 100);
+        table.note_message(2, 150);
+        table.note_unreachable(2);
+        tick(&mut table, &[1, 2], 151);
+        assert_eq!([150, 151, 152].map(|now| table.silent_ticks(2, now)), [0, 0, 1]);
+        assert_eq!(table.down_ticks(2, 152), 52);
+    }
+
+    /// Otherwise a member would get a snapshot as soon as it returns.
+    #[test]
+    fn downtime_does_not_count_as_a_stall() {
+        let mut table = PeerTable::new(1, 10);
+        tick(&mut table, &[1, 2, 3], 100);
+        table.note_message(3, 500);
+        tick(&mut table, &[1, 2, 3], 500);
+        tick(&mut table, &[1, 2, 3], 505);
+        assert_eq!(table.stalled_ticks(3, 505), 5);
+    }
+}
