@@ -13,7 +13,8 @@
 //!
 //! A block after the words "On `kv1` and `kv2`:" runs on each of those machines. The machine `kv2` is
 //! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
-//! and `systemctl` starts and stops it. A running service must be ready by the end of the block.
+//! and `systemctl` starts and stops it. A running service must be ready by the end of the block,
+//! unless the words before it say that it "waits for the others".
 //! `scp` copies a file to another machine, and a new password is never prompted for.
 //!
 //! The documented ports are replaced with reserved ones, so another raftkv may be running.
@@ -38,6 +39,8 @@ use crate::requirements::{require, require_loopback_addresses, require_program, 
 
 /// This page has its own test, because it needs Python and waits for a lease to expire.
 const TUTORIAL: &str = "docs/tutorial.md";
+/// This page has its own test, because it starts six machines.
+const SMALL_CLUSTERS: &str = "docs/small-clusters.md";
 
 #[test]
 fn documented_commands_print_what_is_shown() {
@@ -53,14 +56,22 @@ fn documented_commands_work_in_zsh() {
 
 #[test]
 fn tutorial_service_survives_failover_and_undo() {
-    run_tutorial(Shell::Bash);
+    run_alone(Shell::Bash, TUTORIAL, &["jq", "python3"]);
 }
 
 #[test]
 fn tutorial_works_in_zsh() {
-    if require_program("zsh") {
-        run_tutorial(Shell::Zsh);
-    }
+    run_alone(Shell::Zsh, TUTORIAL, &["zsh", "jq", "python3"]);
+}
+
+#[test]
+fn small_clusters_recover_and_move_between_sites() {
+    run_alone(Shell::Bash, SMALL_CLUSTERS, &["jq"]);
+}
+
+#[test]
+fn small_clusters_work_in_zsh() {
+    run_alone(Shell::Zsh, SMALL_CLUSTERS, &["zsh", "jq"]);
 }
 
 fn run_pages(shell: Shell) {
@@ -70,7 +81,7 @@ fn run_pages(shell: Shell) {
     let mut pages_with_commands = Vec::new();
     for page in pages() {
         let blocks = blocks(&fs::read_to_string(root().join(&page)).unwrap());
-        if !blocks.is_empty() && page != TUTORIAL {
+        if !blocks.is_empty() && page != TUTORIAL && page != SMALL_CLUSTERS {
             run_page(shell, &page, &blocks);
             pages_with_commands.push(page);
         }
@@ -80,18 +91,19 @@ fn run_pages(shell: Shell) {
     }
 }
 
-fn run_tutorial(shell: Shell) {
-    if !require_shell_tools() || !["jq", "python3"].into_iter().all(require_program) {
+/// Runs a page that has its own test, and needs these programs.
+fn run_alone(shell: Shell, page: &str, programs: &[&str]) {
+    if !require_shell_tools() || !programs.iter().copied().all(require_program) {
         return;
     }
-    let blocks = blocks(&fs::read_to_string(root().join(TUTORIAL)).unwrap());
-    assert!(!blocks.is_empty(), "{TUTORIAL} has no commands: are blocks found?");
-    run_page(shell, TUTORIAL, &blocks);
+    let blocks = blocks(&fs::read_to_string(root().join(page)).unwrap());
+    assert!(!blocks.is_empty(), "{page} has no commands: are blocks found?");
+    run_page(shell, page, &blocks);
 }
 
 /// Runs the blocks of one page in an empty checkout.
 fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
-    let has_machines = ["docs/operations.md", "docs/security.md"].contains(&page);
+    let has_machines = ["docs/operations.md", "docs/security.md", SMALL_CLUSTERS].contains(&page);
     if has_machines && !require_loopback_addresses() {
         return;
     }
@@ -102,7 +114,7 @@ fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
     let checkout = Checkout::with_shell(shell);
     let mut servers = Vec::new();
     let mut exports = String::new();
-    for Block { machines, commands, output } in blocks {
+    for Block { machines, waits_for_others, commands, output } in blocks {
         if commands.lines().all(|line| line.starts_with("export ")) {
             exports.push_str(commands);
         }
@@ -113,10 +125,13 @@ fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
             continue;
         }
         let printed = if has_machines {
-            checkout.run_on_machines(machines, commands)
+            machines.iter().map(|machine| checkout.run_on(*machine, commands)).collect()
         } else {
             checkout.must_run(&format!("{exports}{commands}"))
         };
+        if has_machines && !waits_for_others {
+            checkout.wait_ready(machines);
+        }
         if let Some(output) = output {
             let output = checkout.map_ports(&localize(output, ""));
             assert!(prints(&printed, &output), "{page}:\n{commands}should print\n{output}but prints\n{printed}");
@@ -263,15 +278,13 @@ impl Checkout {
         shell::printed_by(commands, &mut self.command(commands))
     }
 
-    /// Runs commands on each of the machines, and returns what they print.
-    fn run_on_machines(&self, machines: &[u32], commands: &str) -> String {
-        let printed = machines.iter().map(|machine| self.run_on(*machine, commands)).collect();
+    /// Waits until the running services of these machines are ready.
+    fn wait_ready(&self, machines: &[u32]) {
         let scheme = "$(grep -q -e --secret-file flags && echo https || echo http)";
         let is_ready = format!("{CURL_UNTIL_READY} --insecure {scheme}://$RAFTKV_LISTEN/readyz");
         for &machine in machines {
             self.run_on(machine, &format!("[[ ! -e pid ]] || {is_ready} || {{ cat log >&2; exit 1; }}"));
         }
-        printed
     }
 
     fn run_on(&self, machine: u32, commands: &str) -> String {
@@ -347,6 +360,8 @@ impl Drop for Server {
 struct Block {
     /// The numbers of the machines on which the commands run, if the page has machines.
     machines: Vec<u32>,
+    /// Whether its service cannot be ready before a later block.
+    waits_for_others: bool,
     commands: String,
     output: Option<String>,
 }
@@ -360,7 +375,12 @@ fn blocks(markdown: &str) -> Vec<Block> {
     while let Some(line) = lines.next() {
         match line {
             "```sh" => {
-                blocks.push(Block { machines: machines(last_text), commands: fenced(&mut lines), output: None });
+                blocks.push(Block {
+                    machines: machines(last_text),
+                    waits_for_others: last_text.contains("waits for the others"),
+                    commands: fenced(&mut lines),
+                    output: None,
+                });
             }
             "```text" => {
                 let text = fenced(&mut lines);
@@ -396,7 +416,12 @@ fn machines(line: &str) -> Vec<u32> {
 /// Returns a block that saves a Python program, if its first line names a file.
 fn save_program(program: &str) -> Option<Block> {
     let name = program.lines().next()?.strip_prefix("# ")?.strip_suffix(".py")?;
-    Some(Block { machines: vec![1], commands: format!("cat >'{name}.py' <<'END'\n{program}END\n"), output: None })
+    Some(Block {
+        machines: vec![1],
+        waits_for_others: false,
+        commands: format!("cat >'{name}.py' <<'END'\n{program}END\n"),
+        output: None,
+    })
 }
 
 fn fenced<'a>(lines: &mut impl Iterator<Item = &'a str>) -> String {

@@ -5,6 +5,7 @@ mod eviction;
 mod healing;
 mod joining;
 mod rejections;
+mod small_clusters;
 mod startup;
 
 use std::collections::BTreeMap;
