@@ -4,7 +4,8 @@
 //! and proposes one change at a time. The client gets its response once its member learns of the
 //! commit. The leader also promotes learners that have caught up, and evicts dead voters.
 //!
-//! A leadership transfer takes the same path, but leaves no log entry.
+//! A leadership transfer takes the same path, but leaves no log entry. Only the new leader confirms
+//! it, because that member must know that an operator has overruled the priorities.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -210,12 +211,6 @@ impl Changes {
     }
 
     fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
-        // A transfer to the current leader is forwarded too, because it overrules the priorities.
-        let is_done =
-            |waiting: &Waiting| leader != 0 && waiting.proposed && waiting.logged.change == Change::Lead(leader);
-        while let Some(done) = self.waiting.iter().position(is_done).and_then(|index| self.waiting.remove(index)) {
-            done.requester.confirm(leader);
-        }
         // This member is no longer the leader. Forwarding members retry with the next one.
         while let Some(index) =
             self.waiting.iter().position(|waiting| matches!(waiting.requester, Requester::Member(_)))
@@ -255,6 +250,12 @@ impl Changes {
         if self.in_flight == Some(request) {
             return waiting.acknowledge();
         }
+        // This does not wait for other changes, or two opposite transfers could keep undoing each other.
+        if waiting.logged.change == Change::Lead(self.id) && !core.is_transferring() {
+            succession.note_chosen(core.status().term);
+            waiting.requester.confirm(self.id);
+            return None;
+        }
         let decision = members.validate(&waiting.logged, core.conf_state());
         // Another change or a leadership transfer is in progress.
         if self.in_flight.is_some() || !core.may_change() {
@@ -286,9 +287,6 @@ impl Changes {
         match decision {
             Err(failure) => waiting.reject(failure),
             Ok(Decision::AlreadyApplied(member)) => {
-                if waiting.logged.change == Change::Lead(member) {
-                    succession.note_chosen(core.status().term);
-                }
                 waiting.requester.confirm(member);
                 None
             }

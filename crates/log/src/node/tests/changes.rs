@@ -30,6 +30,13 @@ impl TestNode {
         response
     }
 
+    /// Waits until the node forwards a change, and responds as the leader.
+    async fn respond_to_change(&mut self, response: Result<&'static str, ForwardError>) {
+        let forwarded = timeout(2 * TICK, self.forwarded.recv()).await;
+        let Ok(Some(Forwarded::Change(_, reply))) = forwarded else { panic!("the leader gets no call") };
+        reply.send(response.map(Bytes::from)).unwrap();
+    }
+
     /// Returns the members, and which of them vote.
     pub async fn members(&self) -> (Vec<u64>, Vec<u64>) {
         let members = self.status().await.members;
@@ -255,24 +262,26 @@ async fn held_learner_votes_once_promoted() {
 
 #[tokio::test(start_paused = true)]
 async fn operator_chooses_the_next_leader() {
-    let node = TestNode::leader().await;
+    let mut node = TestNode::leader().await;
     assert_eq!(node.change(Change::Lead(1)).await, Ok(()), "it leads already");
     assert!(is_conflict(&node.change(Change::Lead(9)).await, "there is no member 9"));
-    assert_eq!(node.handle.reconfigure(Change::Lead(3)).await, Ok(3));
+    let handle = node.handle.clone();
+    let transfer = tokio::spawn(async move { handle.reconfigure(Change::Lead(3)).await });
+    node.respond_to_change(Ok(r#"{"Applied":3}"#)).await;
+    assert_eq!(transfer.await.unwrap(), Ok(3));
     assert_eq!(node.handle.leadership().leader, 3);
 }
 
 /// The leader must learn that an operator wants it to stay.
 #[tokio::test(start_paused = true)]
-async fn transfer_to_current_leader_is_forwarded() {
+async fn transfer_is_forwarded_until_its_target_confirms() {
     let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     let _leader = Leader::of(&node);
     node.leadership(|leader| leader == 2).await;
     let handle = node.handle.clone();
     let transfer = tokio::spawn(async move { handle.reconfigure(Change::Lead(2)).await });
-    let forwarded = timeout(TICK, node.forwarded.recv()).await;
-    let Ok(Some(Forwarded::Change(_, reply))) = forwarded else { panic!("the leader gets no call") };
-    reply.send(Ok(Bytes::from_static(br#"{"Applied":2}"#))).unwrap();
+    node.respond_to_change(Err(ForwardError::Unknown("the connection broke".to_owned()))).await;
+    node.respond_to_change(Ok(r#"{"Applied":2}"#)).await;
     assert_eq!(transfer.await.unwrap(), Ok(2));
 }
 
