@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_backup::{Location, Recipients, Schedule};
+use raftkv_backup::{Location, Policy, Recipients, Schedule};
+use raftkv_kv::settings::MemberSettings;
 
 use super::ranges;
 use super::values::{duration, number, value};
@@ -23,14 +24,20 @@ pub struct BackupFlags {
     pub backup_to: Option<String>,
 
     /// Time between full backups
+    ///
+    /// The longest value among the voters applies.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration(ranges::BACKUP_INTERVAL))]
     pub backup_interval: Duration,
 
     /// How far back a moment can be restored. Older files are deleted
+    ///
+    /// The longest value among the voters applies, so a shorter one takes effect once all have it.
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration(ranges::BACKUP_RETENTION))]
     pub backup_retention: Duration,
 
     /// Maximum number of full backups to keep, even if that shortens the retention [default: none]
+    ///
+    /// It takes effect once all voters have it. The largest value applies.
     #[arg(long, value_name = "BACKUPS", value_parser = number(ranges::BACKUP_KEEP))]
     pub backup_keep: Option<usize>,
 
@@ -44,7 +51,7 @@ pub struct BackupFlags {
     /// End the encryption of backups
     ///
     /// Once a cluster encrypts its backups, a member without --backup-recipients writes none,
-    /// unless it has this flag.
+    /// unless all voters have this flag.
     #[arg(long)]
     pub backup_allow_plaintext: bool,
 }
@@ -59,9 +66,17 @@ impl BackupFlags {
         if self.backup_interval.subsec_nanos() != 0 {
             return Err(format!("--backup-interval {:?}: use whole seconds", self.backup_interval));
         }
-        let interval = self.backup_interval;
-        let retention = self.backup_retention;
-        let allows_plaintext = self.backup_allow_plaintext;
-        Ok(Some(Schedule { location, interval, retention, keep: self.backup_keep, recipients, allows_plaintext }))
+        Ok(Some(Schedule { location, recipients }))
+    }
+
+    /// Returns this member's values for the flags that all voters share.
+    pub fn shared_settings(&self) -> MemberSettings {
+        let policy = Policy {
+            interval: self.backup_interval,
+            retention: self.backup_retention,
+            keep: self.backup_keep,
+            allows_plaintext: self.backup_allow_plaintext,
+        };
+        policy.to_settings(self.backup_to.is_some())
     }
 }

@@ -201,19 +201,23 @@ pub struct Config {
 
     /// Memory that this member may use [default: the limit of its machine, container or service]
     ///
-    /// The defaults of --quota-bytes and --client-memory-bytes follow from it.
+    /// The defaults of --quota-bytes and --client-memory-bytes follow from it. The smallest voter's
+    /// memory caps the quota and the history of the whole cluster.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::MEMORY_BYTES), help_heading = "Storage")]
     pub memory_bytes: Option<u64>,
 
     /// Reject writes while keys and values use more memory than this [default: a third of the memory
     /// above 64MiB]
+    ///
+    /// The largest value among the voters applies, so a lower one takes effect once all have it. A
+    /// voter caps the quota at its default, unless its own value is higher.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::QUOTA_BYTES), help_heading = "Storage")]
     pub quota_bytes: Option<u64>,
 
     /// Size limit for the history of changes, which serves watches and historical reads [default: 64MiB]
     ///
-    /// The default is a quarter of --quota-bytes if that is less. The leader's value applies to all
-    /// members.
+    /// The default is a quarter of --quota-bytes if that is less. The largest value among the voters
+    /// applies, up to a sixth of the smallest voter's memory above 64MiB.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::HISTORY_BYTES), help_heading = "Storage")]
     pub history_bytes: Option<u64>,
 
@@ -413,6 +417,7 @@ impl Config {
             request_timeout: self.request_timeout,
             leader_priority: self.leader_priority,
             dead_voter_timeout: self.dead_voter_timeout,
+            settings: self.backups.shared_settings(),
             snapshots: SnapshotPolicy {
                 writes: self.snapshot_count,
                 log_bytes: self.snapshot_log_bytes,

@@ -52,6 +52,7 @@ fn hint(error: &StartError) -> String {
                 .to_owned()
         }
         StartError::DurableCluster { .. } => "; remove --temporary, or join a temporary member".to_owned(),
+        StartError::TooSmall(_) => ". A member needs three times the data plus 64 MiB; see --memory-bytes".to_owned(),
         StartError::AmbiguousEntry => "; set --id to this member's position in --cluster".to_owned(),
         StartError::OtherMachine { here, .. } => format!("; use --id {here}, or correct --cluster"),
         StartError::OwnUrls(Conflict::Separated(_)) => {
@@ -83,6 +84,7 @@ impl Error {
                 | StartError::OtherMachine { .. }
                 | StartError::JoinRejected { .. }
                 | StartError::DurableCluster { .. }
+                | StartError::TooSmall(_)
                 | StartError::OwnUrls(_),
             ) => 2,
             Error::Usage(_) | Error::Tls(_) => 2,

@@ -7,6 +7,8 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use raftkv_api::metrics::resident_bytes;
+use raftkv_kv::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting};
+use raftkv_kv::store::HISTORY_BYTES_MIN;
 use raftkv_net::{Budget, LogThrottle};
 use rustix::process::{Resource, getrlimit};
 use tracing::{info, warn};
@@ -62,12 +64,40 @@ impl Shares {
         }
     }
 
+    /// Returns this member's quota and history for the other voters, with what its memory allows.
+    pub fn shared_settings(&self, config: &Config) -> MemberSettings {
+        let quota = Setting {
+            value: self.quota_bytes,
+            // The operator may overcommit this member's memory, but only with this member's flag.
+            cap: Some(safe_quota_bytes(self.memory_bytes).max(self.quota_bytes)),
+            is_derived: config.quota_bytes.is_none(),
+        };
+        let history = Setting {
+            value: self.history_bytes.max(HISTORY_BYTES_MIN.get()),
+            cap: Some(self.history_cap_bytes()),
+            is_derived: config.history_bytes.is_none(),
+        };
+        [(QUOTA_BYTES.to_owned(), quota), (HISTORY_BYTES.to_owned(), history)].into()
+    }
+
+    /// Returns the largest history that leaves half of a safe quota to the keys.
+    ///
+    /// Only the memory counts. If a flag could raise this cap, then omitting that flag on one member
+    /// would shorten the history of all.
+    fn history_cap_bytes(&self) -> u64 {
+        (safe_quota_bytes(self.memory_bytes) / 2).max(HISTORY_BYTES_MIN.get())
+    }
+
     /// Logs the limits, and warns if they do not fit together.
     pub fn log(&self) {
         let Shares { memory_bytes, quota_bytes, client_bytes, .. } = *self;
         info!(memory_bytes, quota_bytes, client_memory_bytes = client_bytes, "memory limits");
         if quota_bytes > safe_quota_bytes(memory_bytes) || memory_bytes < MEMORY_BYTES_MIN {
             warn!("a full store may exceed the memory limit: lower --quota-bytes, or give this member more memory");
+        }
+        let cap_bytes = self.history_cap_bytes();
+        if self.history_bytes > cap_bytes {
+            warn!(cap_bytes, "this member's memory caps the history below --history-bytes; give it more memory");
         }
     }
 }

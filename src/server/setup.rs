@@ -9,7 +9,7 @@ use raftkv_api::metrics::Metrics;
 use raftkv_api::{Api, Availability, Limits};
 use raftkv_backup as backup;
 use raftkv_http::origin::OriginPolicy;
-use raftkv_kv::{Service, Store};
+use raftkv_kv::{Service, Store, settings};
 use raftkv_log::{Handle, Options, Prepared};
 use raftkv_net::{Budget, Port, PortLimits, Tls, blocking};
 use tokio::runtime;
@@ -87,9 +87,8 @@ impl Setup {
     /// Starts the store's service with its background work, such as expiring leases.
     pub fn start_store(&self, proposals: Handle<Store>) -> Service {
         let Setup { config, shares, .. } = self;
+        tokio::spawn(settings::log_changes(proposals.watch_settings()));
         let service = Service::new(proposals.id(), proposals, config.max_value_bytes as usize)
-            .quota(shares.quota_bytes)
-            .history(shares.history_bytes)
             // A hash takes its memory faster than closing connections can free it.
             .password_hashing(shares.memory_bytes / memory::HEADROOM_DIVISOR)
             // With --allow-plain, the operator is securing a running cluster, and enables authentication later.
@@ -141,7 +140,9 @@ impl Setup {
     }
 
     fn log_options(&self) -> Options {
-        self.config.log_options(self.shares.log_bytes, self.tls.clone())
+        let mut options = self.config.log_options(self.shares.log_bytes, self.tls.clone());
+        options.settings.extend(self.shares.shared_settings(&self.config));
+        options
     }
 
     fn limits(&self, ports: usize) -> Limits {

@@ -190,13 +190,17 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Restarts a member with this quota, or with the default one.
-    pub fn restart_with_quota(&mut self, at: usize, quota_bytes: Option<usize>) -> anyhow::Result<()> {
-        self.kill(at)?;
-        let flags = &mut self.members[at].flags;
-        flags.retain(|flag| !flag.starts_with("--quota-bytes="));
-        flags.extend(quota_bytes.map(|bytes| format!("--quota-bytes={bytes}")));
-        self.start(at)
+    /// Restarts the members one at a time with this quota, or with the default one.
+    pub fn restart_with_quota(&mut self, quota_bytes: Option<usize>) -> anyhow::Result<()> {
+        for at in 0..self.members.len() {
+            self.kill(at)?;
+            let flags = &mut self.members[at].flags;
+            flags.retain(|flag| !flag.starts_with("--quota-bytes="));
+            flags.extend(quota_bytes.map(|bytes| format!("--quota-bytes={bytes}")));
+            self.start(at)?;
+            self.wait_ready()?;
+        }
+        Ok(())
     }
 
     pub fn pause(&mut self, at: usize) -> anyhow::Result<()> {

@@ -1,4 +1,4 @@
-//! Makes the store exceed one member's quota, then lets that member lag behind.
+//! Makes the store exceed its quota, then lets one member lag behind.
 //!
 //! A full member rejects puts locally, without a log entry. So a rejection says nothing about
 //! whether the member is up to date, and a read that follows it must still reach the leader. The
@@ -27,18 +27,17 @@ pub fn inject(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<
     let put = || Command { key: KEY.into(), call: Call::Put(format!("{}-0", run.micros()).into_bytes()) };
     let [get, delete] = [Call::Get, Call::Delete].map(|call| Command { key: KEY.into(), call });
 
-    run.note(&format!("member {} exceeds its quota", full.id));
+    run.note("the store exceeds its quota");
+    retry_until(&mut clients[0], healthy, &put(), None)?;
     write_filler(healthy, QUOTA_BYTES)?;
-    cluster.restart_with_quota(at, Some(QUOTA_BYTES))?;
+    cluster.restart_with_quota(Some(QUOTA_BYTES))?;
     for client in &mut clients {
         retry_until(client, full, &put(), Some(Failure::NoSpace))?;
-        retry_until(client, full, &delete, None)?;
     }
     // Give the random clients time to use the full member before it is isolated.
     run.stop_faults.wait(random.millis(500..1_000));
 
-    // The full member applies a put, but misses the delete that follows.
-    retry_until(&mut clients[0], healthy, &put(), None)?;
+    // The full member has applied the put, but misses the delete that follows.
     retry_until(&mut clients[0], full, &get, None)?;
     run.note(&format!("member {} is isolated", full.id));
     cluster.network.isolate(Some(full.id));
@@ -56,11 +55,14 @@ pub fn inject(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<
     });
     cluster.network.isolate(None);
     deleted?;
+    for client in &mut clients {
+        retry_until(client, full, &delete, None)?;
+    }
 
-    run.note(&format!("member {} is reachable and has space again", full.id));
-    write_filler(healthy, 0)?;
+    run.note(&format!("member {} is reachable, and the store has space again", full.id));
     run.count("full stores", 1);
-    cluster.restart_with_quota(at, None)
+    cluster.restart_with_quota(None)?;
+    write_filler(healthy, 0)
 }
 
 /// Retries a command until it fails as `expected`, or until it succeeds if that is `None`.

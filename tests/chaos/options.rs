@@ -34,7 +34,7 @@ pub enum Fault {
     Flip,
     /// Add and remove members, including the leader
     Churn,
-    /// Exceed a member's quota, then isolate it. It must reject puts, accept deletes, and serve no
+    /// Exceed the quota, then isolate a member. It must reject puts, accept deletes, and serve no
     /// stale reads
     FullStore,
     /// Fail one fsync of the log. The member must exit. Needs a C compiler

@@ -9,6 +9,7 @@ use raftkv_log::internal::node;
 use raftkv_log::internal::node::Policy;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::replica::wiring::WireOptions;
+use raftkv_log::settings::{DEAD_VOTER_TIMEOUT, MemberSettings, Setting};
 
 use crate::faults::pick;
 
@@ -27,6 +28,8 @@ pub struct Settings {
     pub request_timeout: Duration,
     /// Zero turns it off. Only a supervised host can return after an eviction.
     pub dead_voter_timeout: Duration,
+    /// The shared settings of the store and the backups.
+    pub shared: MemberSettings,
     pub election_ticks: usize,
     pub verify_interval: Duration,
     pub leader_priority: u8,
@@ -45,6 +48,7 @@ impl Default for Settings {
             snapshot_keep: 2,
             request_timeout: Duration::from_secs(5),
             dead_voter_timeout: Duration::ZERO,
+            shared: MemberSettings::new(),
             election_ticks: 10,
             verify_interval: Duration::from_secs(30 * 60),
             leader_priority: 1,
@@ -58,7 +62,9 @@ impl Settings {
     /// Returns the options with which a process is wired.
     pub fn wire_options(&self, opened: &Opened<Store>, profile: Profile, seed: u64, data_dir: &DataDir) -> WireOptions {
         let Settings { election_ticks, request_timeout, dead_voter_timeout, requests_max, peer_events_max, .. } = *self;
-        let defaults = WireOptions::new(opened, profile, seed, data_dir.metrics.clone());
+        let mut settings = self.shared.clone();
+        settings.insert(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(dead_voter_timeout));
+        let defaults = WireOptions::new(opened, Profile { settings, ..profile }, seed, data_dir.metrics.clone());
         // The sizes are small, like the simulated segments.
         let (reserve_bytes, message_bytes_max) = (LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX);
         let node = node::Settings {
@@ -83,6 +89,7 @@ impl Settings {
             snapshot_keep: pick(rng, &[1, 2, 3]),
             request_timeout: Duration::from_secs(pick(rng, &[2, 5])),
             dead_voter_timeout: Duration::ZERO,
+            shared: MemberSettings::new(),
             election_ticks: pick(rng, &[10, 10, 15]),
             requests_max: pick(rng, &[4, 256]),
             peer_events_max: pick(rng, &[4, 32, 256]),

@@ -504,6 +504,11 @@ impl Node {
         must_run(&["unmark", "--yes", "--data-dir", self.dir.to_str().unwrap()]);
     }
 
+    /// Adds a flag for the next start.
+    pub fn add_flag(&mut self, flag: &str) {
+        self.extra.push(flag.to_owned());
+    }
+
     /// Sets the flags for the next start.
     pub fn set_flags(&mut self, flags: &[&str]) {
         self.extra = flags.iter().map(ToString::to_string).collect();

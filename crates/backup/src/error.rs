@@ -28,7 +28,10 @@ pub enum Error {
     Mismatch { url: String, read_bytes: u64, written_bytes: u64 },
     #[error("cannot write to {url}: it needs {missing} more, after keeping the space for the log; free some space")]
     NoRoom { url: String, missing: ByteSize },
-    #[error("the backups are encrypted, but member {0} has no --backup-recipients; set it or --backup-allow-plaintext")]
+    #[error(
+        "the backups are encrypted, but member {0} has no --backup-recipients; set it, or give all voters \
+         --backup-allow-plaintext"
+    )]
     NoRecipients(u64),
     #[error("cannot back up to {location}: {source}")]
     Leader { location: String, source: LeaderError },

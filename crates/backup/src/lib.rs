@@ -15,7 +15,7 @@
 //! fetch.rs       finds the files for a moment     restore.rs        restore and disaster recovery
 //! local.rs       replays them                     inspect.rs        checks a backup or a directory
 //! bolt.rs        etcd's database format           etcd_snapshot.rs  the keys in it
-//! error.rs       why an operation failed
+//! error.rs       why an operation failed          policy.rs         the flags that all voters share
 //! ```
 
 mod archive;
@@ -33,6 +33,7 @@ mod local;
 mod location;
 mod name;
 mod partial_file;
+mod policy;
 pub mod restore;
 mod retention;
 mod s3_error;
@@ -59,6 +60,7 @@ pub use self::local::LocalBackup;
 pub use self::location::{Location, S3Url};
 pub use self::name::{Kind, Name};
 pub use self::partial_file::PartialFile;
+pub use self::policy::Policy;
 pub use self::s3_error::S3Error;
 pub use self::schedule::{Schedule, run_without_schedule};
 pub use self::status::{BackupStatus, Metrics};

@@ -9,7 +9,7 @@ use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use super::Schedule;
+use super::Policy;
 use super::listing::{ListedFile, Listing};
 use super::name::{Hash, Name};
 
@@ -34,13 +34,13 @@ pub struct Receipt {
 
 impl Receipt {
     /// Appends the receipt for a new backup, and thins out the older ones.
-    pub fn append(receipts: &mut Vec<Receipt>, name: Name, clock_millis: u64, schedule: &Schedule) {
+    pub fn append(receipts: &mut Vec<Receipt>, name: Name, clock_millis: u64, policy: &Policy) {
         let has_changed = |last: &Receipt| Name::parse(&last.name).is_none_or(|last| last.hash() != name.hash());
         let number = receipts.last().map_or(0, |last| last.number + u64::from(has_changed(last)));
         receipts.push(Receipt { name: name.to_string(), clock_millis, number });
         if let [.., before, _, after] = &receipts[..receipts.len().saturating_sub(RECENT_RECEIPTS)]
-            && after.clock_millis <= before.clock_millis + schedule.retention.as_millis() as u64 / STEPS
-            && schedule.keep.is_none_or(|keep| after.number <= before.number + keep as u64 / STEPS)
+            && after.clock_millis <= before.clock_millis + policy.retention.as_millis() as u64 / STEPS
+            && policy.keep.is_none_or(|keep| after.number <= before.number + keep as u64 / STEPS)
         {
             receipts.remove(receipts.len() - RECENT_RECEIPTS - 2);
         } else if receipts.len() > RECEIPTS_MAX {
@@ -49,8 +49,8 @@ impl Receipt {
     }
 
     /// Whether both clocks say that the backup is older than the retention.
-    fn is_expired(&self, schedule: &Schedule, now: Time, clock_millis: u64) -> bool {
-        let retention_millis = schedule.retention.as_millis() as u64;
+    fn is_expired(&self, policy: &Policy, now: Time, clock_millis: u64) -> bool {
+        let retention_millis = policy.retention.as_millis() as u64;
         self.clock_millis + retention_millis <= clock_millis
             && Name::parse(&self.name).is_some_and(|name| name.time.0 + retention_millis <= now.0)
     }
@@ -79,19 +79,13 @@ impl Retention {
         Name::parse(&receipt.name).filter(|name| self.backups.iter().any(|backup| backup.name == *name))
     }
 
-    /// Returns the newest backup whose predecessors the schedule no longer needs, and drops their
+    /// Returns the newest backup whose predecessors the policy no longer needs, and drops their
     /// receipts.
-    pub fn expire(
-        &self,
-        receipts: &mut Vec<Receipt>,
-        schedule: &Schedule,
-        now: Time,
-        clock_millis: u64,
-    ) -> Option<Name> {
+    pub fn expire(&self, receipts: &mut Vec<Receipt>, policy: &Policy, now: Time, clock_millis: u64) -> Option<Name> {
         let count = receipts.last()?.number + 1;
         let first_kept = receipts.iter().rposition(|receipt| {
-            let keeps_enough = schedule.keep.is_some_and(|keep| count - receipt.number >= keep as u64);
-            (keeps_enough || receipt.is_expired(schedule, now, clock_millis)) && self.find(receipt).is_some()
+            let keeps_enough = policy.keep.is_some_and(|keep| count - receipt.number >= keep as u64);
+            (keeps_enough || receipt.is_expired(policy, now, clock_millis)) && self.find(receipt).is_some()
         })?;
         receipts.drain(..first_kept);
         self.find(&receipts[0])
@@ -148,7 +142,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::{Location, Recipients};
 
     const MINUTE: u64 = 60_000;
 
@@ -162,10 +155,9 @@ mod tests {
         Name::parse(&text).unwrap()
     }
 
-    fn schedule(keep: Option<usize>) -> Schedule {
-        let (location, interval) = (Location::Path("b".into()), Duration::from_millis(100 * MINUTE));
-        let recipients = Recipients::default();
-        Schedule { location, interval, retention: interval, keep, recipients, allows_plaintext: false }
+    fn policy(keep: Option<usize>) -> Policy {
+        let interval = Duration::from_millis(100 * MINUTE);
+        Policy { interval, retention: interval, keep, allows_plaintext: false }
     }
 
     /// Returns a target with files of one byte, and the receipts for the backups in [`FILES`].
@@ -173,14 +165,14 @@ mod tests {
         let listing = Listing::new(&files.iter().map(|file| (name(*file).to_string(), 1)).collect());
         let mut receipts = Vec::new();
         for backup in FILES.into_iter().step_by(2) {
-            Receipt::append(&mut receipts, name(backup), backup.0 * MINUTE, &schedule(None));
+            Receipt::append(&mut receipts, name(backup), backup.0 * MINUTE, &policy(None));
         }
         (Retention::new(&listing, ClusterId::new(0xaa).unwrap()), receipts)
     }
 
     fn expired(files: &[(u64, &str)], keep: Option<usize>, unix_minute: u64, clock_minute: u64) -> Vec<u64> {
         let (retention, mut receipts) = target(files);
-        let kept = retention.expire(&mut receipts, &schedule(keep), Time(unix_minute * MINUTE), clock_minute * MINUTE);
+        let kept = retention.expire(&mut receipts, &policy(keep), Time(unix_minute * MINUTE), clock_minute * MINUTE);
         kept.into_iter().flat_map(|kept| retention.files_before(kept)).map(|file| file.name.index).collect()
     }
 
@@ -215,7 +207,7 @@ mod tests {
     fn receipts_stay_few_and_evenly_spaced() {
         let mut receipts = Vec::new();
         for step in 0..1000 {
-            Receipt::append(&mut receipts, name(FILES[0]), step * MINUTE / 10, &schedule(None));
+            Receipt::append(&mut receipts, name(FILES[0]), step * MINUTE / 10, &policy(None));
         }
         assert!(receipts.len() < 60 && receipts[0].clock_millis == 0, "{receipts:?}");
         assert!(receipts.windows(2).all(|pair| pair[1].clock_millis - pair[0].clock_millis <= 100 * MINUTE / STEPS));

@@ -11,7 +11,7 @@
 //!
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
 //! tests them. Front ends use only the names at the crate root, and the backups those in
-//! [`backup`] and [`moment`].
+//! [`backup`], [`moment`] and [`settings`].
 
 #![warn(missing_docs, clippy::disallowed_types)]
 
@@ -20,6 +20,7 @@ pub mod command;
 pub mod duration;
 pub mod moment;
 mod service;
+pub mod settings;
 mod state_machine;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]

@@ -10,6 +10,8 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::settings::MemberSettings;
+
 /// The maximum number of URLs per member. They are sent in an HTTP header, whose size peers limit.
 pub const URLS_MAX: usize = 16;
 
@@ -314,6 +316,9 @@ pub struct Profile {
     pub addresses: BTreeMap<String, String>,
     /// The newest command format that the member can apply, or 0 if unknown.
     pub command_format: u32,
+    /// Its values for the [shared settings](crate::settings). Version 0.1 has none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: MemberSettings,
 }
 
 /// One run of a member's process, and its profile.
@@ -325,6 +330,15 @@ pub struct Process {
     pub boot: u64,
     #[serde(flatten)]
     pub profile: Profile,
+}
+
+impl Process {
+    /// Whether this is a later start with the same data directory, or the same start with the
+    /// settings that the log has left out during an upgrade.
+    pub fn supersedes(&self, other: &Process) -> bool {
+        let age = |process: &Process| (process.boot, process.profile.settings.len());
+        self.directory_id == other.directory_id && age(self) > age(other)
+    }
 }
 
 /// Identifies a cluster for its whole lifetime. It is displayed as 16 hexadecimal digits.

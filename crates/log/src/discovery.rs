@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ClusterId, Evicted, Member, PeerUrl};
+use crate::settings::Requirements;
 
 /// The state of the process at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +73,9 @@ pub struct ClusterView {
     /// Whether the reporting member loses its data when it stops.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
+    /// What the cluster needs from a new member's memory. Version 0.1 requires nothing.
+    #[serde(default)]
+    pub requirements: Requirements,
 }
 
 impl ClusterView {

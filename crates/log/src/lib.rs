@@ -126,6 +126,7 @@ pub mod discovery;
 pub mod metrics;
 mod node;
 mod replica;
+pub mod settings;
 mod state_checks;
 mod state_machine;
 pub mod status;

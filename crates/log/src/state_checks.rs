@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
@@ -18,6 +18,8 @@ const HASHES_MAX: usize = 16_384;
 #[derive(Debug, Default)]
 pub struct StateChecks {
     recent: Mutex<RecentHashes>,
+    /// The memory usage of the state, which a new member must be able to hold.
+    pub state_bytes: Arc<AtomicU64>,
     /// The state has failed its check while it was written.
     pub needs_verification: AtomicBool,
     /// The member has just restarted, and no leader has compared its log yet.

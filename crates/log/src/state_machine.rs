@@ -30,6 +30,13 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// until every member supports them, including members that are down.
     const FORMAT: u32 = 1;
 
+    /// The first command format whose members share their [settings](crate::settings) and demote
+    /// dead voters. Both wait until every member supports this format.
+    ///
+    /// For a rolling upgrade from version 0.1 of this crate, raise [`FORMAT`](Self::FORMAT), and
+    /// set this constant to the new value for good.
+    const SHARED_SETTINGS_FORMAT: u32 = 1;
+
     /// Returns the state of a new cluster, the same on every member. The first entry to be applied
     /// is at `index + 1`.
     fn initial(index: u64) -> Self;
@@ -76,6 +83,13 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// It must survive a snapshot, and be equal in all versions. By default, members compare only
     /// their logs.
     fn state_hash(&self) -> u64 {
+        0
+    }
+
+    /// Returns the approximate memory usage of the state. It is called after each entry.
+    ///
+    /// A member cannot join if its cap for [`QUOTA_BYTES`](crate::settings::QUOTA_BYTES) is lower.
+    fn size_bytes(&self) -> u64 {
         0
     }
 

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, watch};
 use crate::channel::{Commit, Leadership, Request, RequestId, Writes};
 use crate::clock::Stamp;
 use crate::replica::apply::{SharedState, View};
+use crate::settings::{Setting, SharedSettings};
 use crate::{Entry, Handle, PeerUrl, StateMachine};
 
 impl Writes {
@@ -33,7 +34,15 @@ impl<S: StateMachine> Handle<S> {
         view: View<S>,
         own_urls: Vec<PeerUrl>,
     ) -> Self {
-        Handle { id: 1, requests, leadership, view, own_urls: own_urls.into(), tls: Tls::default() }
+        let (_, settings) = watch::channel(SharedSettings::default());
+        Handle { id: 1, requests, leadership, settings, view, own_urls: own_urls.into(), tls: Tls::default() }
+    }
+
+    /// Returns a handle that sees only this shared setting.
+    pub fn with_setting(self, name: &str, value: u64) -> Self {
+        let own = [(name.to_owned(), Setting::new(value))].into();
+        let (_, settings) = watch::channel(SharedSettings { own, ..SharedSettings::default() });
+        Handle { settings, ..self }
     }
 }
 

@@ -1,10 +1,11 @@
 //! `raftkv status`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use raftkv_client::{Client, Error};
 use raftkv_kv::moment::Time;
+use raftkv_kv::settings::{BACKUP_TO, SettingStatus};
 use raftkv_log::status::Finding;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -28,7 +29,8 @@ const COLUMNS: &[&str] = &[
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
 /// unreachable member, no open finding and no failing backups. It also reports the moments that the
-/// backups can restore, the repaired findings of the last day, and files that were set aside.
+/// backups can restore, the repaired findings of the last day, files that were set aside, the
+/// shared settings in effect, and the members that an upgrade waits for.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
@@ -70,7 +72,8 @@ impl Request for ShowStatus {
         cluster_ids.dedup();
         if cluster_ids.len() > 1 {
             problems.push("the endpoints belong to different clusters".to_owned());
-        } else if !statuses.is_empty() {
+        } else if let Some(newest) = newest(&statuses) {
+            report_settings(newest, &mut problems);
             match unreachable_members(client, &statuses).await {
                 Ok(unreachable) => problems.extend(unreachable),
                 Err(error) => problems.push(error.to_string()),
@@ -81,6 +84,16 @@ impl Request for ShowStatus {
         report_backups(&statuses, &mut problems);
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
+}
+
+/// Returns the status that has applied the most, preferably from a member that reports its settings.
+fn newest(statuses: &[Value]) -> Option<&Value> {
+    statuses.iter().max_by_key(|status| (status["settings"].is_array(), status["applied"].as_u64()))
+}
+
+/// Returns the elements of an array that may be absent.
+fn elements(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
 }
 
 fn summarize(status: &Value) -> String {
@@ -115,12 +128,44 @@ fn report_findings(statuses: &[Value], problems: &mut Vec<String>) {
 /// Prints the directories with files that were set aside to stderr.
 fn report_set_aside(statuses: &[Value]) {
     for status in statuses {
-        for dir in status["set_aside"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        for dir in elements(&status["set_aside"]).filter_map(Value::as_str) {
             warn(format_args!(
                 "member {} has set files aside in {dir}; delete it once you no longer need them",
                 status["id"]
             ));
         }
+    }
+}
+
+/// Prints the shared settings to stderr, with the members that hold them back.
+fn report_settings(status: &Value, problems: &mut Vec<String>) {
+    const SUSPENDED: &str = "expires no backup, lowers no history limit, and demotes no dead voter";
+    // Version 0.1 has no shared settings.
+    let Some(json) = status.get("settings") else { return };
+    let Ok(settings) = Vec::<SettingStatus>::deserialize(json) else {
+        return problems.push(format!("unknown settings {json}"));
+    };
+    if let Some(outdated) = status.get("upgrade_waits_for") {
+        let members = Vec::from_iter(elements(outdated).map(|id| format!("member {id}"))).join(" and ");
+        return warn(format_args!("the upgrade waits for {members}; until then, an upgraded leader {SUSPENDED}"));
+    }
+    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
+    warn(format_args!("settings in effect: {values}"));
+    for disagreement in settings.iter().filter_map(SettingStatus::describe_disagreement) {
+        warn(format_args!("{disagreement}"));
+    }
+    for id in BTreeSet::from_iter(settings.iter().flat_map(|setting| &setting.waits_for)) {
+        warn(format_args!("the settings of member {id} are unknown; until it starts, the leader {SUSPENDED}"));
+    }
+    // A member with a target reports this as a failed backup, but the endpoints may not include one.
+    if let Some(leader) = status["leader"].as_u64().filter(|_| status["backup"].is_null())
+        && let Some(targets) = settings.iter().find(|setting| setting.name == BACKUP_TO)
+        && targets.disagreement.get(&leader).is_some_and(|own| *own != targets.value)
+    {
+        problems.push(format!("member {leader} leads, and has no --backup-to"));
+    }
+    for member in elements(&status["members"]).filter(|member| member["is_too_small"] == true) {
+        problems.push(format!("member {} has too little memory for the data, and stays a learner", member["id"]));
     }
 }
 

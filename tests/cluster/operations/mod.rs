@@ -3,4 +3,5 @@
 mod logging;
 mod memory;
 mod monitoring;
+mod shared_settings;
 mod supervisors;

@@ -15,9 +15,11 @@ pub mod timeline;
 
 use std::time::Duration;
 
+use std::time::Duration;
+
 use fastrand::Rng;
-use raftkv_backup::Name;
 use raftkv_backup::testing::{MemoryTarget, Outage};
+use raftkv_backup::{Name, Policy};
 use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
 
 use self::faults::Fault;
@@ -67,7 +69,14 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     set_threshold_seed(None);
     users::HAS_USERS.set(false);
     timeline::start();
-    let result = run_scenario(rng.u64(..), Settings::default(), keep_events, async |world| {
+    let policy = Policy {
+        interval: Duration::from_millis(INTERVAL_MILLIS),
+        retention: Duration::from_millis(RETENTION_MILLIS),
+        keep: None,
+        allows_plaintext: false,
+    };
+    let settings = Settings { shared: policy.to_settings(true), ..Settings::default() };
+    let result = run_scenario(rng.u64(..), settings, keep_events, async |world| {
         let mut scenario = Scenario {
             world: world.clone(),
             rng,

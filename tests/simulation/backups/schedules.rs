@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use raftkv_backup::testing::MemoryTarget;
@@ -11,7 +10,7 @@ use raftkv_log::{Options, Startup};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::{Checked, INTERVAL_MILLIS, RETENTION_MILLIS, STEP_MILLIS};
+use super::{Checked, STEP_MILLIS};
 use crate::world::{Millis, World};
 
 /// The time that a clean stop may take to archive the last writes.
@@ -118,14 +117,7 @@ impl Schedules {
 
 impl Running {
     fn start(world: &mut World, id: u64) -> Self {
-        let schedule = Schedule {
-            location: MemoryTarget::location(),
-            interval: Duration::from_millis(INTERVAL_MILLIS),
-            retention: Duration::from_millis(RETENTION_MILLIS),
-            keep: None,
-            recipients: Recipients::default(),
-            allows_plaintext: false,
-        };
+        let schedule = Schedule { location: MemoryTarget::location(), recipients: Recipients::default() };
         let log = Options::new(Startup::default(), world.data_dir(id).path.clone()).disk_usage();
         let metrics = Arc::new(Metrics::new(&mut Registry::default()));
         let stop = CancellationToken::new();

@@ -51,7 +51,9 @@ impl World {
         }
         let (world, flags, data_dir) = (self.shared(), self.flags(host), self.data_dir(host));
         let task = self.spawn_gated(host, self.new_gate(host), async move {
-            let started = startup::open(&flags, &data_dir, &SimulatedEnvironment { world: world.clone(), host }).await;
+            let settings = lock(&world).hosts[&host].settings.shared.clone();
+            let started =
+                startup::open(&flags, &settings, &data_dir, &SimulatedEnvironment { world: world.clone(), host }).await;
             let mut world = lock(&world);
             // Ignore whatever a power cut has caused.
             let has_power = |world: &World| !world.hosts[&host].disk.has_stopped();

@@ -5,12 +5,12 @@ use std::time::Duration;
 use raftkv_kv::backup::JournalChange;
 use raftkv_log::ClusterId;
 use tokio::time::{Instant, sleep};
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::{Leader, Poller, Scheduler};
 use crate::retention::Retention;
 use crate::status::RestorePoint;
-use crate::{Error, ListedFile, Location, Target};
+use crate::{Error, ListedFile, Location, Policy, Target};
 
 /// How often a member checks that its backups leave room for the log.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -19,10 +19,12 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// Applies the retention after each backup, and periodically, so also while uploads fail.
+/// Applies the retention after each backup or change of the policy, and periodically, so also while
+/// uploads fail.
 pub async fn run(leader: &Leader<'_>) {
-    let Scheduler { schedule, metrics, .. } = leader.scheduler;
-    let changes = || (leader.record.lock().last.clone(), metrics.early_deletions.get());
+    let Scheduler { source, metrics, .. } = leader.scheduler;
+    let changes =
+        || (leader.record.lock().last.clone(), metrics.early_deletions.get(), source.read_settings(Policy::agreed));
     let mut poller = Poller::new();
     poller.until(|| leader.record.lock().last.is_some()).await;
     loop {
@@ -30,7 +32,7 @@ pub async fn run(leader: &Leader<'_>) {
         let outcome = expire(leader).await.inspect_err(|error| warn!(%error, "cannot delete old backups; retrying"));
         let delay = if outcome.is_ok() { EXPIRY_INTERVAL } else { RETRY_DELAY };
         *leader.expiry_error.lock() = outcome.err().map(|error| leader.failure(&error));
-        let due = Instant::now() + delay.min(schedule.interval);
+        let due = Instant::now() + delay.min(leader.scheduler.policy().interval);
         poller.until(|| Instant::now() >= due || changes() != seen).await;
     }
 }
@@ -39,8 +41,11 @@ async fn expire(leader: &Leader<'_>) -> Result<(), Error> {
     let Scheduler { schedule, source, .. } = leader.scheduler;
     let target = Target::open(&schedule.location).await?;
     let retention = Retention::new(&target.list().await?, leader.cluster_id);
-    let first_kept =
-        retention.expire(&mut leader.record.lock().receipts, schedule, source.now(), source.clock_millis());
+    // Nothing expires until the policies of all voters are known.
+    let policy = source.read_settings(Policy::agreed);
+    let first_kept = policy.and_then(|policy| {
+        retention.expire(&mut leader.record.lock().receipts, &policy, source.now(), source.clock_millis())
+    });
     let oldest = leader.record.lock().receipts.iter().find_map(|receipt| retention.find(receipt));
     leader.record.lock().oldest = oldest.map(RestorePoint::end_of);
     let Some(first_kept) = first_kept else { return Ok(()) };
@@ -48,7 +53,12 @@ async fn expire(leader: &Leader<'_>) -> Result<(), Error> {
     // Neither the status nor the next leader may count on a deleted file.
     leader.replicate(JournalChange::None).await?;
     leader.confirm().await.map_err(|error| leader.not_taken(error))?;
-    delete(&target, retention.files_before(first_kept)).await
+    let files = retention.files_before(first_kept);
+    if files.is_empty() || source.read_settings(Policy::agreed) != policy {
+        return Ok(());
+    }
+    info!(files = files.len(), before = %first_kept.time, "deleting the backups that have left the retention");
+    delete(&target, files).await
 }
 
 /// Deletes old backups when the store has grown and the log needs their space. Followers do so too,

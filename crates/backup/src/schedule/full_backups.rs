@@ -45,8 +45,8 @@ struct Snapshot {
 impl FullBackups<'_> {
     pub async fn run(&self) {
         let leader = self.leader;
-        let Scheduler { schedule, source, .. } = leader.scheduler;
-        let delay_max = (schedule.interval / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let source = &leader.scheduler.source;
+        let delay_max = (leader.scheduler.policy().interval / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, delay_max);
         let mut retry_at = Instant::now();
         // A new leader may have another directory than its predecessor.
@@ -79,7 +79,7 @@ impl FullBackups<'_> {
     /// Whether the record lacks a backup from the current interval.
     fn is_due(&self) -> bool {
         let record = self.leader.record.lock();
-        record.last.as_ref().is_none_or(|last| self.leader.scheduler.schedule.is_due(last.time, self.leader.now()))
+        record.last.as_ref().is_none_or(|last| self.leader.scheduler.policy().is_due(last.time, self.leader.now()))
     }
 
     /// Opens a gap if the journal has stopped recording.
@@ -129,7 +129,7 @@ impl FullBackups<'_> {
             let _guard = self.archiver.lock_uploads().await;
             match target.discard(name).await {
                 // If the target refuses deletes, each retry would leave another copy behind.
-                Err(error) if !leader.scheduler.schedule.is_due(name.time, leader.now()) => return Err(error),
+                Err(error) if !leader.scheduler.policy().is_due(name.time, leader.now()) => return Err(error),
                 discarded => warn_if_not_discarded(discarded),
             }
         }
@@ -170,7 +170,7 @@ impl FullBackups<'_> {
         }
 
         let now = leader.now();
-        let is_from_this_interval = !schedule.is_due(name.time, now);
+        let is_from_this_interval = !leader.scheduler.policy().is_due(name.time, now);
         let is_store_unchanged = name.hash() == Some(Hash::of(journal.end()));
         let recorded = record.last.filter(|last| last.name() == Some(name));
         match recorded {
@@ -187,7 +187,7 @@ impl FullBackups<'_> {
     /// Writes and verifies a new backup, and records its receipt.
     async fn take(&self, target: &Target, listing: &Listing) -> Result<Success, Error> {
         let leader = self.leader;
-        let Scheduler { schedule, source, .. } = leader.scheduler;
+        let source = &leader.scheduler.source;
         let about_bytes = source.size_bytes();
         leader.scheduler.check_room(target, about_bytes + source.journal().size_bytes()).await?;
 
@@ -208,7 +208,7 @@ impl FullBackups<'_> {
         };
         let checksum = leader.scheduler.put(target, name, about_bytes, Box::pin(content)).await?;
 
-        Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), schedule);
+        Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &leader.scheduler.policy());
         leader.record.lock().oldest.get_or_insert(RestorePoint::end_of(name));
         if starts_chain {
             leader.record.lock().close_gap(time);

@@ -21,18 +21,18 @@ use std::{io, thread};
 
 use bytesize::ByteSize;
 use raftkv_kv::backup::{BackupSource, JournalChange};
-use raftkv_kv::moment::Time;
+use raftkv_kv::settings::BACKUP_TO;
 use raftkv_log::DiskUsage;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use self::archiver::Archiver;
 use self::full_backups::FullBackups;
 use self::leader::{Leader, warn_if_not_discarded};
 use self::poller::Poller;
-use super::status::{BackupStatus, Gap, Metrics, Record};
-use super::{Checksum, Error, LeaderError, Location, Name, Parts, Recipients, Target};
+use super::status::{BackupStatus, FailedAttempt, Gap, Metrics, Record};
+use super::{Checksum, Error, LeaderError, Location, Name, Parts, Policy, Recipients, Target};
 
 /// The limit for archiving at a clean stop. It leaves part of the promised 5 s for the exit.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -43,17 +43,11 @@ const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Stops the journal, and discards its changes.
 const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
 
-/// The values of the `--backup-*` flags.
+/// Where this member writes backups while it leads. The member must also announce a [`Policy`].
 #[derive(Debug)]
 pub struct Schedule {
     pub location: Location,
-    /// Whole seconds.
-    pub interval: Duration,
-    pub retention: Duration,
-    pub keep: Option<usize>,
     pub recipients: Recipients,
-    /// Whether a member without recipients may end the encryption of the backups.
-    pub allows_plaintext: bool,
 }
 
 impl Schedule {
@@ -102,45 +96,44 @@ impl Schedule {
     }
 
     fn status(&self, source: &BackupSource, metrics: &Metrics, record: Record) -> BackupStatus {
+        let policy = source.read_settings(Policy::in_effect);
         BackupStatus {
             to: self.location.to_string(),
-            interval_seconds: self.interval.as_secs(),
-            retention_seconds: self.retention.as_secs(),
-            keep: self.keep,
+            interval_seconds: policy.interval.as_secs(),
+            retention_seconds: policy.retention.as_secs(),
+            keep: policy.keep,
             encrypted: !self.recipients.is_empty(),
             unarchived_bytes: source.journal().size_bytes(),
             early_deletions: metrics.early_deletions.get(),
             record: Record { receipts: Vec::new(), ..record },
         }
     }
-
-    /// Whether the interval that contains `now` lacks a backup. Intervals count from the Unix
-    /// epoch.
-    ///
-    /// A last backup in the near future comes from a leader whose clock is ahead. One that is more
-    /// than an interval ahead proves a wrong clock, which must not stop the backups.
-    fn is_due(&self, last: Time, now: Time) -> bool {
-        let interval = self.interval.as_secs();
-        let is_later_interval = now.seconds() / interval > last.seconds() / interval;
-        let is_clock_wrong = last.seconds() > now.seconds() + interval;
-        is_later_interval || is_clock_wrong
-    }
 }
 
-/// Runs on a member without a schedule. While it leads, it turns the journal off, because nothing
-/// would archive and release its changes.
+/// Runs on a member without a schedule. While it leads, it turns the journal off if no voter has a
+/// schedule. Otherwise the journal keeps the changes, up to its limit, for a later leader to archive.
 pub async fn run_without_schedule(source: BackupSource) {
-    let lead = async |term| loop {
+    source.while_leading(|term| lead_without_schedule(&source, term)).await;
+}
+
+async fn lead_without_schedule(source: &BackupSource, term: u64) {
+    loop {
         sleep(JOURNAL_CHECK_INTERVAL).await;
         let journal = source.journal();
-        if !journal.is_recording() && journal.size_bytes() == 0 {
+        let is_off = !journal.is_recording() && journal.size_bytes() == 0;
+        // The read barrier makes the settings current.
+        if is_off || source.leads(term).await != Ok(true) {
             continue;
         }
-        if let Err(error) = source.replicate(term, &source.record(), JOURNAL_OFF).await {
-            debug!(%error, "cannot turn the journal off; retrying");
+        if source.read_settings(|settings| settings.agreed(BACKUP_TO)) != Some(0) {
+            warn!("this member leads without --backup-to; it keeps the changes for a leader that has the flag");
+            continue;
         }
-    };
-    source.while_leading(lead).await;
+        match source.replicate(term, &source.record(), JOURNAL_OFF).await {
+            Ok(()) => info!("no voter has --backup-to: stopped recording changes for the archive"),
+            Err(error) => debug!(%error, "cannot turn the journal off; retrying"),
+        }
+    }
 }
 
 struct Scheduler {
@@ -162,7 +155,8 @@ impl Scheduler {
         loop {
             poller.tick().await;
             let mut record = self.read_record();
-            // A leader without a schedule stops the journal, and records no gap.
+            // A leader without a schedule records neither an error nor a gap.
+            record.error = self.leader_without_schedule().or(record.error);
             if record.last.is_some() && !record.has_open_gap() && !self.source.journal().is_recording() {
                 let after = record.newest.map(|newest| newest.time);
                 record.gap = Some(Gap { after, until: None, reason: LeaderError::JournalStopped.to_string() });
@@ -171,15 +165,32 @@ impl Scheduler {
         }
     }
 
+    /// Returns a failure if the current leader takes no backups.
+    fn leader_without_schedule(&self) -> Option<FailedAttempt> {
+        let member = self.source.leader();
+        let lacks_target = self
+            .source
+            .read_settings(|settings| settings.by_voter(BACKUP_TO).any(|(id, to)| id == member && to.value == 0));
+        lacks_target.then(|| FailedAttempt {
+            time: self.source.now(),
+            member,
+            message: format!("member {member} leads, and has no --backup-to; set it there, or transfer leadership"),
+        })
+    }
+
+    fn policy(&self) -> Policy {
+        self.source.read_settings(Policy::in_effect)
+    }
+
     /// Returns the replicated record. An unreadable one counts as empty.
     fn read_record(&self) -> Record {
         serde_json::from_str(&self.source.record()).unwrap_or_default()
     }
 
-    /// Whether this member or an earlier leader encrypts, and the operator has not ended that.
+    /// Whether this member or an earlier leader encrypts, and the voters have not ended that.
     fn requires_encryption(&self) -> bool {
-        let Schedule { recipients, allows_plaintext, .. } = &self.schedule;
-        !recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
+        let allows_plaintext = self.source.read_settings(Policy::agreed).is_some_and(|policy| policy.allows_plaintext);
+        !self.schedule.recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
     }
 
     /// Writes a file and verifies it. The name says whether it must be encrypted.
@@ -212,31 +223,5 @@ impl Scheduler {
         let full_backups = FullBackups { leader: &leader, archiver: &archiver };
         let discard = archiver.discard_stuck_journal();
         tokio::join!(full_backups.run(), archiver.run(), discard, expiry::run(&leader), leader.replicate_record());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backup_is_due_once_per_interval_despite_skew() {
-        let (location, interval) = (Location::Path("b".into()), Duration::from_secs(100));
-        let schedule = Schedule {
-            location,
-            interval,
-            retention: interval,
-            keep: None,
-            recipients: Recipients::default(),
-            allows_plaintext: false,
-        };
-        for (now, is_due, story) in [
-            (1099, false, "the same interval"),
-            (1100, true, "the next interval"),
-            (990, false, "a new leader's clock is behind"),
-            (900, true, "the clock has jumped back"),
-        ] {
-            assert_eq!(schedule.is_due(Time(1_001_000), Time(now * 1000)), is_due, "{story}");
-        }
     }
 }

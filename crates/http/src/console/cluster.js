@@ -9,6 +9,7 @@ import { assess } from './health.js';
 import { logStrip, logWindow } from './log.js';
 import { monitor } from './monitor.js';
 import { session } from './session.js';
+import { settings } from './settings.js';
 
 export function clusterView(_parameters, signal) {
   const view = h('div.stack');
@@ -40,6 +41,7 @@ export function clusterView(_parameters, signal) {
         ),
         h('div.columns', {}, charts(cluster.self.name)),
         h('div.columns', {}, timeline(), backup(cluster.status, results.backup?.cloneNode(true), reportBackup)),
+        settings(cluster),
       ),
     );
   }

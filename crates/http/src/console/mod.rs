@@ -44,6 +44,7 @@ const FILES: &[(&str, &str)] = files![
     "monitor.js",
     "paths.js",
     "session.js",
+    "settings.js",
     "style.css",
     "undo.js",
     "users.js",

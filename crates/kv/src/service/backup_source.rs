@@ -11,6 +11,7 @@ use super::lists::CHARGE_INTERVAL;
 use super::{Error, Service};
 use crate::command::{Command, JournalChange};
 use crate::moment::Time;
+use crate::settings::{HISTORY_BYTES, SharedSettings};
 use crate::store::{HISTORY_BYTES_MIN, Journal, State};
 
 /// A running member, as scheduled backups see it. It cannot write keys.
@@ -65,7 +66,17 @@ impl BackupSource {
 
     /// Returns the limit with which to start the journal. It may grow as large as the history.
     pub fn journal_bytes_max(&self) -> u64 {
-        self.0.history_bytes_max.max(HISTORY_BYTES_MIN.get())
+        self.read_settings(|settings| settings.value(HISTORY_BYTES)).unwrap_or(0).max(HISTORY_BYTES_MIN.get())
+    }
+
+    /// Reads the settings of the current voters.
+    pub fn read_settings<T>(&self, read: impl FnOnce(&SharedSettings) -> T) -> T {
+        self.0.log.read_settings(read)
+    }
+
+    /// Returns the ID of the leader, or 0 if this member knows none.
+    pub fn leader(&self) -> u64 {
+        self.0.leadership().leader
     }
 
     /// Returns the last record from [`BackupSource::replicate`].

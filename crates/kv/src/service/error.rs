@@ -24,7 +24,7 @@ pub enum Error {
          {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} levels of nesting"
     )]
     TxnTooLarge,
-    /// The store is larger than the quota of this member.
+    /// The store is larger than its quota.
     #[error("not applied: the store is full; delete keys and compact the history, or raise --quota-bytes")]
     StoreFull,
     #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]

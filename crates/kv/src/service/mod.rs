@@ -45,8 +45,9 @@ use raftkv_net::FairSemaphore;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
+use crate::settings::SettingStatus;
 use crate::state_machine::{Claims, Store};
-use crate::store::{HISTORY_BYTES_MIN, State};
+use crate::store::State;
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 
@@ -119,6 +120,8 @@ pub struct ServiceStatus {
     pub keys: usize,
     /// The number of leases.
     pub leases: usize,
+    /// The shared settings in effect.
+    pub settings: Vec<SettingStatus>,
 }
 
 /// Members with the same applied index have the same hashes. Each has 16 hexadecimal digits.
@@ -140,7 +143,6 @@ pub struct Service {
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
-    history_bytes_max: u64,
     claims: Arc<Claims>,
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
@@ -164,15 +166,13 @@ impl Service {
     /// Returns the service of member `id`. The caller must also spawn [`Service::run`]. Otherwise
     /// watches do not wake and leases do not expire.
     pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
-        let quota = Arc::new(Quota::new(u64::MAX));
         let claims = log.read_stale(|store| store.claims.clone());
         Service {
             id,
             log,
             value_bytes_max,
             watchers: Arc::default(),
-            quota,
-            history_bytes_max: HISTORY_BYTES_MIN.get(),
+            quota: Arc::default(),
             claims,
             logins: Logins::new(u64::MAX),
             may_bootstrap_auth: Arc::default(),
@@ -186,14 +186,10 @@ impl Service {
         }
     }
 
-    /// Rejects writes that grow the store while it is larger than this.
+    /// Returns a service with a fixed quota of its own.
+    #[cfg(any(test, feature = "testing"))]
     pub fn quota(self, bytes_max: u64) -> Self {
-        Service { quota: Arc::new(Quota::new(bytes_max)), ..self }
-    }
-
-    /// Proposes this limit for the history while this member leads.
-    pub fn history(self, bytes_max: u64) -> Self {
-        Service { history_bytes_max: bytes_max, ..self }
+        Service { log: self.log.with_setting(crate::settings::QUOTA_BYTES, bytes_max), quota: Arc::default(), ..self }
     }
 
     /// Limits the memory of concurrent password hashes. Each takes 19 MiB, and one can always run.
@@ -213,7 +209,7 @@ impl Service {
             () = watch::dispatch(&self.log, &self.watchers) => {}
             () = watch::release_backlog(&self.log, &self.watchers) => {}
             () = async {
-                self.log.while_leading(|term| ticks::run(&self.log, term, self.history_bytes_max)).await;
+                self.log.while_leading(|term| ticks::run(&self.log, term)).await;
                 // Watchers still read the last changes after the node has stopped.
                 std::future::pending().await
             } => {}
@@ -247,7 +243,7 @@ impl Service {
     /// Returns the member that the `NOSPACE` alarm names: the one that an operator has raised it for,
     /// or this one if the store exceeds its quota.
     pub fn alarm(&self) -> Option<u64> {
-        self.log.read_stale(|store| store.alarm()).or((self.size_bytes() > self.quota.bytes_max).then_some(self.id))
+        self.log.read_stale(|store| store.alarm()).or((self.size_bytes() > self.quota_bytes()).then_some(self.id))
     }
 
     /// Returns whether writes that take space are rejected.
@@ -257,7 +253,7 @@ impl Service {
 
     /// Returns the size at which the store is full.
     pub fn quota_bytes(&self) -> u64 {
-        self.quota.bytes_max
+        Quota::bytes_max(&self.log)
     }
 
     /// Returns how much the history can grow before it drops a change after `revision`.
@@ -323,8 +319,10 @@ impl Service {
     /// Like [`Service::status`], with the hashes if the caller may see them.
     async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<ServiceStatus, Error> {
         let node = self.log.status().await.map_err(Error::NotApplied)?;
+        let settings = self.log.read_settings(SettingStatus::list);
         Ok(self.log.read_stale(|state| ServiceStatus {
             node,
+            settings,
             applied: state.applied(),
             hashes: caller.filter(|caller| caller.authorize(state, Requirement::Root).is_ok()).map(|_| Hashes {
                 state_hash: format!("{:016x}", state.content_hash()),

@@ -1,7 +1,7 @@
 //! Rejects writes that would make the store outgrow the available memory.
 //!
-//! The member that receives a request checks its own quota. The store never does, because members
-//! have different amounts of memory and must apply the same writes.
+//! The quota is a shared setting, and the member that receives a request checks it. The store never
+//! does, because members learn of a new quota at different times, and must apply the same writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use super::Error;
 use crate::command::Command;
+use crate::settings::{QUOTA_BYTES, UNLIMITED};
 use crate::state_machine::Store;
 use crate::store::{ApplyError, added_bytes};
 
@@ -28,9 +29,8 @@ const RESULTS_BYTES_MIN: u64 = 16 << 20;
 
 #[derive(Debug, Default)]
 pub struct Quota {
-    pub bytes_max: u64,
-    /// Whether the store is within [`MARGIN_BYTES`] of the quota.
-    is_near: AtomicBool,
+    /// Whether the store is known to be at least [`MARGIN_BYTES`] below the quota.
+    has_margin: AtomicBool,
     /// The bytes that the writes in flight may add.
     reserved_bytes: AtomicU64,
     /// Whether the results that are stored for retries exceed their share.
@@ -49,8 +49,9 @@ impl Drop for Reservation<'_> {
 }
 
 impl Quota {
-    pub fn new(bytes_max: u64) -> Self {
-        Quota { bytes_max, is_near: AtomicBool::new(true), ..Quota::default() }
+    /// Returns the quota in effect.
+    pub fn bytes_max(log: &Handle<Store>) -> u64 {
+        log.read_settings(|settings| settings.value(QUOTA_BYTES)).unwrap_or(UNLIMITED)
     }
 
     /// Reserves the space that a command may take. Keep the reservation until the command is
@@ -58,13 +59,13 @@ impl Quota {
     ///
     /// Fails with [`Error::StoreFull`] if the store has no space for it.
     pub fn reserve(&self, log: &Handle<Store>, command: &Command<'_>) -> Result<Reservation<'_>, Error> {
-        if !self.is_near.load(Ordering::Relaxed) || command.space() != Space::Takes {
+        if self.has_margin.load(Ordering::Relaxed) || command.space() != Space::Takes {
             return Ok(Reservation(None));
         }
         let bytes = added_bytes(command);
         let reserved_bytes = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let reservation = Reservation(Some((&self.reserved_bytes, bytes)));
-        let is_full = log.read_stale(|store| store.size_bytes()) + reserved_bytes > self.bytes_max;
+        let is_full = log.read_stale(|store| store.size_bytes()) + reserved_bytes > Quota::bytes_max(log);
         if is_full { Err(Error::StoreFull) } else { Ok(reservation) }
     }
 
@@ -77,11 +78,12 @@ impl Quota {
     pub async fn monitor(&self, log: &Handle<Store>) {
         let mut ticks = interval(MONITOR_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (quota, mut was_full) = (self.bytes_max, false);
+        let mut was_full = false;
         loop {
             ticks.tick().await;
             let bytes = log.read_stale(|store| store.size_bytes());
-            self.is_near.store(bytes + MARGIN_BYTES > quota, Ordering::Relaxed);
+            let quota = Quota::bytes_max(log);
+            self.has_margin.store(bytes + MARGIN_BYTES <= quota, Ordering::Relaxed);
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
             let has_too_many_results = log.read_stale(|store| store.stored_results_bytes()) > results_bytes_max;
             self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);

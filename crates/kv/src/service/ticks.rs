@@ -7,33 +7,58 @@ use std::time::Duration;
 
 use raftkv_log::Handle;
 use tokio::time::{sleep, timeout};
-use tracing::debug;
+use tracing::{debug, info};
 
 use crate::command::{Command, Envelope};
+use crate::settings::HISTORY_BYTES;
 use crate::state_machine::Store;
 
 /// The interval between two checks of the history, and the backoff after a failed write.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs while this member is the leader of `term`.
-pub async fn run(log: &Handle<Store>, term: u64, history_bytes_max: u64) {
+pub async fn run(log: &Handle<Store>, term: u64) {
     let mut next_tick = log.read_stale(|store| store.next_tick.subscribe());
     loop {
         let due_millis = *next_tick.borrow_and_update();
-        let (now_millis, is_new_term, lacks_limit) = log.read_stale(|store| {
+        let (now_millis, is_new_term) = log.read_stale(|store| {
             let now_millis = store.time_at(log.now()).clock_millis;
-            (now_millis, store.time_term() < term, store.lacks_history_limit(history_bytes_max))
+            (now_millis, store.time_term() < term)
         });
         // The first entry of a term gives the leases their grace.
         let wait =
             due_millis.map(|due| Duration::from_millis(if is_new_term { 0 } else { due.saturating_sub(now_millis) }));
         if wait == Some(Duration::ZERO) {
             propose(log, Envelope::default()).await;
-        } else if lacks_limit {
-            propose(log, Command::Settings { history_bytes_max }.into()).await;
+        } else if new_history_limit(log).is_some() {
+            limit_history(log).await;
         } else {
             timeout(wait.map_or(POLL_INTERVAL, |wait| wait.min(POLL_INTERVAL)), next_tick.changed()).await.ok();
         }
+    }
+}
+
+/// Returns the voters' limit for the history, if the store needs it and has another one.
+fn new_history_limit(log: &Handle<Store>) -> Option<u64> {
+    let current = log.read_stale(|store| store.history_bytes_max());
+    // A lower limit drops changes for good, so it waits until all voters' values are known.
+    let limit = log.read_settings(|settings| match settings.value(HISTORY_BYTES) {
+        Some(higher) if higher > current => Some(higher),
+        _ => settings.agreed(HISTORY_BYTES),
+    })?;
+    log.read_stale(|store| store.lacks_history_limit(limit)).then_some(limit)
+}
+
+async fn limit_history(log: &Handle<Store>) {
+    // A new leader may not have applied the last changes of the voters and their settings.
+    if let Err(error) = log.barrier().await {
+        debug!(%error, "the leader cannot confirm the settings; retrying");
+        return sleep(POLL_INTERVAL).await;
+    }
+    if let Some(history_bytes_max) = new_history_limit(log) {
+        let from_bytes = log.read_stale(|store| store.history_bytes_max());
+        info!(from_bytes, to_bytes = history_bytes_max, "changing the limit of the history");
+        propose(log, Command::Settings { history_bytes_max }.into()).await;
     }
 }
 

@@ -46,7 +46,9 @@ impl StateMachine for Store {
     type Command<'a> = Envelope<'a>;
     type Output = Results;
 
-    const FORMAT: u32 = FORMAT as u32;
+    /// Format 12 adds entries of the log itself. All envelopes still have format 11.
+    const FORMAT: u32 = 12;
+    const SHARED_SETTINGS_FORMAT: u32 = 12;
 
     fn initial(index: u64) -> Self {
         State::bootstrapped(index).into()
@@ -57,7 +59,7 @@ impl StateMachine for Store {
     }
 
     fn format(bytes: &[u8]) -> Option<u32> {
-        (bytes.first() == Some(&FORMAT)).then_some(Self::FORMAT)
+        (bytes.first() == Some(&FORMAT)).then_some(FORMAT.into())
     }
 
     fn space(bytes: &[u8]) -> Space {
@@ -92,6 +94,10 @@ impl StateMachine for Store {
     /// The hash of the log covers the commands, and so the users and leases that they have created.
     fn state_hash(&self) -> u64 {
         self.content_hash() ^ self.log_hash().wrapping_add(self.revision())
+    }
+
+    fn size_bytes(&self) -> u64 {
+        self.state.size_bytes()
     }
 
     fn last_entry_time(&self) -> Timestamp {

@@ -362,6 +362,11 @@ impl State {
         HISTORY_BYTES_MIN.get().max(self.live_bytes / HISTORY_DIVISOR)
     }
 
+    /// Returns the limit of the history.
+    pub fn history_bytes_max(&self) -> u64 {
+        self.history_bytes_max
+    }
+
     /// Returns whether the history will soon need a limit, and its limit differs from this one.
     pub fn lacks_history_limit(&self, bytes_max: u64) -> bool {
         self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN.get() / 8

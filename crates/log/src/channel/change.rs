@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 
 use super::Rejection;
 use crate::cluster::{Member, PeerUrl};
+use crate::settings::TooSmall;
 
 /// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,6 +166,8 @@ pub enum Conflict {
          log has {used}; upgrade it"
     )]
     TooOld { newest: u32, used: u32 },
+    #[error("member {id} is too small to vote: {why}")]
+    TooSmall { id: u64, why: TooSmall },
 }
 
 fn describe_unresponsive(silent: &[u64]) -> String {

@@ -389,7 +389,7 @@ impl Changes {
             // Replicate each member's directory ID and profile, so that all members can detect a
             // wiped member even if they never connected to it.
             if let Some((id, process)) = members.pending_update()
-                && let Err(error) = core.propose_notice(&Notice::Member { id, process: process.clone() })
+                && let Err(error) = core.propose_notice(&Notice::Member { id, process })
             {
                 debug!(%error, "cannot propose a member profile; retrying on the next tick");
             }

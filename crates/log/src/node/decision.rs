@@ -36,7 +36,10 @@ impl Members {
             Change::Remove(id) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, *id))),
             Change::Promote(id) if conf_state.voters.contains(id) => Ok(Decision::AlreadyApplied(*id)),
             Change::Promote(id) if !conf_state.learners.contains(id) => Err(Conflict::NotALearner(*id).into()),
-            Change::Promote(id) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, *id))),
+            Change::Promote(id) => match self.check_memory(*id) {
+                Ok(()) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, *id))),
+                Err(why) => Err(Conflict::TooSmall { id: *id, why }.into()),
+            },
             Change::Lead(id) if *id == self.own_id() => Ok(Decision::AlreadyApplied(*id)),
             Change::Lead(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),
             Change::Lead(id) if !conf_state.voters.contains(id) => Err(Conflict::CannotLead(*id).into()),

@@ -108,7 +108,6 @@ use crate::channel::{
 };
 use crate::clock::{Clock, ClockRole};
 use crate::cluster::{ClusterId, PeerUrl, Process};
-use crate::discovery::ClusterView;
 use crate::metrics::{Metrics, Reason};
 use crate::state_checks::StateChecks;
 use crate::transport::{self, Peers};
@@ -313,7 +312,8 @@ impl<A: Send + 'static> Node<A> {
         io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
         let metrics = io.metrics;
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
-        members.set_own(settings.process.clone());
+        members.set_own(settings.process.clone(), io.rules.shared_settings_format);
+        members.state_bytes = io.checks.state_bytes.clone();
         if settings.leader_priority == 0 {
             core.delay_campaigns();
         }
@@ -563,10 +563,7 @@ impl<A: Send + 'static> Node<A> {
                 None => self.changes.accept(change, reply, deadline),
             },
             Request::Status { reply } => channel::respond(reply, self.status()),
-            Request::Describe { reply } => {
-                let view = self.members.view(self.election.leader(), self.core.status().commit);
-                channel::respond(reply, ClusterView { is_temporary: self.settings.is_temporary, ..view })
-            }
+            Request::Describe { reply } => channel::respond(reply, self.view()),
             Request::Lags { reply } => self.find_lags(reply),
             Request::Positions { reply } => self.find_positions(reply),
             Request::Verify { reply } => self.integrity.verify_all(reply, self.now),

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, EntryType, HardState};
+use tokio::sync::watch;
 
 use super::changes::remember;
 use super::commits::commit;
@@ -22,6 +23,7 @@ use super::snapshotter::{Origin, metadata};
 use super::{Policy, Settings, Stopped};
 use crate::channel::{Commit, Conflict, RequestId};
 use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
+use crate::settings::SharedSettings;
 use crate::wal::Recovered;
 use crate::wal::record::entry_bytes;
 use crate::wal::snapshot::Meta;
@@ -150,6 +152,11 @@ impl Replay {
     /// Returns the cluster ID, if this member knows it yet.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.members.cluster_id()
+    }
+
+    /// Returns a receiver for the voters' settings, which the node will keep current.
+    pub fn watch_settings(&self) -> watch::Receiver<SharedSettings> {
+        self.members.watch_settings()
     }
 
     /// Sets the URLs at which this process listens. Fails if its peers could not reach them.

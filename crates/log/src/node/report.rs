@@ -10,6 +10,7 @@ use super::call::{Call, call_all, to_json};
 use super::timer::ticks;
 use crate::channel;
 use crate::cluster::{ClusterId, LogPosition};
+use crate::discovery::ClusterView;
 use crate::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
 
 /// How long to wait for the positions. A member that does not respond is left out.
@@ -31,6 +32,7 @@ impl<A: Send + 'static> Node<A> {
             secrets: Vec::new(),
             votes: self.core.conf_state().voters.contains(&member.id),
             stays_learner: self.members.is_held(member.id),
+            is_too_small: self.members.check_memory(member.id).is_err(),
             progress: self.core.progress(member.id),
             connection: connections.iter().find(|peer| peer.id == member.id).cloned(),
         });
@@ -45,6 +47,7 @@ impl<A: Send + 'static> Node<A> {
             commit: core.commit,
             position: self.position(),
             members: members.collect(),
+            upgrade_waits_for: self.outdated_members(),
             snapshot: self.snapshotter.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
             queues: Queues {
@@ -57,6 +60,20 @@ impl<A: Send + 'static> Node<A> {
             verify_error: self.integrity.verifier.error.clone(),
             set_aside: self.integrity.checks.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
         }
+    }
+
+    /// Returns the members that keep the cluster from using this version's command format.
+    fn outdated_members(&self) -> Vec<u64> {
+        let newest = self.settings.process.profile.command_format;
+        // The format in use is 0 until the cluster is bootstrapped.
+        let is_upgrading = (1..newest).contains(&self.members.command_format());
+        if is_upgrading { self.members.too_old_for(newest).collect() } else { Vec::new() }
+    }
+
+    /// Returns this member's view of the cluster, for discovery.
+    pub(super) fn view(&self) -> ClusterView {
+        let view = self.members.view(self.election.leader(), self.core.status().commit);
+        ClusterView { is_temporary: self.settings.is_temporary, ..view }
     }
 
     /// Finds where the last terms begin. Terms never decrease in a log, so each takes a binary

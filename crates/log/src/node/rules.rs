@@ -15,6 +15,8 @@ pub struct Rules {
     /// Returns whether a command can be decoded.
     pub is_valid: fn(&[u8]) -> bool,
     pub space: fn(&[u8]) -> Space,
+    /// The first format whose members share their settings, and demote dead voters.
+    pub shared_settings_format: u32,
 }
 
 impl Rules {
@@ -25,7 +27,7 @@ impl Rules {
             // A new leader may not have applied the bootstrap notice or the last upgrade notice
             // yet. The write waits until it has.
             let is_current = core.has_applied_own_term() && members.cluster_id().is_some();
-            return match members.too_old_for(format) {
+            return match members.too_old_for(format).next() {
                 Some(member) if is_current => Err(Rejection::NotUnderstood { member }),
                 _ => Err(Rejection::NoLeader),
             };

@@ -156,7 +156,7 @@ impl<S: StateMachine> Applier<S> {
         *self.seen.lock() = seen;
         state.on_replace(&self.view.state());
         self.view.clock.on_applied(0, state.last_entry_time());
-        self.view.checks.record(index, state.state_hash());
+        self.record(index, &state);
         // The old state is freed after the lock is released. That takes long for a million keys.
         let old = std::mem::replace(&mut *self.view.state_mut(), state);
         self.changed.send_replace(());
@@ -266,9 +266,15 @@ impl<S: StateMachine> Applier<S> {
             Commit::Restore { index, .. } => unreachable!("the restore at {index} cannot be part of a slice"),
         }
         if let Some(index) = applied {
-            self.view.checks.record(index, state.state_hash());
+            self.record(index, state);
         }
         Ok(None)
+    }
+
+    /// Tells the node the hash and the size of the state after an entry or a snapshot.
+    fn record(&self, index: u64, state: &S) {
+        self.view.checks.record(index, state.state_hash());
+        self.view.checks.state_bytes.store(state.size_bytes(), Ordering::Relaxed);
     }
 
     /// Notifies watchers and clients. Call it after releasing the lock, when the writes are

@@ -16,6 +16,7 @@ use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure,
 use crate::clock::Timestamp;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::discovery::Report;
+use crate::settings::SharedSettings;
 use crate::state_machine::StateMachine;
 use crate::status::{Lags, NodeStatus, Positions, Verification};
 
@@ -29,6 +30,7 @@ pub struct Handle<S: StateMachine> {
     pub(crate) id: u64,
     pub(crate) requests: mpsc::Sender<Request<S::Output>>,
     pub(crate) leadership: watch::Receiver<Leadership>,
+    pub(crate) settings: watch::Receiver<SharedSettings>,
     pub(crate) view: View<S>,
     pub(crate) own_urls: Arc<[PeerUrl]>,
     pub(crate) tls: Tls,
@@ -38,8 +40,9 @@ impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
         let requests = self.requests.clone();
         let leadership = self.leadership.clone();
+        let settings = self.settings.clone();
         let own_urls = self.own_urls.clone();
-        Handle { id: self.id, requests, leadership, view: self.view.clone(), own_urls, tls: self.tls.clone() }
+        Handle { id: self.id, requests, leadership, settings, view: self.view.clone(), own_urls, tls: self.tls.clone() }
     }
 }
 
@@ -211,6 +214,19 @@ impl<S: StateMachine> Handle<S> {
     /// Fails if the node is overloaded or has stopped.
     pub async fn verify(&self) -> Result<Verification, Rejection> {
         self.ask(|reply| Request::Verify { reply }).await
+    }
+
+    /// Reads the settings of the current voters. After [`Handle::barrier`], they include every change
+    /// that was committed before that call.
+    ///
+    /// `read` runs under a lock, for which the node may wait.
+    pub fn read_settings<T>(&self, read: impl FnOnce(&SharedSettings) -> T) -> T {
+        read(&self.settings.borrow())
+    }
+
+    /// Returns a receiver that sees changes of the voters and their settings.
+    pub fn watch_settings(&self) -> watch::Receiver<SharedSettings> {
+        self.settings.clone()
     }
 
     /// Returns term and leader as this member knows them.

@@ -38,6 +38,7 @@ use self::wiring::{WireOptions, Wired, wire};
 use crate::cluster::{ClientUrl, PeerUrl, Profile};
 use crate::metrics::Metrics;
 use crate::node;
+use crate::settings::{DEAD_VOTER_TIMEOUT, Setting};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal;
@@ -184,12 +185,14 @@ impl<S: StateMachine> Prepared<S> {
         let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());
         let started: Started<S> = tokio::select! {
             biased;
-            started = startup::open(&options.startup, &data_dir, &environment) => started?,
+            started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
             error = data_dir.watch_path() => return Err(error.into()),
         };
         data_dir.check_path().await?;
         let name = format!("member-{}", started.opened.identity.member);
-        let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
+        let mut settings = options.settings.clone();
+        settings.insert(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(options.dead_voter_timeout));
+        let profile = Profile { name, command_format: S::FORMAT, settings, ..Profile::default() };
         let raft_runtime = runtime::Handle::current();
         Ok(Prepared { options, data_dir, started, environment, profile, raft_runtime })
     }

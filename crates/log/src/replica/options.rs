@@ -13,6 +13,7 @@ use super::disk_usage::DiskUsage;
 use crate::channel::{ChangeFailure, Conflict};
 use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::node::{self, Policy};
+use crate::settings::{DEAD_VOTER_TIMEOUT_DEFAULT, MemberSettings, TooSmall};
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::{Identity, LOG_DIR};
 use crate::wal::locked_disk::Durability;
@@ -39,6 +40,8 @@ pub struct Options {
     /// The leader evicts a voter that has been silent for this long, if the number of voters is
     /// even and at least four. The default is 5 minutes, and zero turns this off.
     pub dead_voter_timeout: Duration,
+    /// This member's values for the service's own [shared settings](crate::settings).
+    pub settings: MemberSettings,
     /// When to take snapshots, and how many to keep.
     pub snapshots: Policy,
     /// Among equally healthy voters, the one with the highest priority leads. The default is 1.
@@ -106,7 +109,8 @@ impl Options {
             tick: Duration::from_millis(100),
             election_ticks: 10,
             request_timeout: Duration::from_secs(5),
-            dead_voter_timeout: Duration::from_secs(300),
+            dead_voter_timeout: DEAD_VOTER_TIMEOUT_DEFAULT,
+            settings: MemberSettings::new(),
             snapshots: Policy::default(),
             leader_priority: 1,
             tls: Tls::default(),
@@ -182,6 +186,8 @@ pub enum StartError {
     Separated(String),
     #[error("the cluster rejected this member; {url} says: {failure}")]
     JoinRejected { url: PeerUrl, failure: ChangeFailure },
+    #[error("this member is too small to join: {0}")]
+    TooSmall(#[from] TooSmall),
     #[error("the member at {url} keeps its data, and a temporary member would stay in its cluster as a dead voter")]
     DurableCluster { url: PeerUrl },
     #[error("this machine has the address of member {here}, not of member {id}")]

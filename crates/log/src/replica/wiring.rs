@@ -60,7 +60,15 @@ pub fn wire<S: StateMachine>(
     let clock = view.clock.clone();
     let checks = view.checks.clone();
     let scrubber = Scrubber::new(&wal, identity);
-    let handle = Handle { id, requests: proposals, leadership: leadership_out, view, own_urls, tls };
+    let handle = Handle {
+        id,
+        requests: proposals,
+        leadership: leadership_out,
+        settings: replay.watch_settings(),
+        view,
+        own_urls,
+        tls,
+    };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
     let io = NodeIo {
@@ -113,7 +121,12 @@ impl WireOptions {
             verify_interval: Duration::from_secs(30 * 60),
             is_temporary: false,
         };
-        let rules = Rules { format: S::format, is_valid: |command| S::decode(command).is_ok(), space: S::space };
+        let rules = Rules {
+            format: S::format,
+            is_valid: |command| S::decode(command).is_ok(),
+            space: S::space,
+            shared_settings_format: S::SHARED_SETTINGS_FORMAT,
+        };
         let tls = Tls::default();
         WireOptions { node, rules, requests_max: 8192, peer_events_max: 4096, own_urls: Vec::new(), tls, metrics }
     }

@@ -343,7 +343,13 @@ mod tests {
     fn process() -> Process {
         let client_urls = vec![ClientUrl::parse("https://kv.example:443").unwrap()];
         let addresses = [("other".to_owned(), "kv.example:1".to_owned())].into();
-        let profile = Profile { name: "Jürgen's\tmachine".to_owned(), client_urls, addresses, command_format: 3 };
+        let profile = Profile {
+            name: "Jürgen's\tmachine".to_owned(),
+            client_urls,
+            addresses,
+            command_format: 3,
+            ..Profile::default()
+        };
         Process { directory_id: 0xabc, boot: 7, profile }
     }
 

@@ -26,7 +26,8 @@ impl Cluster {
 
     fn start_ticks(&mut self, id: u64) {
         let log = self.members.handle(id);
-        self.tickers.spawn(async move { log.while_leading(|term| run(&log, term, HISTORY_BYTES_MAX)).await });
+        let log = log.with_setting(HISTORY_BYTES, HISTORY_BYTES_MAX);
+        self.tickers.spawn(async move { log.while_leading(|term| run(&log, term)).await });
     }
 
     async fn leader(&mut self) -> Handle<Store> {

@@ -8,14 +8,18 @@ mod vote_guard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft::eraftpb::{ConfState, Message};
+use tokio::sync::watch;
 
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
 use crate::channel::{Change, Conflict, Directory};
 use crate::cluster::{ClusterId, Evicted, Member, PeerUrl, Process, Profile};
 use crate::discovery::ClusterView;
+use crate::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
 use crate::wal::snapshot::Meta;
 
 /// Evicted members that are remembered. Older ones stay out, as if an operator had removed them.
@@ -44,6 +48,12 @@ pub struct Members {
     unwritten_directory_ids: BTreeMap<u64, u64>,
     /// The newest command format in the log.
     command_format: u32,
+    /// The first command format whose members share their settings.
+    shared_settings_format: u32,
+    /// The settings of the current voters, which the handles read.
+    settings: watch::Sender<SharedSettings>,
+    /// The size of the state, which the applier keeps current.
+    pub state_bytes: Arc<AtomicU64>,
     /// The last rejected directory ID of each member.
     rejected: BTreeMap<u64, u64>,
     /// Peers that this node accepts although its log does not list them yet.
@@ -95,11 +105,14 @@ impl Members {
         for (id, process) in &self.logged {
             self.processes.entry(*id).or_insert_with(|| process.clone());
         }
+        self.publish_settings();
     }
 
-    /// Sets this node's own process.
-    pub fn set_own(&mut self, process: Process) {
+    /// Sets this node's own process, and the first command format whose members share their settings.
+    pub fn set_own(&mut self, process: Process, shared_settings_format: u32) {
         self.processes.insert(self.id, process);
+        self.shared_settings_format = shared_settings_format;
+        self.publish_settings();
     }
 
     /// Returns the metadata for a snapshot at this index and term.
@@ -134,6 +147,7 @@ impl Members {
         // A joining member knows the cluster ID before it receives the log.
         if self.command_format == 0 {
             self.command_format = command_format;
+            self.publish_settings();
         }
         let is_first = self.cluster_id.is_none();
         self.cluster_id.get_or_insert(cluster_id);
@@ -222,7 +236,6 @@ impl Members {
     /// Returns this member's view of the cluster, for discovery.
     pub fn view(&self, leader: u64, commit: u64) -> ClusterView {
         ClusterView {
-            is_temporary: false,
             id: self.id,
             boot: self.processes.get(&self.id).map_or(0, |own| own.boot),
             urls: self.address_book.advertised.clone(),
@@ -236,6 +249,8 @@ impl Members {
             voters: self.voters.iter().copied().collect(),
             directories: self.processes.iter().map(|(id, process)| (*id, process.directory_id)).collect(),
             evicted: self.evicted.clone(),
+            is_temporary: false,
+            requirements: self.requirements(),
         }
     }
 
@@ -249,10 +264,10 @@ impl Members {
         if peer == self.id || !self.members.contains_key(&peer) {
             return DirectoryCheck::NotAMember;
         }
-        match self.processes.get_mut(&peer) {
+        let check = match self.processes.get_mut(&peer) {
             Some(known) if known.directory_id == process.directory_id => {
                 // Ignore a delayed handshake from an earlier process.
-                if known.boot < process.boot {
+                if process.supersedes(known) {
                     *known = process;
                 }
                 DirectoryCheck::Known
@@ -263,7 +278,9 @@ impl Members {
                 self.processes.insert(peer, process);
                 DirectoryCheck::New
             }
-        }
+        };
+        self.publish_settings();
+        check
     }
 
     /// Returns the directory IDs that must be persisted now, by member ID.
@@ -286,6 +303,7 @@ impl Members {
                 None => self.processes.remove(&peer),
             };
         }
+        self.publish_settings();
     }
 
     /// Records a connection from a peer that the log does not list yet.
@@ -306,11 +324,12 @@ impl Members {
 
     /// Records a member's process from the log. Ignores earlier boots and other data directories.
     pub fn learn(&mut self, id: u64, process: Process) {
-        let replaces = |logged: &Process| logged.directory_id == process.directory_id && logged.boot <= process.boot;
+        let replaces = |logged: &Process| logged.directory_id == process.directory_id && !logged.supersedes(&process);
         if self.members.contains_key(&id) && self.logged.get(&id).is_none_or(replaces) {
             self.processes.entry(id).or_insert_with(|| process.clone());
             self.logged.insert(id, process);
             self.raise_command_format();
+            self.publish_settings();
         }
     }
 
@@ -319,21 +338,74 @@ impl Members {
     /// For example, member 2 restarts with a new name. It announces the name to all members, and
     /// the leader replicates it. A later leader may still remember the old name, but does not
     /// restore it, because the log has a later boot.
-    pub fn pending_update(&self) -> Option<(u64, &Process)> {
-        let is_outdated = |(id, process): &(&u64, &Process)| {
-            let differs = |logged: &Process| {
-                logged.boot < process.boot
-                    && logged.profile != process.profile
-                    && logged.directory_id == process.directory_id
+    pub fn pending_update(&self) -> Option<(u64, Process)> {
+        self.members.keys().find_map(|id| {
+            let logged = self.logged.get(id);
+            let is_news = |process: &Process| {
+                logged.is_none_or(|logged| process.supersedes(logged) && process.profile != logged.profile)
             };
-            self.members.contains_key(id) && self.logged.get(id).is_none_or(differs)
-        };
-        self.processes.iter().find(is_outdated).map(|(id, process)| (*id, process))
+            let mut process = self.processes.get(id).filter(|process| is_news(process))?.clone();
+            // Version 0.1 would drop the settings from its snapshots, and lack them after its upgrade.
+            if !self.shares_settings() {
+                process.profile.settings.clear();
+            }
+            is_news(&process).then_some((*id, process))
+        })
     }
 
-    /// Returns a member's profile from the log.
+    /// Returns a member's profile from the log, without its settings.
     pub fn profile(&self, id: u64) -> Profile {
-        self.logged.get(&id).map(|process| process.profile.clone()).unwrap_or_default()
+        let logged = self.logged.get(&id).map(|process| process.profile.clone());
+        Profile { settings: MemberSettings::new(), ..logged.unwrap_or_default() }
+    }
+
+    /// Whether all members have a version that shares its settings and demotes dead voters.
+    pub fn shares_settings(&self) -> bool {
+        self.command_format >= self.shared_settings_format
+    }
+
+    /// Returns the settings of the current voters.
+    pub fn settings(&self) -> watch::Ref<'_, SharedSettings> {
+        self.settings.borrow()
+    }
+
+    pub fn watch_settings(&self) -> watch::Receiver<SharedSettings> {
+        self.settings.subscribe()
+    }
+
+    /// Returns the settings of a member's latest known start. There are none until all members share
+    /// theirs.
+    ///
+    /// A handshake counts before it is in the log. Otherwise a cluster that restarts with a longer
+    /// retention would apply the old one for a moment.
+    fn settings_of(&self, id: u64) -> MemberSettings {
+        let latest = match (self.processes.get(&id), self.logged.get(&id)) {
+            _ if !self.shares_settings() => None,
+            (Some(announced), Some(logged)) if id == self.id || announced.supersedes(logged) => Some(announced),
+            (announced, logged) => logged.or(announced),
+        };
+        latest.map(|process| process.profile.settings.clone()).unwrap_or_default()
+    }
+
+    /// Checks that a member's memory can hold the state.
+    pub fn check_memory(&self, id: u64) -> Result<(), TooSmall> {
+        self.requirements().check(&self.settings_of(id))
+    }
+
+    fn requirements(&self) -> Requirements {
+        self.settings().requirements(self.state_bytes.load(Ordering::Relaxed))
+    }
+
+    fn publish_settings(&self) {
+        let voters = self.voters.iter().map(|id| (*id, self.settings_of(*id))).collect();
+        let own = self.processes.get(&self.id).map(|own| own.profile.settings.clone());
+        self.settings.send_modify(|settings| {
+            settings.voters = voters;
+            // A member that has applied its own removal has no process, but its tasks still run.
+            if let Some(own) = own {
+                settings.own = own;
+            }
+        });
     }
 
     /// Returns the newest command format that every member supports.
@@ -341,10 +413,10 @@ impl Members {
         self.command_format
     }
 
-    /// Returns the first member that is not known to support a command format.
-    pub fn too_old_for(&self, format: u32) -> Option<u64> {
-        let is_too_old = |id: &&u64| self.logged.get(id).is_none_or(|known| known.profile.command_format < format);
-        self.members.keys().find(is_too_old).copied()
+    /// Returns the members that are not known to support a command format.
+    pub fn too_old_for(&self, format: u32) -> impl Iterator<Item = u64> {
+        let is_too_old = move |id: &u64| self.logged.get(id).is_none_or(|known| known.profile.command_format < format);
+        self.members.keys().copied().filter(is_too_old)
     }
 
     /// Enables the newest command format that every member supports. This is irreversible, because
@@ -400,6 +472,7 @@ impl Members {
         }
         self.address_book.settle(self.id, &self.members);
         self.voters = conf_state.voters.iter().copied().collect();
+        self.publish_settings();
     }
 
     /// Whether this node may vote and campaign. See [`VoteGuard::may_vote`].

@@ -7,6 +7,9 @@ use super::super::logged_change::LoggedChange;
 use super::*;
 use crate::channel::{ChangeFailure, JoinRequest, RequestId};
 use crate::cluster::URLS_MAX;
+use crate::settings::Setting;
+
+const SHARED_SETTINGS_FORMAT: u32 = 2;
 
 fn member(id: u64, port: u64) -> Member {
     Member { id, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] }
@@ -17,7 +20,7 @@ fn members(id: u64, count: u64, fresh: bool) -> Members {
     let meta = Meta::bootstrap(&initial_members);
     // The log may still have the directory ID of a removed member.
     let mut members = Members::new(id, &meta, BTreeMap::from([(9, 99)]), fresh);
-    members.set_own(process(10 + id));
+    members.set_own(process(10 + id), SHARED_SETTINGS_FORMAT);
     members
 }
 
@@ -68,7 +71,7 @@ fn member_with_other_directory_id_is_rejected() {
         (members.check_process(2, process(77)), members.check_process(3, process(81))),
         (DirectoryCheck::Known, DirectoryCheck::Other)
     );
-    assert_eq!(members.pending_update(), Some((1, &process(11))));
+    assert_eq!(members.pending_update(), Some((1, process(11))));
     members.learn(1, process(11));
     assert_eq!(members.pending_update(), None);
 }
@@ -261,10 +264,10 @@ fn started(id: u64, boot: u64, name: &str, command_format: u32) -> Process {
 #[test]
 fn log_tracks_member_profiles() {
     let mut two = members(1, 2, false);
-    two.set_own(started(1, 1, "a", 1));
+    two.set_own(started(1, 1, "a", 1), SHARED_SETTINGS_FORMAT);
     assert_eq!(two.check_process(2, started(2, 5, "b", 1)), DirectoryCheck::New);
     for id in [1, 2] {
-        let pending_update = two.pending_update().map(|(id, process)| (id, process.clone())).unwrap();
+        let pending_update = two.pending_update().unwrap();
         assert_eq!(pending_update.0, id);
         two.learn(pending_update.0, pending_update.1);
     }
@@ -273,9 +276,9 @@ fn log_tracks_member_profiles() {
     assert_eq!(two.pending_update(), None, "the profile is unchanged");
     let renamed = started(2, 7, "c", 1);
     two.check_process(2, renamed.clone());
-    assert_eq!(two.pending_update(), Some((2, &renamed)));
+    assert_eq!(two.pending_update(), Some((2, renamed.clone())));
     two.check_process(2, started(2, 6, "b", 1));
-    assert_eq!(two.pending_update(), Some((2, &renamed)), "a delayed handshake of an earlier boot");
+    assert_eq!(two.pending_update(), Some((2, renamed.clone())), "a delayed handshake of an earlier boot");
     two.learn(2, started(2, 8, "d", 1));
     assert_eq!(
         (two.pending_update(), two.profile(2).name),
@@ -296,11 +299,11 @@ fn new_format_is_used_once_all_members_know_it() {
     for id in [1, 2] {
         three.learn(id, started(id, 1, "", 5));
     }
-    assert_eq!((three.command_format(), three.too_old_for(5)), (4, Some(3)), "member 3 has never been started");
+    assert_eq!((three.command_format(), three.too_old_for(5).next()), (4, Some(3)), "member 3 has never been started");
     three.learn(3, started(3, 1, "", 4));
-    assert_eq!((three.command_format(), three.too_old_for(5)), (4, Some(3)));
+    assert_eq!((three.command_format(), three.too_old_for(5).next()), (4, Some(3)));
     three.learn(3, started(3, 2, "", 6));
-    assert_eq!((three.command_format(), three.too_old_for(5)), (5, None));
+    assert_eq!((three.command_format(), three.too_old_for(5).next()), (5, None));
     three.learn(3, started(3, 3, "", 4));
     assert_eq!(three.command_format(), 5, "the log may contain such commands");
     let (added, removed) = (Change::Add(member(4, 9004)), Change::Remove(1));
@@ -315,7 +318,7 @@ fn new_format_is_used_once_all_members_know_it() {
     for (id, format) in [(2, 6), (3, 6), (4, 7)] {
         three.learn(id, started(id, 9, "", format));
     }
-    assert_eq!(three.too_old_for(6), Some(1));
+    assert_eq!(three.too_old_for(6).next(), Some(1));
     three.apply(&removed, &(vec![2, 3], vec![4]).into());
     assert_eq!(three.command_format(), 6, "the old member is gone");
     let mut other = members(2, 3, true);
@@ -354,4 +357,51 @@ fn snapshot_has_only_the_newest_evictions() {
     other.restore(&many.meta(9, 2, 0, &conf_state));
     assert_eq!([2, 3, 66].map(|id| other.evicted(id).is_some()), [false, true, true]);
     assert!(other.is_removed(2));
+}
+
+fn with_retention(id: u64, boot: u64, retention: u64) -> Process {
+    let mut process = started(id, boot, "", SHARED_SETTINGS_FORMAT);
+    process.profile.settings.insert("retention".to_owned(), Setting::new(retention));
+    process
+}
+
+/// Logs all pending profiles, and returns the metadata of a snapshot.
+fn log_profiles(members: &mut Members) -> Meta {
+    while let Some((id, process)) = members.pending_update() {
+        members.learn(id, process);
+    }
+    members.meta(9, 2, 0, &(vec![1, 2], vec![]).into())
+}
+
+#[test]
+fn settings_enter_the_log_once_all_are_upgraded() {
+    let mut two = members(1, 2, false);
+    two.set_own(with_retention(1, 1, 3), SHARED_SETTINGS_FORMAT);
+    two.check_process(2, started(2, 1, "", 1));
+    let mixed = log_profiles(&mut two);
+    assert!(mixed.processes.values().all(|process| process.profile.settings.is_empty()), "{mixed:?}");
+    assert_eq!(two.settings().agreed("retention"), None);
+
+    two.check_process(2, with_retention(2, 2, 90));
+    let mut other = members(3, 2, true);
+    other.restore(&log_profiles(&mut two));
+    assert_eq!(other.settings().agreed("retention"), Some(90), "it has met neither voter");
+}
+
+#[test]
+fn only_the_latest_start_of_each_voter_counts() {
+    let mut two = members(1, 2, false);
+    two.set_own(with_retention(1, 1, 3), SHARED_SETTINGS_FORMAT);
+    two.check_process(2, with_retention(2, 1, 3));
+    log_profiles(&mut two);
+    two.check_process(2, with_retention(2, 2, 30));
+    assert_eq!(two.settings().agreed("retention"), Some(30), "the log still has 3");
+    two.learn(2, with_retention(2, 3, 20));
+    assert_eq!(two.settings().agreed("retention"), Some(20), "the log has a later start");
+
+    two.apply(&Change::Add(member(3, 9003)), &(vec![1, 2], vec![3]).into());
+    two.check_process(3, with_retention(3, 1, 90));
+    assert_eq!(two.settings().agreed("retention"), Some(20));
+    two.apply(&Change::Promote(3), &(vec![1, 2, 3], vec![]).into());
+    assert_eq!(two.settings().agreed("retention"), Some(90));
 }

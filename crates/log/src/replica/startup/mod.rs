@@ -33,6 +33,7 @@ use super::options::{StartError, Startup};
 use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::cluster::{Member, PeerUrl, bootstrap_hash};
 use crate::discovery::{EmptyDirectory, Report};
+use crate::settings::MemberSettings;
 use crate::state_machine::StateMachine;
 use crate::transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use crate::wal::identity::Identity;
@@ -58,11 +59,12 @@ pub struct Started<S> {
 /// Opens or creates the data directory. Waits for as long as starting would be unsafe.
 pub async fn open<S: StateMachine>(
     flags: &Startup,
+    settings: &MemberSettings,
     data_dir: &DataDir,
     environment: &impl Environment,
 ) -> Result<Started<S>, StartError> {
     environment.trust_hosts(&[]);
-    let mut opener = Opener::new(flags, data_dir, environment);
+    let mut opener = Opener::new(flags, settings, data_dir, environment);
     let (mut opened, members, own_urls) = match opener.open::<S>().await {
         Ok(opened) => opened,
         Err(error) => {
@@ -137,6 +139,9 @@ type OpenedMember<S> = (Opened<S>, Vec<Member>, Vec<PeerUrl>);
 
 struct Opener<'a, E> {
     flags: &'a Startup,
+    settings: &'a MemberSettings,
+    /// The shared settings that this member would reduce, as it has last logged them.
+    reductions: Vec<String>,
     data_dir: &'a DataDir,
     environment: &'a E,
     /// The lowest boot number that this process may use.
@@ -148,10 +153,20 @@ struct Opener<'a, E> {
 }
 
 impl<'a, E: Environment> Opener<'a, E> {
-    fn new(flags: &'a Startup, data_dir: &'a DataDir, environment: &'a E) -> Self {
+    fn new(flags: &'a Startup, settings: &'a MemberSettings, data_dir: &'a DataDir, environment: &'a E) -> Self {
         let boot = environment.now_micros();
         let former_peers = BTreeSet::new();
-        Opener { flags, data_dir, environment, boot, listening_since: None, former_peers, retry: Retry::new() }
+        Opener {
+            flags,
+            settings,
+            reductions: Vec::new(),
+            data_dir,
+            environment,
+            boot,
+            listening_since: None,
+            former_peers,
+            retry: Retry::new(),
+        }
     }
 
     async fn open<S: StateMachine>(&mut self) -> Result<OpenedMember<S>, StartError> {
@@ -276,7 +291,11 @@ impl<'a, E: Environment> Opener<'a, E> {
                     identity = data_dir.provisional_identity(view.cluster_id)?;
                 }
             }
-            let blocked = match flags.decide(&own, &directory, S::FORMAT, &survey) {
+            let step = flags.decide(&own, &directory, S::FORMAT, &survey);
+            if step.is_ok() {
+                self.check_memory(&survey)?;
+            }
+            let blocked = match step {
                 Ok(Step::Create { id, cluster_id, initial_members, members }) => {
                     let hash = bootstrap_hash(&initial_members);
                     let opened = data_dir.create(hash, id, cluster_id, &initial_members, self.boot)?;
@@ -293,6 +312,19 @@ impl<'a, E: Environment> Opener<'a, E> {
             };
             self.wait(blocked).await?;
         }
+    }
+
+    /// Fails if this member is too small for the cluster's data, and warns if it would lower a limit.
+    fn check_memory(&mut self, survey: &Survey) -> Result<(), StartError> {
+        let Some((_, newest)) = survey.views().max_by_key(|(_, view)| view.commit) else { return Ok(()) };
+        newest.requirements.check(self.settings)?;
+        let reductions = newest.requirements.reductions(self.settings);
+        if !reductions.is_empty() && reductions != self.reductions {
+            let limits = reductions.join(", and ");
+            warn!("this member has less memory than the voters; once it votes, it lowers the cluster's {limits}");
+        }
+        self.reductions = reductions;
+        Ok(())
     }
 
     /// Returns this member according to the flags, and stores it in `last`.

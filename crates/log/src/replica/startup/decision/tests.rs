@@ -256,6 +256,7 @@ fn view(id: u64, leader: u64) -> ClusterView {
         directories: [(1, 11), (2, 22), (3, 33)].into(),
         evicted: Vec::new(),
         is_temporary: false,
+        requirements: Default::default(),
     }
 }
 

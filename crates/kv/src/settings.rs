@@ -1,0 +1,169 @@
+//! The flags that all voters share, and how the status shows them. [`raftkv_log::settings`] has the
+//! rule that selects the value in effect.
+//!
+//! The names and the units are in the log, so they must never change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+pub use raftkv_log::settings::{DEAD_VOTER_TIMEOUT, MemberSettings, QUOTA_BYTES, Setting, SharedSettings, UNLIMITED};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+/// The size limit of the history.
+pub const HISTORY_BYTES: &str = "history-bytes";
+/// 1 if the member has a target for scheduled backups, or else 0.
+pub const BACKUP_TO: &str = "backup-to";
+/// The milliseconds between full backups, or 0 on a member without a target.
+pub const BACKUP_INTERVAL: &str = "backup-interval";
+/// The milliseconds for which a moment stays restorable.
+pub const BACKUP_RETENTION: &str = "backup-retention";
+/// The maximum number of full backups.
+pub const BACKUP_KEEP: &str = "backup-keep";
+/// 0 if the encryption of backups may end, or else 1, because the larger value is the cautious one.
+pub const BACKUP_ALLOW_PLAINTEXT: &str = "backup-allow-plaintext";
+
+/// A setting's name, and the function that formats its values.
+type Definition = (&'static str, fn(u64) -> String);
+
+const GENERAL: &[Definition] = &[(QUOTA_BYTES, bytes), (HISTORY_BYTES, bytes), (DEAD_VOTER_TIMEOUT, duration)];
+
+const BACKUPS: &[Definition] = &[
+    (BACKUP_TO, |value| if value == 0 { "none" } else { "set" }.to_owned()),
+    (BACKUP_INTERVAL, duration),
+    (BACKUP_RETENTION, duration),
+    (BACKUP_KEEP, |count| if count == UNLIMITED { "unlimited".to_owned() } else { count.to_string() }),
+    (BACKUP_ALLOW_PLAINTEXT, |value| (value == 0).to_string()),
+];
+
+/// A shared setting in the status. Its values are formatted for operators.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingStatus {
+    /// The name of the flag, without the dashes.
+    pub name: String,
+    /// The value in effect.
+    pub value: String,
+    /// The voter whose memory keeps the setting at that value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capped_by: Option<u64>,
+    /// The value of each voter by ID, if they disagree.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub disagreement: BTreeMap<u64, String>,
+    /// The voters whose values are unknown. The cluster takes no final step without them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waits_for: Vec<u64>,
+}
+
+impl SettingStatus {
+    /// Describes all shared settings. It leaves out those of the backups if no voter takes any.
+    pub fn list(settings: &SharedSettings) -> Vec<SettingStatus> {
+        let backups = if settings.value(BACKUP_TO) == Some(0) { &[] } else { BACKUPS };
+        GENERAL.iter().chain(backups).filter_map(|definition| SettingStatus::new(settings, *definition)).collect()
+    }
+
+    fn new(settings: &SharedSettings, (name, format): Definition) -> Option<Self> {
+        let values = BTreeSet::from_iter(settings.by_voter(name).map(|(_, setting)| setting.value));
+        let are_all_derived = settings.by_voter(name).all(|(_, setting)| setting.is_derived);
+        let mut disagreement = BTreeMap::new();
+        if values.len() > 1 && !are_all_derived {
+            disagreement.extend(settings.by_voter(name).map(|(id, setting)| (id, format(setting.value))));
+        }
+        let unknown = settings.voters.iter().filter(|(_, announced)| !announced.contains_key(name));
+        Some(SettingStatus {
+            name: name.to_owned(),
+            value: format(settings.value(name)?),
+            capped_by: settings.capped_by(name),
+            disagreement,
+            waits_for: unknown.map(|(id, _)| *id).collect(),
+        })
+    }
+
+    /// Returns the flag with its value in effect, and the voter that caps it.
+    pub fn describe(&self) -> String {
+        let SettingStatus { name, value, .. } = self;
+        match self.capped_by {
+            Some(id) => format!("--{name} {value} (capped by the memory of member {id})"),
+            None => format!("--{name} {value}"),
+        }
+    }
+
+    /// Returns a sentence with each voter's value, if they disagree.
+    pub fn describe_disagreement(&self) -> Option<String> {
+        let SettingStatus { name, value, disagreement, .. } = self;
+        if disagreement.is_empty() {
+            return None;
+        }
+        let voters = Vec::from_iter(disagreement.iter().map(|(id, own)| format!("{own} on member {id}"))).join(", ");
+        Some(format!("the voters disagree on --{name}: {voters}; in effect: {value}"))
+    }
+}
+
+/// Logs each change of a value in effect, and each new disagreement, until the member stops.
+pub async fn log_changes(mut settings: watch::Receiver<SharedSettings>) {
+    let own = SharedSettings { own: settings.borrow().own.clone(), ..SharedSettings::default() };
+    let mut logged = SettingStatus::list(&own);
+    settings.mark_changed();
+    while settings.changed().await.is_ok() {
+        let current = SettingStatus::list(&settings.borrow_and_update());
+        for setting in &current {
+            let before = logged.iter().find(|before| before.name == setting.name);
+            if before.is_none_or(|before| before.value != setting.value) {
+                info!("shared setting in effect: {}", setting.describe());
+            }
+            if before.is_none_or(|before| before.disagreement != setting.disagreement)
+                && let Some(disagreement) = setting.describe_disagreement()
+            {
+                warn!("{disagreement}");
+            }
+        }
+        logged = current;
+    }
+}
+
+/// Formats a size in the syntax of the flags. It rounds down to whole mebibytes.
+fn bytes(bytes: u64) -> String {
+    match bytes {
+        _ if bytes < 1 << 20 => format!("{bytes}B"),
+        _ if bytes.is_multiple_of(1 << 30) => format!("{}GiB", bytes >> 30),
+        _ => format!("{}MiB", bytes >> 20),
+    }
+}
+
+fn duration(millis: u64) -> String {
+    const DAY_MILLIS: u64 = 24 * 3600 * 1000;
+    match millis {
+        0 => "none".to_owned(),
+        UNLIMITED => "off".to_owned(),
+        // humantime would use months of 30.44 days.
+        _ if millis.is_multiple_of(DAY_MILLIS) => format!("{}d", millis / DAY_MILLIS),
+        _ => humantime::format_duration(Duration::from_millis(millis)).to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(name: &str, voters: [Setting; 2]) -> SettingStatus {
+        let voters = voters.map(|setting| MemberSettings::from([(name.to_owned(), setting)]));
+        SettingStatus::list(&SharedSettings { voters: (1..).zip(voters).collect(), ..Default::default() }).remove(0)
+    }
+
+    #[test]
+    fn disagreement_names_each_voter() {
+        let retentions = [90 * 24 * 60, 3].map(|minutes| Setting::millis(Duration::from_mins(minutes)));
+        assert_eq!(
+            status(BACKUP_RETENTION, retentions).describe_disagreement().unwrap(),
+            "the voters disagree on --backup-retention: 90d on member 1, 3m on member 2; in effect: 90d"
+        );
+    }
+
+    #[test]
+    fn defaults_of_unequal_machines_are_no_disagreement() {
+        let defaults = [1 << 30, 64 << 20].map(|value| Setting { value, cap: Some(value), is_derived: true });
+        let quota = status(QUOTA_BYTES, defaults);
+        assert_eq!(quota.describe(), "--quota-bytes 64MiB (capped by the memory of member 2)");
+        assert_eq!(quota.describe_disagreement(), None);
+    }
+}

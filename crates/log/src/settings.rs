@@ -1,0 +1,227 @@
+//! Shared settings: limits on the cluster's data, which must not depend on who leads.
+//!
+//! Each member announces its own values, and the leader records them in the log. A setting is a
+//! number for which larger is more cautious, such as a retention. The largest value among the voters
+//! applies. So a lower value takes effect only once all voters have it, and a typo on one member
+//! deletes nothing.
+//!
+//! The exception is physical. A member may announce a cap, which is the most that its memory
+//! allows. The lowest cap among the voters overrides all values.
+//!
+//! | Voter 1 | Voter 2 | Voter 3 | In effect |
+//! |---|---|---|---|
+//! | 90 | 90 | 3 | 90 |
+//! | 3 | 3 | 3 | 3 |
+//! | 90 | 90 | 90, with a cap of 20 | 20 |
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The silence in milliseconds after which a voter gives up its vote to a successor.
+pub const DEAD_VOTER_TIMEOUT: &str = "dead-voter-timeout";
+
+/// The limit for [`StateMachine::size_bytes`](crate::StateMachine::size_bytes), which the service
+/// enforces. The log keeps a member from joining or voting if its cap is too low for the state.
+pub const QUOTA_BYTES: &str = "quota-bytes";
+
+/// The value that stands for "never" or "no limit".
+pub const UNLIMITED: u64 = u64::MAX;
+
+pub(crate) const DEAD_VOTER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+
+/// Machines of one type report slightly different amounts of memory. Caps count as equal if they
+/// differ by less than the larger one divided by this.
+const CAP_TOLERANCE_DIVISOR: u64 = 20;
+
+/// The settings of one member, by name. The names and the units are part of the log format.
+pub type MemberSettings = BTreeMap<String, Setting>;
+
+/// What one member announces for a shared setting.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Setting {
+    /// The value with which the member was started.
+    pub value: u64,
+    /// The largest value that the member's memory allows, in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cap: Option<u64>,
+    /// Whether the member has derived the value itself. Such values differ between machines
+    /// without being a mistake.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_derived: bool,
+}
+
+impl Setting {
+    /// Returns a value without a cap.
+    pub fn new(value: u64) -> Self {
+        Setting { value, ..Setting::default() }
+    }
+
+    /// Returns a duration in milliseconds.
+    pub fn millis(duration: Duration) -> Self {
+        Setting::new(duration.as_millis().try_into().unwrap_or(UNLIMITED))
+    }
+
+    /// Returns a timeout in milliseconds. Zero means that it never expires.
+    pub fn timeout(duration: Duration) -> Self {
+        if duration.is_zero() { Setting::new(UNLIMITED) } else { Setting::millis(duration) }
+    }
+}
+
+/// The settings of the current voters, as one member knows them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SharedSettings {
+    /// The settings of each voter, by ID. They are empty for a voter that has never announced them,
+    /// and for all voters until every member's version shares its settings.
+    pub voters: BTreeMap<u64, MemberSettings>,
+    /// This member's settings. They apply while those of no voter are known.
+    pub own: MemberSettings,
+}
+
+impl SharedSettings {
+    /// Returns the value in effect, or `None` if no member has this setting.
+    ///
+    /// An unknown voter may have a larger value. So use [`Self::agreed`] for a step that cannot be
+    /// undone.
+    pub fn value(&self, name: &str) -> Option<u64> {
+        let largest = self.by_voter(name).map(|(_, setting)| setting.value).max();
+        let (value, cap) = match largest {
+            Some(largest) => (largest, self.lowest_cap(name)),
+            None => self.own.get(name).map(|own| (own.value, own.cap))?,
+        };
+        Some(value.min(cap.unwrap_or(UNLIMITED)))
+    }
+
+    /// Returns the value in effect if all voters have announced theirs.
+    pub fn agreed(&self, name: &str) -> Option<u64> {
+        let is_complete = self.voters.values().all(|settings| settings.contains_key(name));
+        if is_complete { self.value(name) } else { None }
+    }
+
+    /// Returns the voter whose memory keeps a setting below the largest value.
+    pub fn capped_by(&self, name: &str) -> Option<u64> {
+        let cap = self.lowest_cap(name)?;
+        if self.by_voter(name).all(|(_, setting)| setting.value <= cap) {
+            return None;
+        }
+        self.by_voter(name).find(|(_, setting)| setting.cap == Some(cap)).map(|(id, _)| id)
+    }
+
+    /// Returns the ID and the setting of each voter that has announced it.
+    pub fn by_voter(&self, name: &str) -> impl Iterator<Item = (u64, Setting)> {
+        self.voters.iter().filter_map(move |(id, settings)| Some((*id, *settings.get(name)?)))
+    }
+
+    fn lowest_cap(&self, name: &str) -> Option<u64> {
+        self.by_voter(name).filter_map(|(_, setting)| setting.cap).min()
+    }
+
+    /// Returns what a new voter needs while the state has this size.
+    pub(crate) fn requirements(&self, state_bytes: u64) -> Requirements {
+        // A full store may exceed its quota, and must still accept a machine like those that it has.
+        let smallest = self.lowest_cap(QUOTA_BYTES).or_else(|| self.own.get(QUOTA_BYTES)?.cap).unwrap_or(UNLIMITED);
+        Requirements {
+            state_bytes: state_bytes.min(smallest - smallest / CAP_TOLERANCE_DIVISOR),
+            values: self.own.keys().filter_map(|name| Some((name.clone(), self.value(name)?))).collect(),
+        }
+    }
+}
+
+/// What a cluster needs from the memory of a new voter.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Requirements {
+    /// The size of the state that the member must be able to hold.
+    pub state_bytes: u64,
+    /// The settings in effect, which a lower cap would reduce.
+    pub values: BTreeMap<String, u64>,
+}
+
+/// A member's memory is too small for the cluster's current data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[error(
+    "its memory allows {} MiB of data, but the cluster needs {} MiB; give it more memory, or delete data first",
+    cap_bytes >> 20,
+    state_bytes.div_ceil(1 << 20)
+)]
+pub struct TooSmall {
+    /// The member's cap for the quota.
+    pub cap_bytes: u64,
+    /// The size of the state that it would have to hold.
+    pub state_bytes: u64,
+}
+
+impl Requirements {
+    /// Checks that a member with these settings can hold the state.
+    pub(crate) fn check(&self, member: &MemberSettings) -> Result<(), TooSmall> {
+        match member.get(QUOTA_BYTES).and_then(|quota| quota.cap) {
+            Some(cap_bytes) if cap_bytes < self.state_bytes => {
+                Err(TooSmall { cap_bytes, state_bytes: self.state_bytes })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Describes each setting that a voter with these settings would reduce.
+    pub(crate) fn reductions(&self, member: &MemberSettings) -> Vec<String> {
+        let mut reductions = Vec::new();
+        for (name, value) in &self.values {
+            if let Some(cap) = member.get(name).and_then(|setting| setting.cap)
+                && cap < value - value / CAP_TOLERANCE_DIVISOR
+            {
+                reductions.push(format!("{name} from {} MiB to {} MiB", value >> 20, cap >> 20));
+            }
+        }
+        reductions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn quota(value: u64, cap: u64) -> MemberSettings {
+        [(QUOTA_BYTES.to_owned(), Setting { cap: Some(cap), ..Setting::new(value) })].into()
+    }
+
+    fn cluster(voters: [MemberSettings; 3]) -> SharedSettings {
+        SharedSettings { voters: (1..).zip(voters).collect(), own: quota(7, 5) }
+    }
+
+    #[test]
+    fn largest_value_applies_up_to_the_lowest_cap() {
+        for (voters, value, capped_by) in [
+            ([(90, 99), (90, 99), (3, 99)], 90, None),
+            ([(3, 99), (90, 90), (3, 99)], 90, None),
+            ([(3, 99), (3, 99), (3, 20)], 3, None),
+            ([(90, 99), (3, 20), (3, 30)], 20, Some(2)),
+        ] {
+            let settings = cluster(voters.map(|(value, cap)| quota(value, cap)));
+            assert_eq!(settings.agreed(QUOTA_BYTES), Some(value), "{voters:?}");
+            assert_eq!(settings.capped_by(QUOTA_BYTES), capped_by, "{voters:?}");
+        }
+    }
+
+    #[test]
+    fn unknown_voter_prevents_an_agreement() {
+        let partly_known = cluster([quota(3, 99), quota(4, 99), MemberSettings::new()]);
+        assert_eq!((partly_known.value(QUOTA_BYTES), partly_known.agreed(QUOTA_BYTES)), (Some(4), None));
+        let unknown = cluster(Default::default());
+        assert_eq!((unknown.value(QUOTA_BYTES), unknown.agreed(QUOTA_BYTES)), (Some(5), None));
+    }
+
+    #[test]
+    fn new_voter_must_hold_the_data_or_match_the_rest() {
+        let settings = cluster([100, 100, 400].map(|cap| quota(cap * MIB, cap * MIB)));
+        for (state, cap, fits) in [(50, 50, true), (50, 49, false), (120, 96, true), (120, 94, false)] {
+            let checked = settings.requirements(state * MIB).check(&quota(1, cap * MIB));
+            assert_eq!(checked.is_ok(), fits, "{state} MiB of data, a cap of {cap} MiB");
+        }
+        let reductions = |cap| settings.requirements(0).reductions(&quota(1, cap * MIB));
+        assert_eq!(reductions(50), ["quota-bytes from 100 MiB to 50 MiB"]);
+        assert!(reductions(99).is_empty());
+    }
+}

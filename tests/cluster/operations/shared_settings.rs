@@ -1,0 +1,162 @@
+//! No limit on the shared data depends on who leads.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::backups::{wait_archived, wait_status};
+use crate::harness::{Cluster, Node, block_on, must_run, request, run, wait_for, wait_for_or};
+
+fn lead(node: &Node) {
+    wait_for("the transfer", || block_on(node.client().transfer_leadership(node.id)).ok());
+}
+
+fn restart(node: &mut Node, flags: &[&str]) {
+    node.stop();
+    node.set_flags(flags);
+    node.start();
+    node.wait_ready();
+}
+
+/// Waits until `raftkv status` reports this text, and returns its exit code.
+fn wait_reported(node: &Node, text: &str) -> Option<i32> {
+    let status = || run(&["status", "--endpoints", &node.endpoint()]);
+    wait_for_or(|| format!("{text:?} in {:?}", status()), || Some(status()).filter(|(.., err)| err.contains(text))).0
+}
+
+fn full_backups(target: &Path) -> Vec<String> {
+    let names = fs::read_dir(target).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.filter(|name| name.ends_with(".backup")).collect()
+}
+
+/// Makes this member take a full backup of a new revision.
+fn back_up(node: &Node) {
+    lead(node);
+    node.put_with_retries("key", "value");
+    let revision = node.status().unwrap()["revision"].as_u64();
+    wait_status(node, "last", |last| last["revision"].as_u64() >= revision);
+}
+
+fn write_mebibytes(node: &Node, count: usize, key: impl Fn(usize) -> String) {
+    let value = "v".repeat(1 << 20);
+    (0..count).for_each(|n| node.put_with_retries(&key(n), &value));
+}
+
+#[test]
+fn shorter_retention_applies_once_all_voters_have_it() {
+    let target = tempfile::tempdir().unwrap();
+    let to = format!("--backup-to={}", target.path().display());
+    let short = [&to, "--backup-interval=1s", "--backup-retention=1s", "--backup-keep=1"];
+    let mut cluster = Cluster::with_flags(3, &short);
+    cluster.nodes[0].set_flags(&[&to, "--backup-interval=1s", "--backup-retention=90d"]);
+    cluster.start_all();
+    back_up(&cluster.nodes[0]);
+    let first = full_backups(target.path()).remove(0);
+    let disagreement = "--backup-retention: 90d on member 1, 1s on member 2, 1s on member 3; in effect: 90d";
+    wait_reported(&cluster.nodes[1], disagreement);
+
+    // After the restart, only the log has the value of member 1.
+    cluster.nodes[0].stop();
+    restart(&mut cluster.nodes[1], &short);
+    (0..3).for_each(|_| back_up(&cluster.nodes[1]));
+    assert!(full_backups(target.path()).contains(&first));
+
+    cluster.nodes[0].set_flags(&short);
+    cluster.nodes[0].start();
+    wait_for("the deletion", || (!full_backups(target.path()).contains(&first)).then_some(()));
+    wait_for("its log line", || cluster.nodes.iter().find(|node| node.log().contains("have left the retention")));
+}
+
+#[test]
+fn voter_that_never_started_suspends_the_retention() {
+    let target = tempfile::tempdir().unwrap();
+    let to = format!("--backup-to={}", target.path().display());
+    let mut cluster = Cluster::with_flags(3, &[&to, "--backup-interval=1s", "--backup-keep=1"]);
+    cluster.nodes[..2].iter_mut().for_each(Node::start);
+    let node = &cluster.nodes[0];
+    (0..3).for_each(|_| back_up(node));
+    assert!(full_backups(target.path()).len() >= 3);
+    wait_reported(node, "the settings of member 3 are unknown");
+    node.must_remove(3);
+    wait_for("the deletion", || (full_backups(target.path()).len() == 1).then_some(()));
+}
+
+#[test]
+fn leader_without_target_is_reported_and_adds_no_gap() {
+    let target = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[0].set_flags(&[&format!("--backup-to={}", target.path().display())]);
+    cluster.start_all();
+    let [with_target, without] = &cluster.nodes[..] else { unreachable!() };
+    lead(with_target);
+    wait_status(with_target, "last", Value::is_object);
+    lead(without);
+    without.put_with_retries("key", "value");
+    for node in [with_target, without] {
+        assert_eq!(wait_reported(node, "member 2 leads, and has no --backup-to"), Some(1));
+    }
+    without.wait_logged("keeps the changes for a leader", 1);
+    lead(with_target);
+    wait_archived(with_target);
+    assert_eq!(with_target.status().unwrap()["backup"]["gap"], Value::Null);
+}
+
+#[test]
+fn lower_limits_apply_once_all_voters_have_them() {
+    let low = ["--quota-bytes=1MiB", "--history-bytes=0"];
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[1].set_flags(&low);
+    cluster.start_all();
+    let compacted = |node: &Node| node.status().unwrap()["compacted"].as_u64().unwrap();
+    lead(&cluster.nodes[1]);
+    write_mebibytes(&cluster.nodes[1], 6, |_| "key".to_owned());
+    wait_for("the limit", || cluster.nodes.iter().find(|node| node.log().contains("limit of the history")));
+    // Each change also holds the previous value, so the history grows to 39 MiB.
+    write_mebibytes(&cluster.nodes[1], 14, |_| "key".to_owned());
+    assert_eq!(compacted(&cluster.nodes[1]), 1);
+
+    restart(&mut cluster.nodes[0], &low);
+    for node in &cluster.nodes {
+        wait_for("a shorter history", || (compacted(node) > 1).then_some(()));
+        wait_for("a full store", || (node.put("other", "value").ok()?.status == 507).then_some(()));
+    }
+}
+
+#[test]
+fn small_member_joins_only_if_the_data_fits() {
+    let mut cluster = Cluster::with_flags(1, &["--memory-bytes=4GiB"]);
+    cluster.start_all();
+    write_mebibytes(&cluster.nodes[0], 22, |n| format!("k{n}"));
+    let at = cluster.new_machine(0);
+    cluster.nodes[at].add_flag("--memory-bytes=128MiB");
+    let [large, small] = &mut cluster.nodes[..] else { unreachable!() };
+    small.start();
+    assert_eq!(small.wait().code(), Some(2), "{}", small.log());
+    assert!(small.log().contains("allows 21 MiB of data, but the cluster needs 23 MiB"), "{}", small.log());
+    assert_eq!(must_run(&["member", "list", "-o", "plain", "--endpoints", &large.endpoint()]).lines().count(), 1);
+
+    assert_eq!(request("DELETE", large.address(), "/v1/kv?prefix=k1", b"").unwrap().status, 200);
+    small.start();
+    small.wait_logged("joined an existing cluster", 1);
+    let log = small.log();
+    let (before_joining, _) = log.split_once("joining the cluster as").unwrap();
+    assert!(before_joining.contains("history-bytes from 64 MiB to 32 MiB"), "{log}");
+    wait_reported(large, "--quota-bytes 21MiB (capped by the memory of member 2)");
+    wait_reported(large, "--history-bytes 32MiB (capped by the memory of member 2)");
+}
+
+#[test]
+fn outgrown_learner_caps_nothing_and_gets_no_vote() {
+    let mut cluster = Cluster::start(1);
+    let at = cluster.new_machine(0);
+    cluster.nodes[at].add_flag("--memory-bytes=128MiB");
+    let [large, small] = &mut cluster.nodes[..] else { unreachable!() };
+    must_run(&["member", "add", &small.url(), "--learner", "--endpoints", &large.endpoint()]);
+    small.start();
+    small.wait_ready();
+    write_mebibytes(large, 23, |n| format!("k{n}"));
+    assert_eq!(wait_reported(large, "member 2 has too little memory"), Some(1));
+    let (code, _, why) = run(&["member", "promote", "2", "--endpoints", &large.endpoint()]);
+    assert!(code != Some(0) && why.contains("member 2 is too small to vote"), "{why}");
+}
