@@ -92,17 +92,17 @@ pub struct Config {
 
     /// Rejoin under a new ID if the data directory is empty, corrupt or rolled back
     ///
-    /// A member that the cluster has removed automatically rejoins, too.
+    /// A member that returns with the directory that it had lost rejoins, too.
     ///
     /// With false, the member waits until `raftkv member remove` has removed its old ID. Use that
     /// if a machine may start before its data volume is mounted.
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, help_heading = "Membership")]
     pub auto_rejoin: bool,
 
-    /// Remove a voter that is silent for this long, once a new member has taken its place; 0 disables it
+    /// Demote a voter that is silent for this long, once a new member has taken its place; 0 disables it
     ///
-    /// The leader removes it only while the number of voters is even and at least four, so three
-    /// voters never shrink to two. Use the same value on all members.
+    /// It becomes a learner, and votes again when it has returned and caught up. An outage alone never
+    /// changes who votes. The longest value among the voters applies, and at least two election timeouts.
     #[arg(long, value_name = "TIME", default_value = "5m", help_heading = "Membership")]
     #[arg(value_parser = duration(ranges::DEAD_VOTER_TIMEOUT))]
     pub dead_voter_timeout: Duration,

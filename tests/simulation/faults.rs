@@ -502,7 +502,12 @@ fn reconfigure(world: &mut World, change: Change, id: u64) {
                 }
             }
             Change::Remove(_) => drop(world.removals.insert(id, true)),
-            Change::Join(_) | Change::Move(_) | Change::Evict(_) | Change::Promote(_) | Change::Lead(_) => {}
+            Change::Join(_)
+            | Change::Move(_)
+            | Change::Evict(_)
+            | Change::Demote(_)
+            | Change::Promote(_)
+            | Change::Lead(_) => {}
         }
     });
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use raftkv_kv::Consistency;
+use raftkv_log::Profile;
 use raftkv_log::internal::cluster::{Member, Profile};
 use raftkv_log::status::Queues;
 use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
@@ -248,7 +249,9 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
             listed.map(|member| (Member { id: member.id, urls: member.urls }, member.votes, member.profile)).collect();
         if let Some((member, _, profile)) = listed.iter().find(|(member, _, profile)| {
             let host = &lock(&world).hosts[&member.id];
-            host.process.as_ref().is_some_and(|process| process.process.profile != *profile)
+            // The list leaves out the settings.
+            let announced = host.process.as_ref().map(|process| process.process.profile.clone());
+            announced.is_some_and(|announced| Profile { settings: Default::default(), ..announced } != *profile)
         }) {
             return Err(format!("host {id} lists member {} with {profile:?}", member.id));
         }

@@ -26,7 +26,7 @@ pub struct Settings {
     pub snapshot_interval: Duration,
     pub snapshot_keep: usize,
     pub request_timeout: Duration,
-    /// Zero turns it off. Only a supervised host can return after an eviction.
+    /// Zero turns it off.
     pub dead_voter_timeout: Duration,
     /// The shared settings of the store and the backups.
     pub shared: MemberSettings,
@@ -70,7 +70,6 @@ impl Settings {
         let node = node::Settings {
             election_ticks,
             request_timeout,
-            dead_voter_timeout,
             verify_interval: self.verify_interval,
             leader_priority: self.leader_priority,
             reserve_bytes,

@@ -27,6 +27,9 @@ pub struct NodeStatus {
     pub position: Position,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
+    /// The number of voters below which no dead voter is demoted. `None` during an upgrade from 0.1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub size: Option<usize>,
     /// The members that are not known to run this version, while the cluster uses an older format.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub upgrade_waits_for: Vec<u64>,
@@ -142,6 +145,9 @@ pub struct MemberStatus {
     /// Whether the member stays a learner until an operator promotes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stays_learner: bool,
+    /// Whether the member was a dead voter, and is a learner until it has caught up.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_demoted: bool,
     /// Whether the member is a learner whose memory is too small for the data, so that it cannot vote.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_too_small: bool,

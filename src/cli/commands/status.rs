@@ -191,12 +191,21 @@ fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
 async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<String>, Error> {
     let has_leader = statuses.iter().any(|status| status["leader"] != 0);
     let members = if has_leader { client.members().await? } else { client.members_stale().await? };
+    let listed = newest(statuses).map_or(&Value::Null, |status| &status["members"]);
+    let is_demoted = |id: u64| elements(listed).any(|member| member["id"] == id && member["is_demoted"] == true);
     let mut problems = Vec::new();
     for member in members {
         if member.up == Some(false) {
             // A member that has never started has no name.
             let name = if member.name.is_empty() { member.urls.join(" ") } else { member.name };
-            problems.push(format!("member {} ({name}) is unreachable", member.id));
+            let id = member.id;
+            problems.push(match is_demoted(id) {
+                true => format!(
+                    "member {id} ({name}) is unreachable, and has lost its vote to a successor: start it, or run \
+                     `raftkv member remove {id}`"
+                ),
+                false => format!("member {id} ({name}) is unreachable"),
+            });
         }
     }
     Ok(problems)

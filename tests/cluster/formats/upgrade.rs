@@ -8,9 +8,10 @@ use std::time::Duration;
 use std::{env, thread};
 
 use raftkv_client::Client;
+use serde_json::{Value, json};
 
 use crate::backups::wait_archived;
-use crate::harness::{Cluster, StopOnDrop, block_on, wait_for};
+use crate::harness::{Cluster, Node, StopOnDrop, block_on, wait_for};
 use crate::security::Shell;
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_raftkv");
@@ -41,6 +42,11 @@ fn lead(cluster: &Cluster, at: usize) {
     wait_for("the transfer", || block_on(node.client().transfer_leadership(node.id)).ok());
 }
 
+/// Checks which members hold the upgrade back.
+fn must_wait_for(node: &Node, members: Value) {
+    wait_for("the state of the upgrade", || (node.status()?["upgrade_waits_for"] == members).then_some(()));
+}
+
 #[test]
 fn rolling_upgrade_loses_no_write() {
     let previous = env::var("RAFTKV_PREVIOUS").unwrap_or_else(|_| CURRENT.to_owned());
@@ -62,6 +68,9 @@ fn rolling_upgrade_loses_no_write() {
         // The new version leads, and sends a snapshot to the previous one.
         lead(&cluster, 0);
         replace(&mut cluster, 1, &previous);
+        if previous != CURRENT {
+            must_wait_for(&cluster.nodes[0], json!([2, 3]));
+        }
         // An operator may roll back while any member runs the previous version.
         replace(&mut cluster, 0, &previous);
         (0..3).for_each(|at| replace(&mut cluster, at, CURRENT));
@@ -69,6 +78,10 @@ fn rolling_upgrade_loses_no_write() {
         writer.join().unwrap()
     });
 
+    for node in &cluster.nodes {
+        must_wait_for(node, Value::Null);
+        wait_for("the size of the cluster", || (node.status()?["size"] == 3).then_some(()));
+    }
     assert!(!acknowledged.is_empty());
     cluster.must_agree();
     let leader = cluster.leader();

@@ -1,41 +1,28 @@
-//! Tests members that the cluster removes automatically, and their return.
+//! Tests members that were replaced after a lost disk, and return with that disk.
 
 use std::fs;
 
 use crate::harness::*;
 use crate::membership::healing::{corrupt, has_set_aside, must_exit, remove};
-use crate::membership::startup::{ids, must_have_data, start_with_data, voters};
+use crate::membership::startup::{ids, must_have_data, start_with_data};
 
-const TIMEOUT: &str = "--dead-voter-timeout=2s";
 const EVICTED: &str = "has evicted this member";
 
+/// Runs a stopped member without its directory until it is replaced, and then puts the directory back.
+fn evict(node: &mut Node) {
+    let unmounted = node.dir.with_extension("unmounted");
+    fs::rename(&node.dir, &unmounted).unwrap();
+    node.start();
+    node.wait_ready();
+    node.wipe();
+    fs::rename(unmounted, &node.dir).unwrap();
+}
+
 fn four_members() -> Cluster {
-    let mut cluster = Cluster::with_flags(4, &[TIMEOUT]);
+    let mut cluster = Cluster::new(4);
     start_with_data(&mut cluster);
     cluster.must_agree();
     cluster
-}
-
-fn wait_voters(node: &Node, expected: [u64; 3]) {
-    wait_for("the eviction", || (voters(node) == expected).then_some(()));
-}
-
-#[test]
-fn dead_voter_with_successor_is_evicted_and_rejoins() {
-    let mut cluster = Cluster::with_flags(3, &[TIMEOUT]);
-    start_with_data(&mut cluster);
-    cluster.must_agree();
-    cluster.nodes[2].kill();
-    cluster.nodes[0].put_with_retries("leader", "elected");
-    cluster.add_member(0, 4);
-    wait_voters(&cluster.nodes[0], [1, 2, 4]);
-    // Only its log names the other members.
-    let url = cluster.nodes[2].url();
-    cluster.nodes[2] = Node::at(0, "", &cluster.nodes[2].dir, &[&format!("--advertise-peer={url}")]);
-    must_exit(&mut cluster.nodes[2], EVICTED);
-    cluster.nodes[2].start();
-    must_have_data(&cluster);
-    assert_eq!(ids(&cluster), [1, 2, 5, 4]);
 }
 
 #[test]
@@ -67,15 +54,16 @@ fn member_rolled_back_to_its_old_id_heals_again() {
 fn operator_keeps_an_evicted_member_out() {
     let mut cluster = four_members();
     cluster.nodes[3].stop();
-    wait_voters(&cluster.nodes[0], [1, 2, 3]);
+    evict(&mut cluster.nodes[3]);
+    cluster.must_agree();
     let node = &mut cluster.nodes[3];
     node.set_flags(&["--auto-rejoin=false"]);
     must_exit(node, EVICTED);
     node.start();
-    node.wait_logged("member 4 was evicted, and automatic rejoining is off", 1);
+    node.wait_logged("automatic rejoining is off", 1);
     node.kill();
 
-    remove(&cluster.nodes[0], "4");
+    remove(&cluster.nodes[0], "5");
     cluster.must_agree();
     let node = &mut cluster.nodes[3];
     node.set_flags(&[]);
@@ -104,10 +92,9 @@ fn evicted_member_with_lost_writes_keeps_its_files() {
         copy_dir(&earlier(node), &node.dir);
         node.start();
     }
-    for node in &cluster.nodes[..3] {
-        node.wait_ready();
-        wait_voters(node, [1, 2, 3]);
-    }
+    cluster.nodes[..3].iter().for_each(Node::wait_ready);
+    evict(&mut cluster.nodes[3]);
+    cluster.must_agree();
     let node = &mut cluster.nodes[3];
     node.start();
     assert_eq!(node.wait().code(), Some(1), "{}", node.log());

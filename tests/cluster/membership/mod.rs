@@ -1,6 +1,7 @@
 //! Adds and removes members with HTTP requests while writes continue. No write is lost or applied
 //! twice, and every member catches up.
 
+mod dead_voters;
 mod eviction;
 mod healing;
 mod joining;

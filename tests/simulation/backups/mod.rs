@@ -15,8 +15,6 @@ pub mod timeline;
 
 use std::time::Duration;
 
-use std::time::Duration;
-
 use fastrand::Rng;
 use raftkv_backup::testing::{MemoryTarget, Outage};
 use raftkv_backup::{Name, Policy};

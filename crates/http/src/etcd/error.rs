@@ -163,6 +163,7 @@ pub fn change(failure: ChangeFailure) -> Status {
             Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
             Conflict::LowerPriority { .. }
             | Conflict::TooOld { .. }
+            | Conflict::TooSmall { .. }
             | Conflict::JoinerUnreachable(_)
             | Conflict::ReplacementInProgress(_) => precondition(&conflict.to_string()),
         },

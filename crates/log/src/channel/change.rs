@@ -24,9 +24,12 @@ pub enum Change {
     Join(JoinRequest),
     /// Removes a member. Its ID is never used again.
     Remove(u64),
-    /// Removes a dead voter, whose machine may rejoin under a new ID. Only the leader itself
-    /// proposes this.
+    /// Removes a dead voter, whose machine may rejoin under a new ID. Only a leader of version
+    /// 0.1 proposes this.
     Evict(u64),
+    /// Makes a dead voter a learner, until it has caught up again. Only the leader itself proposes
+    /// this.
+    Demote(u64),
     /// Makes a learner that has caught up a voter.
     Promote(u64),
     /// Transfers leadership to a voter. The log has no record of it.
@@ -68,6 +71,7 @@ impl Change {
             | Change::Join(JoinRequest { id, .. })
             | Change::Remove(id)
             | Change::Evict(id)
+            | Change::Demote(id)
             | Change::Promote(id)
             | Change::Lead(id) => *id,
         }
@@ -78,7 +82,7 @@ impl Change {
         match self {
             Change::Remove(id) | Change::Evict(id) => Some(*id),
             Change::Join(request) => request.replaces,
-            Change::Add(_) | Change::Move(_) | Change::Promote(_) | Change::Lead(_) => None,
+            Change::Add(_) | Change::Move(_) | Change::Demote(_) | Change::Promote(_) | Change::Lead(_) => None,
         }
     }
 }
@@ -94,6 +98,7 @@ impl fmt::Display for Change {
             Change::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
             Change::Remove(id) => write!(f, "remove member {id}"),
             Change::Evict(id) => write!(f, "evict member {id}"),
+            Change::Demote(id) => write!(f, "demote member {id} to learner"),
             Change::Promote(id) => write!(f, "promote member {id} to voter"),
             Change::Lead(id) => write!(f, "make member {id} the leader"),
         }

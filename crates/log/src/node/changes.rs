@@ -2,7 +2,7 @@
 //!
 //! A client may send a change to any member, which forwards it to the leader. The leader validates
 //! and proposes one change at a time. The client gets its response once its member learns of the
-//! commit. The leader also promotes learners that have caught up, and evicts dead voters.
+//! commit. The leader also promotes learners that have caught up, and demotes dead voters.
 //!
 //! A leadership transfer takes the same path, but leaves no log entry. Only the new leader confirms
 //! it, because that member must know that an operator has overruled the priorities.
@@ -396,23 +396,14 @@ impl Changes {
         }
     }
 
-    /// Evicts a voter that has been silent for `timeout_ticks` under this leader. 0 turns this off.
-    ///
-    /// Only an even number of voters shrinks, because only that lowers the quorum: four voters need
-    /// three, and three need two.
-    pub fn evict_dead_voter(&mut self, core: &mut Core, table: &PeerTable, timeout_ticks: u64, now: u64) {
-        let voters = &core.conf_state().voters;
-        let may_shrink = voters.len() >= 4 && voters.len().is_multiple_of(2);
-        if timeout_ticks == 0 || !may_shrink || !core.may_change() || self.in_flight.is_some() {
-            return;
-        }
-        let dead = voters.iter().filter(|id| table.down_ticks(**id, now) >= timeout_ticks);
-        let Some(&id) = dead.min_by_key(|id| (now - table.down_ticks(**id, now), **id)) else { return };
-        let logged = LoggedChange { request: self.next_request(), change: Change::Evict(id) };
-        if check_liveness(&mut self.liveness_check, &logged.change, core, table, now) == Liveness::Majority
-            && core.propose_change(logged.to_raft(ConfChangeType::RemoveNode, id)).is_ok()
+    /// Proposes to make a dead voter a learner, once a quorum of the other voters has responded.
+    pub fn demote(&mut self, id: u64, core: &mut Core, table: &PeerTable, now: u64) {
+        let logged = LoggedChange { request: self.next_request(), change: Change::Demote(id) };
+        if self.in_flight.is_none()
+            && check_liveness(&mut self.liveness_check, &logged.change, core, table, now) == Liveness::Majority
+            && core.propose_change(logged.to_raft(ConfChangeType::AddLearnerNode, id)).is_ok()
         {
-            warn!(id, "evicting a dead voter to lower the quorum; its machine may rejoin under a new ID");
+            warn!(id, "demoting a dead voter, because it has a successor; it votes again if it returns");
         }
     }
 
@@ -483,7 +474,7 @@ impl Changes {
     }
 }
 
-/// Records an applied change, and evicts the oldest one beyond [`APPLIED_MAX`].
+/// Records an applied change, and drops the oldest one beyond [`APPLIED_MAX`].
 pub(super) fn remember(applied: &mut VecDeque<(RequestId, u64)>, change: &LoggedChange) {
     applied.push_back((change.request, change.change.member()));
     if applied.len() > APPLIED_MAX {
@@ -528,7 +519,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn applied_change_beyond_limit_evicts_the_oldest() {
+    fn applied_change_beyond_limit_drops_the_oldest() {
         let mut applied = VecDeque::new();
         for counter in 0..=APPLIED_MAX as u64 {
             let request = RequestId { node: 1, boot: 1, counter };

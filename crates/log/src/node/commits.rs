@@ -124,6 +124,7 @@ pub fn commit<A>(
                 return Ok(Commit::Identify { index, term, cluster_id: id });
             }
             Some(Notice::Member { id, process }) => members.learn(id, process),
+            Some(Notice::Size { voters }) => members.learn_size(voters),
             Some(Notice::Bootstrap { .. } | Notice::Probe) | None => {}
         }
         return Ok(Commit::Skip { index, term });

@@ -382,6 +382,11 @@ impl Core {
         self.raw.propose(Vec::new(), notice.to_bytes())
     }
 
+    /// Returns the index of the last committed entry that the core has handed out.
+    pub fn applied_index(&self) -> u64 {
+        self.raw.raft.raft_log.applied
+    }
+
     /// Whether this node has applied an entry of its current term. A leader then knows everything
     /// committed in earlier terms.
     pub fn has_applied_own_term(&self) -> bool {

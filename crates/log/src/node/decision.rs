@@ -23,7 +23,9 @@ impl Members {
             Change::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
             Change::Add(member) | Change::Move(member) => self.validate_addition(member, logged, conf_state),
             Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
-            Change::Evict(_) => Err(ChangeFailure::Invalid("only the leader itself evicts a member".to_owned())),
+            Change::Evict(_) | Change::Demote(_) => {
+                Err(ChangeFailure::Invalid("only the leader itself demotes a voter".to_owned()))
+            }
             // Raft has nothing to remove, but the entry keeps the machine from rejoining.
             Change::Remove(id) if self.evicted(*id).is_some() => {
                 Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, *id)))
@@ -150,6 +152,7 @@ pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>>
     let voters = conf_state.voters.iter().copied();
     match change {
         Change::Promote(id) if !conf_state.voters.contains(id) => Some(voters.chain([*id]).collect()),
+        Change::Demote(id) => Some(voters.filter(|voter| voter != id).collect()),
         _ => {
             let removed = change.removed().filter(|id| conf_state.voters.contains(id))?;
             Some(voters.filter(|voter| *voter != removed).collect())

@@ -21,7 +21,8 @@
 //! | `commits` | the commit channel, commit notifications |
 //! | `reads` | linearizable reads |
 //! | `members` | the membership, directory IDs and profiles |
-//! | `eviction` | whether a removed member may rejoin |
+//! | `dead_voters` | the size of the cluster, and when a silent voter is demoted |
+//! | `eviction` | whether a replaced member may rejoin |
 //! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
 //! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
 //!
@@ -34,6 +35,7 @@ mod changes;
 mod commit_notifier;
 mod commits;
 pub mod core;
+mod dead_voters;
 mod decision;
 mod durable_log;
 mod election;
@@ -86,6 +88,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::changes::Changes;
 use self::commits::Commits;
 use self::core::Core;
+use self::dead_voters::DeadVoters;
 use self::durable_log::DurableLog;
 use self::election::Election;
 use self::hung_disk::HungDisk;
@@ -136,8 +139,6 @@ pub struct Settings {
     /// Seeds the randomized election timeouts, which makes simulation runs reproducible.
     pub seed: u64,
     pub request_timeout: Duration,
-    /// The silence after which the leader may evict a voter. Zero turns this off.
-    pub dead_voter_timeout: Duration,
     /// Log space reserved for terms and votes on a full disk.
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
@@ -294,6 +295,7 @@ pub struct Node<A> {
     proposals: Proposals<A>,
     reads: Reads,
     changes: Changes,
+    dead_voters: DeadVoters,
     commits: Commits<A>,
     snapshotter: Snapshotter,
     integrity: Integrity,
@@ -335,6 +337,7 @@ impl<A: Send + 'static> Node<A> {
             succession: Succession::new(settings.tick),
             members,
             changes: Changes::new(id, boot, applied_changes),
+            dead_voters: DeadVoters::new(settings.tick),
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
@@ -467,8 +470,10 @@ impl<A: Send + 'static> Node<A> {
     /// Proposes the membership changes that are due, and sends snapshots to members that need one.
     fn maintain_members(&mut self) {
         self.changes.tick(&mut self.core, &self.members, self.now);
-        let dead_voter_ticks = timer::ticks(self.settings.dead_voter_timeout, self.settings.tick);
-        self.changes.evict_dead_voter(&mut self.core, &self.peer_table, dead_voter_ticks, self.now);
+        self.dead_voters.record_size(&mut self.core, &self.members, &self.peer_table, self.now);
+        if let Some(dead) = self.dead_voters.find(&self.core, &self.members, &self.peer_table, self.now) {
+            self.changes.demote(dead, &mut self.core, &self.peer_table, self.now);
+        }
         self.snapshotter.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
         self.metrics.raft_voters.set(self.core.conf_state().voters.len() as i64);
         self.metrics.raft_learners.set(self.core.conf_state().learners.len() as i64);
@@ -538,6 +543,7 @@ impl<A: Send + 'static> Node<A> {
         self.peers.set_leader(leader);
         self.peer_table.leader_changed();
         self.changes.leader_changed();
+        self.dead_voters.leader_changed();
         self.proposals.leader_changed(leader);
         if leader != 0 {
             self.reads.leader_changed();

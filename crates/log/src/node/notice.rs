@@ -16,6 +16,8 @@ pub enum Notice {
     Member { id: u64, process: Process },
     /// A no-op. Its commit shows a leader with a hung disk that the other disks work.
     Probe,
+    /// Records the size of the cluster: this many voters have all been up for the dead-voter timeout.
+    Size { voters: usize },
 }
 
 impl Notice {

@@ -424,7 +424,6 @@ mod tests {
                 election_ticks: 10,
                 seed: 0,
                 request_timeout: std::time::Duration::from_secs(5),
-                dead_voter_timeout: std::time::Duration::ZERO,
                 reserve_bytes: 0,
                 leader_priority: 1,
                 is_temporary: false,

@@ -37,8 +37,8 @@ pub struct Options {
     pub election_ticks: usize,
     /// How long a request may wait for a leader and for its commit.
     pub request_timeout: Duration,
-    /// The leader evicts a voter that has been silent for this long, if the number of voters is
-    /// even and at least four. The default is 5 minutes, and zero turns this off.
+    /// The silence after which a voter becomes a learner, if a successor has joined. The default is
+    /// 5 minutes, and zero turns this off. The longest value among the voters applies.
     pub dead_voter_timeout: Duration,
     /// This member's values for the service's own [shared settings](crate::settings).
     pub settings: MemberSettings,

@@ -113,7 +113,6 @@ impl WireOptions {
             election_ticks: 10,
             seed,
             request_timeout: Duration::from_secs(5),
-            dead_voter_timeout: Duration::from_secs(300),
             // Enough for any number of elections.
             reserve_bytes: 1 << 20,
             message_bytes_max: 1 << 20,

@@ -181,11 +181,11 @@ impl Core {
             return None;
         }
         let id = self.raw.raft.id;
-        let removes_self =
-            |single: &ConfChangeSingle| single.get_change_type() == ConfChangeType::RemoveNode && single.node_id == id;
-        if self.is_leader() && change.changes.iter().any(removes_self) {
-            // Leadership should have been transferred by now. Raft does not make a leader step down
-            // when it applies its own removal.
+        let takes_own_vote =
+            |single: &ConfChangeSingle| single.get_change_type() != ConfChangeType::AddNode && single.node_id == id;
+        if self.is_leader() && change.changes.iter().any(takes_own_vote) {
+            // An earlier leader has proposed this. Raft does not make a leader step down when it
+            // applies its own removal or demotion.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }

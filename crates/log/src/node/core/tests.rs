@@ -622,9 +622,15 @@ fn follower_reaches_snapshot_while_it_is_sent() {
 }
 
 #[test]
-fn leader_steps_down_only_for_its_own_removal() {
-    use ConfChangeType::{AddNode, RemoveNode};
-    for (change_type, node_id, leads) in [(RemoveNode, 1, false), (RemoveNode, 3, true), (AddNode, 1, true)] {
+fn leader_steps_down_only_if_it_loses_its_vote() {
+    use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+    for (change_type, node_id, leads) in [
+        (RemoveNode, 1, false),
+        (RemoveNode, 3, true),
+        (AddLearnerNode, 1, false),
+        (AddLearnerNode, 3, true),
+        (AddNode, 1, true),
+    ] {
         let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();
         settle(&mut core, &[2, 3]);

@@ -37,6 +37,10 @@ pub struct Members {
     voters: BTreeSet<u64>,
     /// Learners that wait until an operator promotes them.
     held: BTreeSet<u64>,
+    /// Learners that were dead voters.
+    demoted: BTreeSet<u64>,
+    /// The number of voters below which none is demoted. `None` until the log has shared settings.
+    size: Option<usize>,
     removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     evicted: Vec<Evicted>,
@@ -98,6 +102,8 @@ impl Members {
         self.address_book.settle(self.id, &self.members);
         self.voters = meta.voters.iter().copied().collect();
         self.held = meta.held.clone();
+        self.demoted = meta.demoted.clone();
+        self.size = meta.size;
         self.removed = meta.removed.clone();
         self.evicted = meta.evicted.clone();
         self.command_format = meta.command_format;
@@ -132,6 +138,8 @@ impl Members {
             processes: self.logged.clone(),
             command_format: self.command_format,
             held: self.held.clone(),
+            demoted: self.demoted.clone(),
+            size: self.size,
             removed: self.removed.clone(),
             evicted: self.evicted.clone(),
         }
@@ -218,6 +226,21 @@ impl Members {
     /// Whether this learner waits until an operator promotes it.
     pub fn is_held(&self, id: u64) -> bool {
         self.held.contains(&id)
+    }
+
+    /// Whether this learner has lost its vote to a successor.
+    pub fn is_demoted(&self, id: u64) -> bool {
+        self.demoted.contains(&id)
+    }
+
+    /// Returns the recorded size of the cluster. There is none until all members are upgraded.
+    pub fn size(&self) -> Option<usize> {
+        self.size
+    }
+
+    /// Records a size from the log.
+    pub fn learn_size(&mut self, voters: usize) {
+        self.size = Some(voters);
     }
 
     pub fn is_removed(&self, id: u64) -> bool {
@@ -326,6 +349,10 @@ impl Members {
     pub fn learn(&mut self, id: u64, process: Process) {
         let replaces = |logged: &Process| logged.directory_id == process.directory_id && !logged.supersedes(&process);
         if self.members.contains_key(&id) && self.logged.get(&id).is_none_or(replaces) {
+            // The first settings in the log follow the bootstrap, or the upgrade of the last member.
+            if !process.profile.settings.is_empty() {
+                self.size.get_or_insert(self.voters.len());
+            }
             self.processes.entry(id).or_insert_with(|| process.clone());
             self.logged.insert(id, process);
             self.raise_command_format();
@@ -447,8 +474,13 @@ impl Members {
             }
             Change::Promote(id) => {
                 self.held.remove(id);
+                self.demoted.remove(id);
+            }
+            Change::Demote(id) => {
+                self.demoted.insert(*id);
             }
             Change::Remove(id) => {
+                self.size = self.size.map(|size| size.min(conf_state.voters.len()));
                 // The machine must not return with the directory of a predecessor either.
                 if let Some(removed) = self.get(*id).or(self.evicted(*id)).cloned() {
                     self.evicted.retain(|evicted| !evicted.member.is_at(&removed.urls));
@@ -458,6 +490,7 @@ impl Members {
         }
         if let Some(id) = change.removed() {
             self.held.remove(&id);
+            self.demoted.remove(&id);
             if let Some(member) = self.members.remove(&id)
                 && !matches!(change, Change::Remove(_))
             {

@@ -380,12 +380,13 @@ fn settings_enter_the_log_once_all_are_upgraded() {
     two.check_process(2, started(2, 1, "", 1));
     let mixed = log_profiles(&mut two);
     assert!(mixed.processes.values().all(|process| process.profile.settings.is_empty()), "{mixed:?}");
-    assert_eq!(two.settings().agreed("retention"), None);
+    assert_eq!((two.settings().agreed("retention"), mixed.size), (None, None));
 
     two.check_process(2, with_retention(2, 2, 90));
     let mut other = members(3, 2, true);
     other.restore(&log_profiles(&mut two));
     assert_eq!(other.settings().agreed("retention"), Some(90), "it has met neither voter");
+    assert_eq!(other.size(), Some(2));
 }
 
 #[test]

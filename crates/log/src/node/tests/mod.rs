@@ -2,7 +2,7 @@
 //! of the node's components share some of these fixtures.
 
 mod changes;
-mod eviction;
+mod dead_voters;
 mod first_start;
 mod integrity;
 mod leader;
@@ -34,6 +34,7 @@ use crate::cluster::{BOOTSTRAP, LogPosition, LogSummary, Member, PeerUrl, Profil
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
 use crate::replica::wiring::{WireOptions, Wired, wire};
+use crate::settings::{DEAD_VOTER_TIMEOUT, DEAD_VOTER_TIMEOUT_DEFAULT, Setting};
 use crate::state_machine::{Error, StateMachine};
 use crate::status::{NodeStatus, PeerStatus};
 use crate::transport::{Event, ForwardError, ForwardFuture, Header, Health, OutgoingSnapshot, Packet};
@@ -354,6 +355,11 @@ fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDi
     DataDir { disk: Arc::new(disk.clone()), path: "/data".into(), segment_bytes: 64 << 10, policy, metrics }
 }
 
+fn profile(dead_voter_timeout: Duration) -> Profile {
+    let settings = [(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(dead_voter_timeout))].into();
+    Profile { command_format: 1, settings, ..Profile::default() }
+}
+
 /// A running member 1.
 struct TestNode {
     disk: MemoryDisk,
@@ -378,7 +384,7 @@ impl TestNode {
             None => data_dir.create(7, 1, None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
         };
         let opened = opened.unwrap();
-        let mut options = WireOptions::new(&opened, Profile { command_format: 1, ..Profile::default() }, 7, metrics);
+        let mut options = WireOptions::new(&opened, profile(DEAD_VOTER_TIMEOUT_DEFAULT), 7, metrics);
         (options.node.reserve_bytes, options.requests_max, options.peer_events_max) = (1 << 10, 1000, 10_000);
         options.node.verify_interval = VERIFY_INTERVAL;
         let (mut log, mut peers) = (None, None);

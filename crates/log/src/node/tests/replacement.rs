@@ -174,3 +174,25 @@ async fn members_can_swap_addresses() {
     assert_eq!(node.members().await.1, [1, 2, 3]);
     assert_eq!(node.change(Change::Move(member(4))).await, Err(Conflict::NoMember(4).into()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn evicted_member_rejoins_only_with_matching_log() {
+    let node = TestNode::start(&MemoryDisk::new(), 4, Policy::default());
+    node.lead().await;
+    node.lose(4).await;
+    let log = node.others.state().log.unwrap();
+    node.replace(4).await.unwrap();
+    for (log, expected) in [
+        (log, Err(PeerRejection::Evicted)),
+        (LogSummary { last: 1000, last_hash: 1, ..log }, Err(PeerRejection::Evicted)),
+        (LogSummary { last_term: 1, last_hash: 1, ..log }, Err(PeerRejection::Evicted)),
+        (LogSummary { last_hash: 1, ..log }, Err(PeerRejection::Diverged)),
+        (LogSummary { applied_hash: 1, ..log }, Err(PeerRejection::Diverged)),
+        (LogSummary { applied: 1000, last: 1000, ..log }, Err(PeerRejection::Diverged)),
+    ] {
+        assert_eq!(node.handshake_with(4, Some(log)).await, expected, "{log:?}");
+    }
+    assert_eq!(node.handshake_with(4, None).await, Err(PeerRejection::NotAMember));
+    assert_eq!(node.change(Change::Remove(4)).await, Ok(()));
+    assert_eq!(node.handshake(4).await, Err(PeerRejection::Removed));
+}

@@ -99,7 +99,7 @@ async fn leader_with_full_disk_sends_its_current_state() {
 /// A follower that is slow gets the entries that it lacks. One that is gone gets a snapshot.
 #[tokio::test(start_paused = true)]
 async fn slow_follower_keeps_log_until_it_is_gone() {
-    let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 10, log_bytes: 800, ..Policy::default() });
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 10, log_bytes: 850, ..Policy::default() });
     node.lead().await;
     node.write_up_to(11).await;
     node.others.state().up.remove(&3);

@@ -23,7 +23,9 @@ const META_BYTES_MAX: usize = 4 << 20;
 
 /// The first bytes of every snapshot and backup.
 pub const MAGIC: [u8; 8] = *b"raftkvS\n";
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
+/// The version of a file whose metadata has no cluster size. Release 0.1 reads only this one.
+const VERSION_WITHOUT_SIZE: u32 = 4;
 /// Magic, version, salt and length of the metadata.
 const CHECKED_BYTES: usize = 24;
 /// The same, and a CRC that also covers the metadata.
@@ -61,6 +63,7 @@ pub struct SnapshotWriter<'a> {
 
 impl<'a> SnapshotWriter<'a> {
     pub fn begin(out: &'a mut dyn Destination, meta: &Meta, salt: u64) -> Result<Self, Error> {
+        let version = if meta.size.is_some() { VERSION } else { VERSION_WITHOUT_SIZE };
         let meta = serde_json::to_vec(meta).map_err(|error| Error::SnapshotData(error.into()))?;
         if meta.len() > META_BYTES_MAX {
             let why = format!("its metadata has {} bytes, but at most {META_BYTES_MAX} are allowed", meta.len());
@@ -68,7 +71,7 @@ impl<'a> SnapshotWriter<'a> {
         }
         let mut header = Vec::with_capacity(HEADER_BYTES + meta.len());
         header.extend_from_slice(&MAGIC);
-        header.extend_from_slice(&VERSION.to_le_bytes());
+        header.extend_from_slice(&version.to_le_bytes());
         header.extend_from_slice(&salt.to_le_bytes());
         header.extend_from_slice(&(meta.len() as u32).to_le_bytes());
         let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &meta);
@@ -231,7 +234,7 @@ impl SnapshotReader {
         if crc32c::crc32c_append(crc32c::crc32c(checked), &meta) != u32_at(crc, 0) {
             return Err(reader.corrupt(0, "the header checksum does not match"));
         }
-        if version != VERSION {
+        if version != VERSION && version != VERSION_WITHOUT_SIZE {
             return Err(Error::OtherFormat { file: reader.path, version });
         }
         let meta: Meta = serde_json::from_slice(&meta)

@@ -43,6 +43,12 @@ pub struct Meta {
     /// The removed members that may rejoin, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evicted: Vec<Evicted>,
+    /// The number of voters below which none is demoted. `None` until all members are upgraded from 0.1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<usize>,
+    /// Learners that were dead voters. There are none without a `size`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub demoted: BTreeSet<u64>,
 }
 
 impl Meta {
