@@ -51,16 +51,14 @@ impl LivenessCheck {
         now: u64,
         timeout: u64,
     ) -> Liveness {
+        // The responses to an abandoned check prove nothing about the present.
+        self.current.take_if(|check| check.deadline < now);
         let check = self.current.get_or_insert_with(|| {
             self.last_number += 1;
             let (change, number) = (change.clone(), self.last_number);
             Check { change, number, sent_at: None, deadline: now + timeout }
         });
         if check.change != *change {
-            // Drop a check that its client has abandoned.
-            if check.deadline < now {
-                self.current = None;
-            }
             return Liveness::Unknown;
         }
         let own = core.status().id;
@@ -149,7 +147,6 @@ mod tests {
         assert_eq!(liveness_check.poll(&Change::Remove(2), &[1, 3], &mut core, &table, 0, TIMEOUT), Liveness::Unknown);
         let mut poll_next = |now| liveness_check.poll(&Change::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
         assert_eq!(poll_next(TIMEOUT), Liveness::Unknown);
-        assert_eq!(poll_next(TIMEOUT + 1), Liveness::Unknown, "this poll drops the abandoned check");
         assert_eq!(poll_next(TIMEOUT + 1), Liveness::Majority);
     }
 
