@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use raftkv_kv::Consistency;
-use raftkv_log::Profile;
 use raftkv_log::internal::cluster::{Member, Profile};
 use raftkv_log::status::Queues;
 use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
