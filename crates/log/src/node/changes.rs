@@ -385,7 +385,7 @@ impl Changes {
             // The result is ignored, because a later tick retries on failure.
             self.accept(Change::Move(own), oneshot::channel().0, now + RETRY_TICKS);
         }
-        if core.may_change() && self.in_flight.is_none() {
+        if core.is_settled() && self.in_flight.is_none() {
             // Replicate each member's directory ID and profile, so that all members can detect a
             // wiped member even if they never connected to it.
             if let Some((id, process)) = members.pending_update()

@@ -65,6 +65,8 @@ pub struct Core {
     unacked_probes: BTreeMap<u64, u64>,
     /// The last read-index request of each follower, until this leader has committed in its term.
     early_reads: BTreeMap<u64, Message>,
+    /// The last notice that this node has proposed.
+    last_notice: LogPosition,
     /// The followers that have helped to confirm a read since the last call of [`Core::read_index`].
     read_quorum: BTreeSet<u64>,
     /// Whether the hard state changed since the last write. If only the commit index changed, it
@@ -152,6 +154,7 @@ impl Core {
             sent_commit: 0,
             unacked_probes: BTreeMap::new(),
             early_reads: BTreeMap::new(),
+            last_notice: LogPosition::default(),
             read_quorum: BTreeSet::new(),
             has_unwritten_hard_state: false,
             last_successor: 0,
@@ -379,12 +382,16 @@ impl Core {
 
     /// Proposes a notice. Fails unless this node is the leader and is not transferring leadership.
     pub fn propose_notice(&mut self, notice: &Notice) -> raft::Result<()> {
-        self.raw.propose(Vec::new(), notice.to_bytes())
+        self.raw.propose(Vec::new(), notice.to_bytes())?;
+        self.last_notice = LogPosition { term: self.raw.raft.term, index: self.last_index() };
+        Ok(())
     }
 
-    /// Returns the index of the last committed entry that the core has handed out.
-    pub fn applied_index(&self) -> u64 {
-        self.raw.raft.raft_log.applied
+    /// Whether this leader [may change](Core::may_change) the membership, and has also applied all
+    /// notices in its log.
+    pub fn is_settled(&self) -> bool {
+        let applied = LogPosition { term: self.raw.raft.term, index: self.raw.raft.raft_log.applied };
+        self.may_change() && self.last_notice <= applied
     }
 
     /// Whether this node has applied an entry of its current term. A leader then knows everything

@@ -31,8 +31,6 @@ const ELECTION_TIMEOUTS_MIN: u64 = 2;
 pub struct DeadVoters {
     tick: Duration,
     all_up: Option<AllUp>,
-    /// The index of the last size that this leader has proposed.
-    size_index: u64,
 }
 
 /// A period in which all voters have been up.
@@ -43,11 +41,11 @@ struct AllUp {
 
 impl DeadVoters {
     pub fn new(tick: Duration) -> Self {
-        DeadVoters { tick, all_up: None, size_index: 0 }
+        DeadVoters { tick, all_up: None }
     }
 
     pub fn leader_changed(&mut self) {
-        *self = DeadVoters::new(self.tick);
+        self.all_up = None;
     }
 
     /// Proposes a new size once all voters have been up for the timeout. Call it on each tick.
@@ -64,13 +62,12 @@ impl DeadVoters {
         // The size must stay current while demotions are off, because an operator may turn them on.
         let timeout_ticks = self.timeout_ticks(members, table).unwrap_or(ticks(DEAD_VOTER_TIMEOUT_DEFAULT, self.tick));
         let count = voters.len();
-        if count == size || now - since < timeout_ticks || !self.is_current(core) {
+        if count == size || now - since < timeout_ticks || !core.is_settled() {
             return;
         }
         match core.propose_notice(&Notice::Size { voters: count }) {
             Ok(()) => {
-                info!(from = size, to = count, "all voters have stayed up: recording the size of the cluster");
-                self.size_index = core.last_index();
+                info!(from = size, to = count, "all voters have stayed up: recording the size of the cluster")
             }
             Err(error) => debug!(%error, "cannot propose the size of the cluster; retrying on the next tick"),
         }
@@ -79,17 +76,12 @@ impl DeadVoters {
     /// Returns the voter that the leader should demote now. The longest silence goes first.
     pub fn find(&self, core: &Core, members: &Members, table: &PeerTable, now: u64) -> Option<u64> {
         let voters = &core.conf_state().voters;
-        if !self.is_current(core) || voters.len() <= members.size()?.max(VOTERS_MIN) {
+        if !core.is_settled() || voters.len() <= members.size()?.max(VOTERS_MIN) {
             return None;
         }
         let timeout_ticks = self.timeout_ticks(members, table)?;
         let dead = voters.iter().copied().filter(|id| table.silent_ticks(*id, now) >= timeout_ticks);
         dead.max_by_key(|id| (table.silent_ticks(*id, now), Reverse(*id)))
-    }
-
-    /// Whether this member leads, and has applied all changes of the voters and of the size.
-    fn is_current(&self, core: &Core) -> bool {
-        core.may_change() && core.applied_index() >= self.size_index
     }
 
     /// Returns the voters' timeout, or `None` if one of them has turned it off or is unknown.
