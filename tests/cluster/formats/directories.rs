@@ -101,9 +101,9 @@ impl Recorded {
         assert_eq!(&ids(&status), members, "{context}");
         // Each new leader appends one entry, and so does each new process. A single node had one
         // new leader and moved to a new port; a cluster may have had several. The leader may also
-        // still have to set the limit of the history.
+        // still have to set the limit of the history. A member of 0.1 logs its settings after its upgrade.
         let (now, terms) = (&status["applied"], status["term"].as_u64().unwrap() - term);
-        let expected = if members.len() == 1 { 1..5 } else { 1..15 };
+        let expected = if members.len() == 1 { 1..6 } else { 1..15 };
         assert!(expected.contains(&(now.as_u64().unwrap() - applied)) && terms >= 1, "{applied}, now {now}: {context}");
     }
 }

@@ -8,7 +8,8 @@
 //! RECORD_FORMATS=v0.2 cargo test --test cluster formats::record -- --ignored
 //! ```
 //!
-//! Never record a released version again. The tests of `raftkv-log` check the `peer-*.txt` files,
+//! Delete the directory of an unreleased version to record it again. Never do that for a released one.
+//! The tests of `raftkv-log` check the `peer-*.txt` files,
 //! which are written by hand and only for a new version of the peer protocol.
 
 mod backups;
