@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::backups::wait_archived;
 use crate::harness::*;
 use crate::membership::startup::{must_have_data, start_with_data, voters};
 
@@ -13,7 +14,7 @@ fn with_small_voter() -> Cluster {
     let mut cluster = Cluster::new(3);
     let target = format!("--backup-to={}", cluster.root.path().join("backups").display());
     cluster.nodes.iter_mut().for_each(|node| node.set_flags(&[&target, "--memory-bytes=2GiB"]));
-    cluster.nodes[SMALL].set_flags(&[&target, "--memory-bytes=256MiB", "--leader-priority=0"]);
+    cluster.nodes[SMALL].set_flags(&[&target, "--memory-bytes=352MiB", "--leader-priority=0"]);
     start_with_data(&mut cluster);
     cluster.must_agree();
     cluster
@@ -76,6 +77,30 @@ fn small_cluster_survives_the_loss_of_any_disk() {
         must_have_data(&cluster);
         must_read(&cluster.nodes[lost], &key, "v");
     }
+}
+
+/// By itself, the small member would keep 32 MiB of history, and a large one 64 MiB.
+#[test]
+fn small_leader_changes_neither_history_nor_quota() {
+    let mut cluster = with_small_voter();
+    let limits = ["--quota-bytes 96MiB", "--history-bytes 48MiB"]
+        .map(|limit| format!("{limit} (capped by the memory of member 3)"));
+    let must_have_limits = |node: &Node| {
+        let report = || run(&["status", "--endpoints", &node.endpoint()]).2;
+        wait_for_or(report, || limits.iter().all(|limit| report().contains(limit)).then_some(()));
+        assert_eq!(node.status().unwrap()["compacted"], 1);
+    };
+    // Each change also holds the previous value, so the history grows to 35 MiB.
+    for (leader, writes) in [(0, 6), (SMALL, 12), (1, 0)] {
+        let node = &cluster.nodes[leader];
+        run_at(node, &["leader", "transfer", &node.id.to_string()]);
+        (0..writes).for_each(|_| node.put_with_retries("large", &"v".repeat(1 << 20)));
+        wait_archived(node);
+        cluster.nodes.iter().for_each(must_have_limits);
+    }
+    cluster.nodes[SMALL].kill();
+    cluster.nodes[0].put_with_retries("k", "without the small voter");
+    must_have_limits(&cluster.nodes[0]);
 }
 
 /// A witness without data could not do this.
