@@ -16,6 +16,10 @@ use crate::security::Shell;
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_raftkv");
 
+fn previous() -> String {
+    env::var("RAFTKV_PREVIOUS").unwrap_or_else(|_| CURRENT.to_owned())
+}
+
 /// Writes new keys through all members in turn. Returns the acknowledged ones.
 fn write_until(stop: &AtomicBool, clients: &[Client]) -> Vec<String> {
     let keys = (0..).map(|n| format!("key/{n}")).take_while(|_| !stop.load(Ordering::Relaxed));
@@ -49,7 +53,7 @@ fn must_wait_for(node: &Node, members: Value) {
 
 #[test]
 fn rolling_upgrade_loses_no_write() {
-    let previous = env::var("RAFTKV_PREVIOUS").unwrap_or_else(|_| CURRENT.to_owned());
+    let previous = previous();
     let backups = tempfile::tempdir().unwrap();
     let target = backups.path().to_str().unwrap();
     let mut cluster = Cluster::secured(3, &["--snapshot-count=20", "--snapshot-log-bytes=8KiB", "--backup-to", target]);
@@ -91,4 +95,36 @@ fn rolling_upgrade_loses_no_write() {
         assert_eq!(acknowledged.iter().find(|key| !listed.contains(&format!("{key}\t"))), None, "{line}");
     }
     assert!(root.must_run("user list").contains("app"));
+}
+
+#[test]
+fn priorities_work_between_versions() {
+    let mut cluster = Cluster::new(2);
+    cluster.nodes.iter_mut().for_each(|node| node.program = previous());
+    cluster.start_all();
+    let restart = |cluster: &mut Cluster, priority| {
+        let node = &mut cluster.nodes[0];
+        node.stop();
+        CURRENT.clone_into(&mut node.program);
+        node.set_flags(&["--leader-priority", priority]);
+        node.start();
+    };
+    restart(&mut cluster, "2");
+    lead(&cluster, 0);
+    // The transfer must either be rejected or hold.
+    let is_accepted = wait_for("an outcome", || match block_on(cluster.nodes[0].client().transfer_leadership(2)) {
+        Ok(_) => Some(true),
+        Err(error) => error.to_string().contains("lower leader priority").then_some(false),
+    });
+    if is_accepted {
+        cluster.nodes[1].wait_logged("an operator has chosen this member", 1);
+    }
+
+    // Member 1 gets the longer log, so it wins the next election despite its priority.
+    lead(&cluster, 0);
+    cluster.nodes[1].kill();
+    assert_ne!(cluster.nodes[0].put("uncommitted", "value").unwrap().status, 204);
+    restart(&mut cluster, "0");
+    cluster.nodes[1].start();
+    wait_for("the transfer for priority", || (cluster.leader() == 1).then_some(()));
 }

@@ -158,10 +158,10 @@ pub enum Conflict {
     ReplacementInProgress(u64),
     #[error("member {0} did not take over leadership; check that it is running and has free disk space")]
     DoesNotTakeOver(u64),
-    /// Only a leader of version 0.1 rejects a transfer for this reason.
+    /// A leader rejects a transfer for this reason only while a member runs version 0.1.
     #[error(
         "member {member} has a lower leader priority than member {preferred}, which would take the leadership back; \
-         change their priorities first"
+         change their priorities first, or upgrade all members"
     )]
     LowerPriority { member: u64, preferred: u64 },
     #[error("to {change} would leave no quorum, because {}", describe_unresponsive(silent))]

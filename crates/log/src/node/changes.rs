@@ -25,7 +25,7 @@ use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
 use super::peer_table::PeerTable;
-use super::succession::Succession;
+use super::succession::{Succession, preferred_to};
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, JoinRequest, Rejection, RequestId};
 use crate::status::{Progress, ProgressState};
 use crate::transport::{ForwardError, Peers};
@@ -291,6 +291,12 @@ impl Changes {
                 None
             }
             Ok(Decision::LeadershipTransfer(Some(to))) => {
+                // A member of version 0.1 would hand the leadership back.
+                if !members.shares_settings()
+                    && let Some(preferred) = preferred_to(to, core, table, now)
+                {
+                    return waiting.reject(Conflict::LowerPriority { member: to, preferred }.into());
+                }
                 match succession.transfer_for_operator(core, table, now, to) {
                     true => waiting.acknowledge(),
                     false => waiting.reject(Conflict::DoesNotTakeOver(to).into()),
@@ -516,7 +522,37 @@ fn respond(reply: oneshot::Sender<Bytes>, response: &LeaderResponse) {
 
 #[cfg(test)]
 mod tests {
+    use super::super::reach_check::{Question, ask};
+    use super::super::tests::{FakePeers, healthy, member, new_core, settle};
     use super::*;
+    use crate::cluster::{ClusterId, Process};
+    use crate::transport::Health;
+    use crate::wal::snapshot::Meta;
+
+    #[tokio::test]
+    async fn new_priority_rules_wait_for_the_upgrade() {
+        for is_upgraded in [false, true] {
+            let mut members = Members::new(1, &Meta::bootstrap(&[1, 2].map(member)), BTreeMap::new(), false);
+            members.set_own(Process::default(), 2);
+            members.learn_cluster_id(ClusterId::new(7).unwrap(), if is_upgraded { 2 } else { 1 });
+            let (peers, ..) = FakePeers::new();
+            let reached = ask(&peers, &members, &Question { candidates: vec![2], voters: vec![1, 2] }).await.unwrap();
+            assert_eq!(reached.contains_key(&2), !is_upgraded, "member 2 ignores the reach check");
+
+            let (mut core, mut table) = (new_core(&[1, 2], &[]), PeerTable::new(1, 10));
+            core.campaign();
+            settle(&mut core, &[2]);
+            table.note_health(1, Health { priority: 2, ..healthy() }, 0);
+            table.note_health(2, healthy(), 0);
+            table.note_message(2, 0);
+            let (mut changes, (reply, mut outcome)) = (Changes::new(1, 1, VecDeque::new()), oneshot::channel());
+            changes.accept(Change::Lead(2), reply, 50);
+            changes.propose(&mut core, &members, &table, &mut Succession::default(), &peers, 0);
+            let rejection = Err(Conflict::LowerPriority { member: 2, preferred: 1 }.into());
+            assert_eq!(outcome.try_recv().ok(), (!is_upgraded).then_some(rejection));
+            assert_eq!(core.is_transferring(), is_upgraded);
+        }
+    }
 
     #[test]
     fn applied_change_beyond_limit_drops_the_oldest() {

@@ -480,7 +480,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn transfer_if_outranked(&mut self) {
-        let ask = |question: &_| reach_check::ask(&*self.peers, question);
+        let ask = |question: &_| reach_check::ask(&*self.peers, &self.members, question);
         self.succession.tick(&mut self.core, &mut self.peer_table, &ask, self.now);
     }
 

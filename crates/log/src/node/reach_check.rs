@@ -59,8 +59,14 @@ impl ReachCheck {
 }
 
 /// Calls the candidates on behalf of the leader.
-pub fn ask(peers: &dyn Peers, question: &Question) -> oneshot::Receiver<Reached> {
+///
+/// Version 0.1 ignores the call, so all candidates pass until all members are upgraded.
+pub fn ask(peers: &dyn Peers, members: &Members, question: &Question) -> oneshot::Receiver<Reached> {
     let (reply, result) = oneshot::channel();
+    if !members.shares_settings() {
+        channel::respond(reply, question.candidates.iter().map(|id| (*id, question.voters.clone())).collect());
+        return result;
+    }
     let responses = call_all(peers, &question.candidates, &Call::Reach(question.voters.clone()), CANDIDATE_TIMEOUT);
     tokio::spawn(async move { channel::respond(reply, responses.await) });
     result

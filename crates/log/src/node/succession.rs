@@ -174,7 +174,7 @@ impl Succession {
             match reached.get(&id).map(|reached| up.iter().find(|voter| !reached.contains(voter))) {
                 Some(None) => able.push(id),
                 Some(Some(voter)) => self.pass_over(id, format!("it does not reach member {voter}")),
-                None => self.pass_over(id, "it does not report which voters it reaches; check its version".to_owned()),
+                None => self.pass_over(id, "it does not report which voters it reaches".to_owned()),
             }
         }
         if able.is_empty() {
@@ -291,6 +291,13 @@ impl Succession {
         let has_entries = core.progress(member).is_some_and(|progress| progress.matched >= self.recent_commits[0]);
         has_entries && !table.get(member).health.is_congested
     }
+}
+
+/// Returns a voter to which `member` would transfer leadership because of its priority.
+pub fn preferred_to(member: u64, core: &Core, table: &PeerTable, now: u64) -> Option<u64> {
+    let rank = |id| Rank::of(id, core, table, now);
+    let outranks = |id: &u64| rank(*id) > rank(member) && rank(*id).priority > rank(member).priority;
+    table.live_voters(core, now).into_iter().find(outranks).filter(|_| table.is_up(member, now))
 }
 
 impl Rank {
