@@ -63,7 +63,14 @@ fn hint(error: &StartError) -> String {
             Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::Evicted | Mark::Diverged => {
                 String::new()
             }
-            _ => ". If the directory is current and intact after all, see `raftkv unmark --help`".to_owned(),
+            Mark::Replaced
+            | Mark::Displaced
+            | Mark::Superseded
+            | Mark::OtherDirectory
+            | Mark::DataLost
+            | Mark::Corrupt => {
+                ". If the directory is current and intact after all, see `raftkv unmark --help`".to_owned()
+            }
         },
         _ => String::new(),
     }

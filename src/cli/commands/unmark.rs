@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raftkv_log::offline;
+use raftkv_log::{Remedy, offline};
 
 use crate::cli::confirm::Confirmation;
 use crate::cli::error::{CommandError, Result, succeed, warn};
@@ -38,7 +38,9 @@ impl Unmark {
     pub fn run(self) -> Result<()> {
         let data_dir = self.data_dir.display();
         let marked = match offline::marked(&self.data_dir).map_err(CommandError::failed)? {
-            Some(marked) if marked.mark.is_unfinished() => return Err(CommandError::failed(marked)),
+            Some(marked) if matches!(marked.mark.remedy(), Remedy::Finish(_)) => {
+                return Err(CommandError::failed(marked));
+            }
             Some(marked) => marked,
             None if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} has no mark")),
             None => return Err(CommandError::Failed(format!("{data_dir} does not exist"))),

@@ -17,7 +17,7 @@ use crate::state_checks::StateChecks;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
 use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
-use crate::wal::mark::{Mark, Marked, clear_reloaded, set_reloaded};
+use crate::wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
 use crate::wal::set_aside;
 pub use crate::wal::set_aside::SET_ASIDE;
 use crate::wal::snapshot::{Meta, Snapshots};
@@ -277,7 +277,8 @@ impl DataDir {
             names.extend((!disk.list(&self.path.join(dir))?.is_empty()).then_some(dir));
         }
         names.extend(disk.size(&self.path.join(IDENTITY))?.map(|_| IDENTITY));
-        names.extend(Mark::list(disk, &self.path)?.into_iter().filter(|mark| mark.may_heal()).map(Mark::file_name));
+        let marks = Mark::list(disk, &self.path)?;
+        names.extend(marks.into_iter().filter(|mark| mark.remedy() == Remedy::Heal).map(Mark::file_name));
         for name in names {
             disk.rename(&self.path.join(name), &target.join(name))?;
         }

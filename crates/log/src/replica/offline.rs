@@ -29,7 +29,7 @@ use crate::transport::unix_micros;
 use crate::wal::disk::{Disk, DiskError, RealDisk};
 pub use crate::wal::identity::{IDENTITY, LOG_DIR};
 use crate::wal::identity::{Identity, Lock, SNAPSHOT_DIR};
-use crate::wal::mark::{Mark, Marked};
+use crate::wal::mark::{Mark, Marked, Remedy};
 use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Recovered};
 
@@ -294,8 +294,11 @@ pub fn clear_marks(data_dir: &Path) -> Result<(), wal::Error> {
 
 /// Fails if the directory has only a part of its files.
 fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
-    let unfinished = marked(data_dir)?.filter(|marked| marked.mark.is_unfinished());
-    unfinished.map_or(Ok(()), |marked| Err(wal::Error::Marked(marked)))
+    let Some(marked) = marked(data_dir)? else { return Ok(()) };
+    match marked.mark.remedy() {
+        Remedy::Finish(_) => Err(wal::Error::Marked(marked)),
+        Remedy::Heal | Remedy::WaitForOperator => Ok(()),
+    }
 }
 
 fn real_dir(path: &Path) -> DataDir {

@@ -10,15 +10,14 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use strum::{IntoStaticStr, VariantArray};
+use strum::VariantArray;
 
 use super::disk::{Disk, DiskError, read_all};
 
 /// Why no member may run raft on the files in a data directory.
 ///
 /// A directory may have several marks. The first in this order applies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
-#[strum(prefix = "mark.", serialize_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum Mark {
     /// A restore has begun to write the directory.
     UnfinishedRestore,
@@ -42,24 +41,65 @@ pub enum Mark {
     DataLost,
     /// A file is corrupt or missing.
     Corrupt,
-    /// The cluster has removed the member automatically.
+    /// Another data directory has replaced the member, or a leader of version 0.1 has evicted it.
     Evicted,
 }
 
+/// What makes a marked directory usable again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remedy {
+    /// The member sets its files aside, and rejoins under a new ID.
+    Heal,
+    /// The directory has only a part of its files, until this operation is completed.
+    Finish(Operation),
+    /// An operator has decided that the member stays out, or must decide.
+    WaitForOperator,
+}
+
+/// An operation that replaces the files of a data directory in several steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    /// The restore of a backup. The operator repeats it.
+    Restore,
+    /// A disaster recovery. The operator repeats it.
+    Recovery,
+    /// The first step of healing. The next start completes it.
+    SetAside,
+}
+
 impl Mark {
-    /// Returns the name of the mark's file, such as `mark.corrupt`.
+    /// Returns the name of the mark's file. The names are part of the data directory's format.
     pub fn file_name(self) -> &'static str {
-        self.into()
+        match self {
+            Mark::UnfinishedRestore => "mark.unfinished-restore",
+            Mark::UnfinishedRecovery => "mark.unfinished-recovery",
+            Mark::UnfinishedSetAside => "mark.unfinished-set-aside",
+            Mark::Diverged => "mark.diverged",
+            Mark::Removed => "mark.removed",
+            Mark::Replaced => "mark.replaced",
+            Mark::Displaced => "mark.displaced",
+            Mark::Superseded => "mark.superseded",
+            Mark::OtherDirectory => "mark.other-directory",
+            Mark::DataLost => "mark.data-lost",
+            Mark::Corrupt => "mark.corrupt",
+            Mark::Evicted => "mark.evicted",
+        }
     }
 
-    /// Whether the member may rejoin under a new ID without an operator's decision.
-    pub fn may_heal(self) -> bool {
-        matches!(self, Mark::DataLost | Mark::Corrupt | Mark::Evicted)
-    }
-
-    /// Whether the directory has only a part of its files, until an operation is completed.
-    pub fn is_unfinished(self) -> bool {
-        matches!(self, Mark::UnfinishedRestore | Mark::UnfinishedRecovery | Mark::UnfinishedSetAside)
+    /// Returns what must happen before a member can use the directory again.
+    pub fn remedy(self) -> Remedy {
+        match self {
+            Mark::UnfinishedRestore => Remedy::Finish(Operation::Restore),
+            Mark::UnfinishedRecovery => Remedy::Finish(Operation::Recovery),
+            Mark::UnfinishedSetAside => Remedy::Finish(Operation::SetAside),
+            Mark::Diverged
+            | Mark::Removed
+            | Mark::Replaced
+            | Mark::Displaced
+            | Mark::Superseded
+            | Mark::OtherDirectory => Remedy::WaitForOperator,
+            Mark::DataLost | Mark::Corrupt | Mark::Evicted => Remedy::Heal,
+        }
     }
 
     /// Marks a directory durably. `details` are left out if the disk is full.
@@ -133,16 +173,18 @@ impl Marked {
 impl fmt::Display for Marked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let data_dir = self.data_dir.display();
-        match (self.mark, self.mark.file_name()) {
-            (Mark::UnfinishedRestore, _) => {
+        match self.mark.remedy() {
+            Remedy::Finish(Operation::Restore) => {
                 write!(f, "the restore into {data_dir} did not finish; restore the backup again")
             }
-            (Mark::UnfinishedRecovery, _) => write!(f, "disaster recovery of {data_dir} was interrupted"),
-            (Mark::UnfinishedSetAside, _) => {
+            Remedy::Finish(Operation::Recovery) => write!(f, "disaster recovery of {data_dir} was interrupted"),
+            Remedy::Finish(Operation::SetAside) => {
                 write!(f, "the member was interrupted while it set the files in {data_dir} aside; start it again")
             }
-            (_, name) if self.details.is_empty() => write!(f, "the data directory {data_dir} is unsafe ({name})"),
-            (_, name) => write!(f, "the data directory {data_dir} is unsafe ({name}): {}", self.details),
+            Remedy::Heal | Remedy::WaitForOperator => {
+                write!(f, "the data directory {data_dir} is unsafe ({})", self.mark.file_name())?;
+                if self.details.is_empty() { Ok(()) } else { write!(f, ": {}", self.details) }
+            }
         }
     }
 }
@@ -168,25 +210,25 @@ mod tests {
         Mark::Corrupt.set(&disk, data_dir, "first").unwrap();
         Mark::Removed.set(&disk, data_dir, "second").unwrap();
         let marked = Marked::find(&disk, data_dir).unwrap().unwrap();
-        assert_eq!((marked.mark.may_heal(), &*marked.details), (false, "second"));
+        assert_eq!((marked.mark.remedy(), &*marked.details), (Remedy::WaitForOperator, "second"));
         Mark::clear_all(&disk, data_dir).unwrap();
         assert_eq!(Marked::find(&disk, data_dir).unwrap(), None);
     }
 
     #[test]
     fn mark_decides_the_message_and_the_next_step() {
-        for (mark, is_unfinished, may_heal, ending) in [
-            (Mark::UnfinishedRestore, true, false, "restore the backup again"),
-            (Mark::UnfinishedRecovery, true, false, "recovery of /data was interrupted"),
-            (Mark::UnfinishedSetAside, true, false, "/data aside; start it again"),
-            (Mark::Superseded, false, false, "(mark.superseded): why"),
-            (Mark::DataLost, false, true, "(mark.data-lost): why"),
-            (Mark::Corrupt, false, true, "(mark.corrupt): why"),
-            (Mark::Evicted, false, true, "(mark.evicted): why"),
+        for (mark, remedy, ending) in [
+            (Mark::UnfinishedRestore, Remedy::Finish(Operation::Restore), "restore the backup again"),
+            (Mark::UnfinishedRecovery, Remedy::Finish(Operation::Recovery), "recovery of /data was interrupted"),
+            (Mark::UnfinishedSetAside, Remedy::Finish(Operation::SetAside), "/data aside; start it again"),
+            (Mark::Superseded, Remedy::WaitForOperator, "(mark.superseded): why"),
+            (Mark::DataLost, Remedy::Heal, "(mark.data-lost): why"),
+            (Mark::Corrupt, Remedy::Heal, "(mark.corrupt): why"),
+            (Mark::Evicted, Remedy::Heal, "(mark.evicted): why"),
         ] {
             let message = Marked { mark, data_dir: "/data".into(), details: "why".to_owned() }.to_string();
             assert!(message.ends_with(ending), "{message}");
-            assert_eq!((mark.is_unfinished(), mark.may_heal()), (is_unfinished, may_heal), "{mark:?}");
+            assert_eq!(mark.remedy(), remedy, "{mark:?}");
         }
     }
 

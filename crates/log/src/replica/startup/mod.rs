@@ -36,8 +36,9 @@ use crate::discovery::{EmptyDirectory, Report};
 use crate::settings::MemberSettings;
 use crate::state_machine::StateMachine;
 use crate::transport::{InboundPeers, find_duplicate, record_inbound_peer};
+use crate::wal;
 use crate::wal::identity::Identity;
-use crate::wal::mark::{Mark, Marked};
+use crate::wal::mark::{Mark, Marked, Operation, Remedy};
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
@@ -170,10 +171,14 @@ impl<'a, E: Environment> Opener<'a, E> {
     }
 
     async fn open<S: StateMachine>(&mut self) -> Result<OpenedMember<S>, StartError> {
-        match self.data_dir.marked()? {
-            Some(marked) if marked.mark.may_heal() => self.set_aside::<S>(marked).await?,
-            Some(marked) if marked.mark == Mark::UnfinishedSetAside => self.data_dir.set_aside()?,
-            _ => {}
+        if let Some(marked) = self.data_dir.marked()? {
+            match marked.mark.remedy() {
+                Remedy::Heal => self.set_aside::<S>(marked).await?,
+                Remedy::Finish(Operation::SetAside) => self.data_dir.set_aside()?,
+                Remedy::Finish(Operation::Restore | Operation::Recovery) | Remedy::WaitForOperator => {
+                    return Err(wal::Error::Marked(marked).into());
+                }
+            }
         }
         if let Some(opened) = self.load().await? { self.resume(opened).await } else { self.create().await }
     }
