@@ -23,10 +23,39 @@ pub struct UnsafeDirectory {
     /// `None` if the identity file is unreadable.
     pub directory_id: Option<u64>,
     pub cluster_id: Option<ClusterId>,
-    /// The cluster that has listed this member since the process started.
+    /// The cluster that has listed this member in an earlier survey of this process.
     pub listed_by: Option<ClusterId>,
     /// Why the files cannot be set aside, and what the operator must do.
     pub obstacle: Option<String>,
+}
+
+/// What a cluster knows about the member of an unsafe directory.
+#[derive(Debug, Clone, Copy)]
+enum Standing<'a> {
+    Listed(&'a Member),
+    Evicted(&'a Evicted),
+    /// An operator has removed the member, or it has never belonged to this cluster.
+    Unknown,
+}
+
+impl UnsafeDirectory {
+    /// Looks the member up by its directory ID, or else by its URLs if the cluster is its own.
+    fn standing<'a>(&self, own: &Member, view: &'a ClusterView) -> Standing<'a> {
+        let is_own_directory = |id: Option<u64>| id.is_some() && id == self.directory_id;
+        let is_own_cluster = view.cluster_id == self.cluster_id;
+        let directory_of = |member: &Member| view.directories.get(&member.id).copied();
+        if let Some(member) = view.members.iter().find(|member| is_own_directory(directory_of(member))) {
+            Standing::Listed(member)
+        } else if is_own_cluster && let Some(member) = view.member_at(&own.urls) {
+            Standing::Listed(member)
+        } else if let Some(evicted) = view.evicted.iter().find(|evicted| is_own_directory(evicted.directory_id)) {
+            Standing::Evicted(evicted)
+        } else if is_own_cluster && let Some(evicted) = view.evicted_at(&own.urls) {
+            Standing::Evicted(evicted)
+        } else {
+            Standing::Unknown
+        }
+    }
 }
 
 /// Why startup cannot continue.
@@ -114,12 +143,11 @@ impl Startup {
     }
 
     /// Decides whether a member may set its unsafe files aside: its own cluster must have a quorum
-    /// without it, and must admit the empty `directory` that remains. Records in `old` which
-    /// cluster lists the member.
+    /// without it, and must admit the empty `directory` that remains.
     pub(super) fn check_healing(
         &self,
         own: &Member,
-        old: &mut UnsafeDirectory,
+        old: &UnsafeDirectory,
         directory: &EmptyDirectory,
         format: u32,
         survey: &Survey,
@@ -132,22 +160,21 @@ impl Startup {
         let Some((url, view)) = self.find_cluster(directory, survey)? else {
             return wait(OwnCluster, format!("{marked}. No other member responds. {recover}"));
         };
-        let has_old_directory = |id: u64| view.directories.get(&id).is_some_and(|id| Some(*id) == old.directory_id);
-        let by_directory = view.members.iter().find(|member| has_old_directory(member.id));
-        let listed = by_directory.or(view.member_at(&own.urls).filter(|_| view.cluster_id == old.cluster_id));
-        old.listed_by = listed.and(view.cluster_id).or(old.listed_by);
-        let evicted =
-            view.evicted.iter().find(|evicted| old.directory_id.is_some() && evicted.directory_id == old.directory_id);
-        let evicted = evicted.or(view.evicted_at(&own.urls).filter(|_| view.cluster_id == old.cluster_id));
-        self.check_evicted(evicted.filter(|_| listed.is_none()))?;
-        // Without automatic rejoining, the operator admits a member by removing its old ID.
-        let is_admitted = self.rejoins_manually && old.cluster_id == view.cluster_id;
-        if old.listed_by != view.cluster_id && evicted.is_none() && !is_admitted {
-            let why = format!(
-                "{marked}. The cluster of {url} does not list this member; to join it, move the data directory \
-                 aside and start again"
-            );
-            return wait(OwnCluster, why);
+        let standing = old.standing(own, view);
+        match standing {
+            Standing::Listed(_) => {}
+            Standing::Evicted(evicted) => self.check_evicted(evicted)?,
+            // The operator admits a member by removing its old ID while it waits. Without automatic
+            // rejoining, an earlier removal counts, too.
+            Standing::Unknown if old.listed_by == view.cluster_id => {}
+            Standing::Unknown if self.rejoins_manually && old.cluster_id == view.cluster_id => {}
+            Standing::Unknown => {
+                let why = format!(
+                    "{marked}. The cluster of {url} does not list this member; to join it, move the data directory \
+                     aside and start again"
+                );
+                return wait(OwnCluster, why);
+            }
         }
         if let Some(obstacle) = &old.obstacle {
             return wait(Operator, format!("{marked}. {obstacle}"));
@@ -156,8 +183,8 @@ impl Startup {
         if !view.has_majority_in(with_leader) {
             return wait(Leader, format!("{marked}. The other members have no quorum; start them. {recover}"));
         }
-        match (self.enter(own, directory.directory_id, format, url, view, survey)?, listed) {
-            (Step::Join { replaces: None, .. }, Some(Member { id, urls })) if !own.is_at(urls) => wait(
+        match (self.enter(own, directory.directory_id, format, url, view, survey)?, standing) {
+            (Step::Join { replaces: None, .. }, Standing::Listed(Member { id, urls })) if !own.is_at(urls) => wait(
                 Operator,
                 format!(
                     "{marked}. The cluster lists it at {}; to admit it here, run `raftkv member remove {id}`",
@@ -165,6 +192,21 @@ impl Startup {
                 ),
             ),
             _ => Ok(()),
+        }
+    }
+
+    /// Returns the ID of the cluster that the survey has found, if it lists the member of `old`.
+    pub(super) fn listing_cluster(
+        &self,
+        own: &Member,
+        old: &UnsafeDirectory,
+        directory: &EmptyDirectory,
+        survey: &Survey,
+    ) -> Option<ClusterId> {
+        let Ok(Some((_, view))) = self.find_cluster(directory, survey) else { return None };
+        match old.standing(own, view) {
+            Standing::Listed(_) => view.cluster_id,
+            Standing::Evicted(_) | Standing::Unknown => None,
         }
     }
 
@@ -273,7 +315,11 @@ impl Startup {
         if let Some(id) = replaces {
             self.check_replacement(own, id, has_responded(id))?;
         }
-        self.check_evicted(view.evicted_at(&own.urls).filter(|_| predecessor.is_none()))?;
+        if predecessor.is_none()
+            && let Some(evicted) = view.evicted_at(&own.urls)
+        {
+            self.check_evicted(evicted)?;
+        }
         let preferred_id = if id_at_url.is_some() { never_started_id.unwrap_or(0) } else { own.id };
         // The leader replaces only a member at the requested URLs. Once it runs, the new member
         // moves to its own.
@@ -307,11 +353,12 @@ impl Startup {
         Ok(())
     }
 
-    /// Checks that this machine may rejoin, if it is that of an evicted member.
-    fn check_evicted(&self, evicted: Option<&Evicted>) -> Result<(), Blocked> {
-        let Some(id) = evicted.filter(|_| self.rejoins_manually).map(|evicted| evicted.member.id) else {
+    /// Checks that the machine of an evicted member may rejoin.
+    fn check_evicted(&self, evicted: &Evicted) -> Result<(), Blocked> {
+        if !self.rejoins_manually {
             return Ok(());
-        };
+        }
+        let id = evicted.member.id;
         let advice = format!("To admit this machine under a new ID, run `raftkv member remove {id}` at another member");
         wait(Operator, format!("member {id} was evicted, and automatic rejoining is off. {advice}"))
     }

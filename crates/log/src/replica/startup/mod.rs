@@ -258,10 +258,11 @@ impl<'a, E: Environment> Opener<'a, E> {
             let (temporary_id, has_seen_cluster) = (self.boot, true);
             let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
             old.obstacle = data_dir.set_aside_obstacle(old.marked.mark)?;
-            match flags.check_healing(&own, &mut old, &directory, S::FORMAT, &survey) {
+            match flags.check_healing(&own, &old, &directory, S::FORMAT, &survey) {
                 Ok(()) => break,
                 Err(blocked) => self.wait(blocked).await?,
             }
+            old.listed_by = flags.listing_cluster(&own, &old, &directory, &survey).or(old.listed_by);
         }
         data_dir.rename_set_aside(self.boot)?;
         data_dir.set_aside()?;

@@ -454,41 +454,47 @@ fn corrupt() -> UnsafeDirectory {
 }
 
 impl Facts {
-    fn check_healing(self, old: &mut UnsafeDirectory) -> Result<(), Blocked> {
+    fn check_healing(self, old: &UnsafeDirectory) -> Result<(), Blocked> {
         self.flags.check_healing(&member(1, "kv1"), old, &self.directory, 1, &self.survey)
+    }
+
+    /// Returns the corrupt directory of a member that has waited with these facts.
+    fn after_waiting(self) -> UnsafeDirectory {
+        let listed_by = self.flags.listing_cluster(&member(1, "kv1"), &corrupt(), &self.directory, &self.survey);
+        UnsafeDirectory { listed_by, ..corrupt() }
     }
 }
 
 #[test]
 fn corrupt_member_needs_a_quorum_of_its_own_cluster() {
     let healthy = || without_id().running(view(2, 2)).running(view(3, 2));
-    check(healthy().check_healing(&mut corrupt()), Is(()));
-    check(without_id().running(view(2, 2)).check_healing(&mut corrupt()), Waits("no quorum"));
-    check(with_id().empty("kv2").empty("kv3").check_healing(&mut corrupt()), Waits("No other member"));
-    check(single().check_healing(&mut corrupt()), Fails("mark.corrupt"));
+    check(healthy().check_healing(&corrupt()), Is(()));
+    check(without_id().running(view(2, 2)).check_healing(&corrupt()), Waits("no quorum"));
+    check(with_id().empty("kv2").empty("kv3").check_healing(&corrupt()), Waits("No other member"));
+    check(single().check_healing(&corrupt()), Fails("mark.corrupt"));
     let obstacle = Some("an earlier copy".to_owned());
-    check(healthy().check_healing(&mut UnsafeDirectory { obstacle, ..corrupt() }), Waits("an earlier copy"));
+    check(healthy().check_healing(&UnsafeDirectory { obstacle, ..corrupt() }), Waits("an earlier copy"));
     // Without its identity file, only its log can tell which cluster is its own.
     let in_cluster = |id| UnsafeDirectory { directory_id: None, cluster_id: ClusterId::new(id), ..corrupt() };
-    check(healthy().check_healing(&mut in_cluster(7)), Is(()));
-    check(healthy().check_healing(&mut in_cluster(8)), Waits("does not list this member"));
+    check(healthy().check_healing(&in_cluster(7)), Is(()));
+    check(healthy().check_healing(&in_cluster(8)), Waits("does not list this member"));
 }
 
 #[test]
 fn only_removal_while_it_waits_admits_corrupt_member() {
     let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
     let removed = || manual().running(without_member_1(2)).running(without_member_1(3));
-    let mut old = corrupt();
-    check(removed().check_healing(&mut old), Waits("does not list this member"));
-    check(manual().running(view(2, 2)).running(view(3, 2)).check_healing(&mut old), Waits("member remove 1"));
-    check(removed().check_healing(&mut old), Is(()));
+    let listed = || manual().running(view(2, 2)).running(view(3, 2));
+    check(removed().check_healing(&removed().after_waiting()), Waits("does not list this member"));
+    check(listed().check_healing(&corrupt()), Waits("member remove 1"));
+    check(removed().check_healing(&listed().after_waiting()), Is(()));
 }
 
 #[test]
 fn corrupt_member_at_new_address_awaits_removal() {
     let moved = |id| ClusterView { members: members("kv9 kv2 kv3"), ..view(id, 2) };
     let facts = without_id().running(moved(2)).running(moved(3));
-    check(facts.check_healing(&mut corrupt()), Waits("lists it at http://kv9:9021"));
+    check(facts.check_healing(&corrupt()), Waits("lists it at http://kv9:9021"));
 }
 
 impl Facts {
@@ -502,25 +508,25 @@ impl Facts {
 
 #[test]
 fn evicted_member_heals_at_any_address() {
-    check(without_id().evicted_at("kv1").check_healing(&mut corrupt()), Is(()));
-    check(without_id().evicted_at("kv9").check_healing(&mut corrupt()), Is(()));
+    check(without_id().evicted_at("kv1").check_healing(&corrupt()), Is(()));
+    check(without_id().evicted_at("kv9").check_healing(&corrupt()), Is(()));
     let in_cluster = |id| UnsafeDirectory { directory_id: None, cluster_id: ClusterId::new(id), ..corrupt() };
-    check(without_id().evicted_at("kv1").check_healing(&mut in_cluster(7)), Is(()));
-    check(without_id().evicted_at("kv1").check_healing(&mut in_cluster(8)), Waits("does not list"));
-    check(without_id().evicted_at("kv9").check_healing(&mut in_cluster(7)), Waits("does not list"));
+    check(without_id().evicted_at("kv1").check_healing(&in_cluster(7)), Is(()));
+    check(without_id().evicted_at("kv1").check_healing(&in_cluster(8)), Waits("does not list"));
+    check(without_id().evicted_at("kv9").check_healing(&in_cluster(7)), Waits("does not list"));
 }
 
 #[test]
 fn evicted_member_stays_out_after_its_removal() {
-    let mut old = corrupt();
-    check(without_id().evicted_at("kv1").check_healing(&mut old), Is(()));
+    let old = without_id().evicted_at("kv1").after_waiting();
+    check(without_id().evicted_at("kv1").check_healing(&old), Is(()));
     let removed = without_id().running(without_member_1(2)).running(without_member_1(3));
-    check(removed.check_healing(&mut old), Waits("does not list"));
+    check(removed.check_healing(&old), Waits("does not list"));
 }
 
 #[test]
 fn eviction_does_not_admit_a_manual_rejoin() {
     let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
     check(manual().evicted_at("kv1").decide(), Waits("member 1 was evicted"));
-    check(manual().evicted_at("kv9").check_healing(&mut corrupt()), Waits("member 1 was evicted"));
+    check(manual().evicted_at("kv9").check_healing(&corrupt()), Waits("member 1 was evicted"));
 }
