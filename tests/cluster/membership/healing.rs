@@ -203,3 +203,21 @@ fn files_set_aside_are_small_and_listed() {
     let status = || run(&["status", "--endpoints", &node.endpoint()]).2;
     wait_for("the notice", || status().contains(&format!("has set files aside in {};", kept.display())).then_some(()));
 }
+
+/// The machine that `--join` names is gone. The second mark stands for a crash while healing.
+#[test]
+fn healing_member_asks_the_members_in_its_log() {
+    for mark in ["mark.corrupt", "mark.unfinished-set-aside"] {
+        let mut cluster = Cluster::new(3);
+        start_with_data(&mut cluster);
+        cluster.must_agree();
+        let node = &mut cluster.nodes[2];
+        node.stop();
+        fs::write(node.dir.join(mark), "").unwrap();
+        let join = format!("--join=http://127.0.0.1:{}", free_port());
+        *node = Node::at(0, "", &node.dir, &[&format!("--advertise-peer={}", node.url()), &join]);
+        node.start();
+        must_have_data(&cluster);
+        assert_eq!(ids(&cluster), [1, 2, 4]);
+    }
+}

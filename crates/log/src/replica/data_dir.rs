@@ -93,6 +93,15 @@ impl<S> Salvaged<S> {
     }
 }
 
+/// What the files of a healing member still say about it.
+#[derive(Default)]
+pub struct FormerMember {
+    pub directory_id: Option<u64>,
+    pub cluster_id: Option<ClusterId>,
+    /// The other members in its log.
+    pub peers: Vec<Member>,
+}
+
 impl DataDir {
     fn log(&self) -> Options {
         Options { dir: self.path.join(LOG_DIR), segment_bytes: self.segment_bytes }
@@ -244,17 +253,28 @@ impl DataDir {
         }))
     }
 
-    /// Returns the directory ID and the cluster ID of an unsafe directory, as far as they are
-    /// known.
-    pub fn identify_unsafe<S: StateMachine>(&self) -> Result<(Option<u64>, Option<ClusterId>), wal::Error> {
-        let identity = match Identity::salvage(self.disk.as_ref(), &self.path) {
+    /// Reads whose files these are, although they may be corrupt.
+    pub fn former_member<S: StateMachine>(&self) -> Result<FormerMember, wal::Error> {
+        let mut former = FormerMember::default();
+        let mut own_id = None;
+        match Identity::salvage(self.disk.as_ref(), &self.path) {
+            Ok(Some(identity)) => {
+                own_id = Some(identity.member);
+                former.directory_id = Some(identity.directory_id);
+                former.cluster_id = identity.cluster_id;
+            }
             Err(error) if error.mark().is_none() => return Err(error),
-            loaded => loaded.ok().flatten(),
-        };
-        // An initial member has its cluster ID only in its log.
-        let cluster_id = identity.as_ref().and_then(|identity| identity.cluster_id);
-        let cluster_id = cluster_id.or_else(|| self.salvage::<S>().ok()?.cluster_id());
-        Ok((identity.map(|identity| identity.directory_id), cluster_id))
+            Ok(None) | Err(_) => {}
+        }
+        match self.salvage::<S>() {
+            Ok(Salvaged { meta, .. }) => {
+                // An initial member has its cluster ID only in its log.
+                former.cluster_id = former.cluster_id.or(meta.cluster_id);
+                former.peers = meta.members.into_iter().filter(|member| Some(member.id) != own_id).collect();
+            }
+            Err(error) => info!(%error, "cannot read the other members from the old files"),
+        }
+        Ok(former)
     }
 
     /// Makes room for [`DataDir::set_aside`]: appends `boot` to the name of an earlier copy.

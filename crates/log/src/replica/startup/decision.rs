@@ -215,22 +215,25 @@ impl Startup {
         self.members.len() <= 1 && self.join.is_none()
     }
 
-    /// Returns the newest view of the cluster that the seeds belong to, if they have one.
+    /// Returns the newest view of the cluster that the seeds belong to. If they have none, a healing
+    /// member accepts its former cluster at any URL.
     fn find_cluster<'a>(
         &self,
         directory: &EmptyDirectory,
         survey: &'a Survey,
     ) -> Result<Option<(&'a PeerUrl, &'a ClusterView)>, Blocked> {
+        let newest_view =
+            |id| survey.views().filter(|(_, view)| view.cluster_id == Some(id)).max_by_key(|(_, view)| rank(view));
         // An inbound peer may belong to an unrelated cluster that once used this address. It
         // blocks a bootstrap, but only a single node, which has no other source, joins it.
         let trusted = if self.is_single() { directory.former_peers.clone() } else { self.seeds() };
         let mut seeds = survey.views().filter(|(url, view)| trusted.contains(url) && view.cluster_id.is_some());
-        let Some((url, first)) = seeds.next() else { return Ok(None) };
+        let Some((url, first)) = seeds.next() else { return Ok(survey.former_cluster.and_then(newest_view)) };
         if let Some((other, _)) = seeds.find(|(_, other)| other.cluster_id != first.cluster_id) {
             let why = format!("{url} and {other} belong to different clusters; stop the members of the obsolete one");
             return wait(OwnCluster, why);
         }
-        Ok(survey.views().filter(|(_, view)| view.cluster_id == first.cluster_id).max_by_key(|(_, view)| rank(view)))
+        Ok(first.cluster_id.and_then(newest_view))
     }
 
     /// Whether the flags or the log show that this machine belongs to the cluster of `view`. One

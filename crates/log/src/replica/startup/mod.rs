@@ -28,7 +28,7 @@ use self::decision::{Blocked, Step, UnsafeDirectory, WaitsFor};
 use self::environment::Environment;
 use self::monitor::{Monitor, Origin};
 use self::survey::Survey;
-use super::data_dir::{DataDir, Opened, SET_ASIDE};
+use super::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
 use super::options::{StartError, Startup};
 use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::cluster::{Member, PeerUrl, bootstrap_hash};
@@ -38,7 +38,7 @@ use crate::state_machine::StateMachine;
 use crate::transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use crate::wal;
 use crate::wal::identity::Identity;
-use crate::wal::mark::{Mark, Marked, Operation, Remedy};
+use crate::wal::mark::{Marked, Operation, Remedy};
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
@@ -150,6 +150,8 @@ struct Opener<'a, E> {
     /// The start of the first survey. Inbound peers have been recorded since then.
     listening_since: Option<Instant>,
     former_peers: BTreeSet<PeerUrl>,
+    /// The member that this one was before it began to heal.
+    healing: FormerMember,
     retry: Retry,
 }
 
@@ -166,6 +168,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             boot,
             listening_since: None,
             former_peers,
+            healing: FormerMember::default(),
             retry: Retry::new(),
         }
     }
@@ -240,15 +243,8 @@ impl<'a, E: Environment> Opener<'a, E> {
     /// Sets the files of a corrupt, rolled-back or evicted member aside, once it can rejoin.
     async fn set_aside<S: StateMachine>(&mut self, marked: Marked) -> Result<(), StartError> {
         let Opener { flags, data_dir, .. } = *self;
-        let reading = data_dir.clone();
-        let (directory_id, cluster_id) = blocking::run(move || reading.identify_unsafe::<S>()).await?;
-        // No peer dials an evicted member, and the first machine of a cluster may have no seeds.
-        if marked.mark == Mark::Evicted && flags.is_single() {
-            let reading = data_dir.clone();
-            let members = blocking::run(move || reading.salvage::<S>().map(|salvaged| salvaged.meta.members)).await?;
-            self.environment.trust_hosts(&members);
-            self.former_peers.extend(members.into_iter().flat_map(|member| member.urls).take(FORMER_PEERS_MAX));
-        }
+        self.read_former_member::<S>(data_dir.clone()).await?;
+        let FormerMember { directory_id, cluster_id, .. } = self.healing;
         let mut old = UnsafeDirectory { marked, directory_id, cluster_id, listed_by: None, obstacle: None };
         let mut own = None;
         loop {
@@ -271,6 +267,14 @@ impl<'a, E: Environment> Opener<'a, E> {
         Ok(())
     }
 
+    /// Adds the peers in the `old` files to all later surveys. The flags may name only machines that
+    /// are gone, and no peer dials an evicted member.
+    async fn read_former_member<S: StateMachine>(&mut self, old: DataDir) -> Result<(), wal::Error> {
+        self.healing = blocking::run(move || old.former_member::<S>()).await?;
+        self.environment.trust_hosts(&self.healing.peers);
+        Ok(())
+    }
+
     async fn create<S: StateMachine>(&mut self) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, data_dir, environment, .. } = *self;
         let mut found = None;
@@ -279,6 +283,10 @@ impl<'a, E: Environment> Opener<'a, E> {
         environment.listen(&self.identify(&mut found).await?.urls, loading).await?;
         let mut identity = data_dir.provisional_identity(None)?;
         let mut has_seen_cluster = identity.cluster_id.is_some() || data_dir.has_set_aside()?;
+        // The member may have restarted between setting its files aside and joining.
+        if self.healing.cluster_id.is_none() && data_dir.has_set_aside()? {
+            self.read_former_member::<S>(DataDir { path: data_dir.path.join(SET_ASIDE), ..data_dir.clone() }).await?;
+        }
         loop {
             let own = self.identify(&mut found).await?;
             let directory_id = identity.directory_id;
@@ -360,15 +368,19 @@ impl<'a, E: Environment> Opener<'a, E> {
         let directory = EmptyDirectory { directory_id, listed, has_seen_cluster, former_peers };
         self.environment.listen(&own.urls, Report::Empty(directory.clone())).await?;
         let survey = self.survey(&own.urls).await;
-        self.environment.trust_hosts(&Vec::from_iter(survey.views().flat_map(|(_, view)| view.members.clone())));
+        let reported = survey.views().flat_map(|(_, view)| &view.members);
+        self.environment.trust_hosts(&Vec::from_iter(reported.chain(&self.healing.peers).cloned()));
         Ok((EmptyDirectory { former_peers: self.former_peers.iter().cloned().collect(), ..directory }, survey))
     }
 
-    /// Collects the reports of the seeds and of the former peers.
+    /// Collects the reports of the seeds, the former peers, and the peers in a healing member's log.
     async fn survey(&mut self, own_urls: &[PeerUrl]) -> Survey {
         let has_listened = self.listening_since.get_or_insert_with(Instant::now).elapsed() >= LISTEN_PERIOD;
-        let urls = self.collect_former_peers().into_iter().chain(self.flags.seeds()).collect();
-        Survey { has_listened, ..Survey::take(urls, own_urls, |url| self.environment.clone().discover(url)).await }
+        let mut urls = BTreeSet::from_iter(self.collect_former_peers());
+        urls.extend(self.flags.seeds());
+        urls.extend(self.healing.peers.iter().flat_map(|peer| peer.urls.clone()));
+        let survey = Survey::take(urls, own_urls, |url| self.environment.clone().discover(url)).await;
+        Survey { has_listened, former_cluster: self.healing.cluster_id, ..survey }
     }
 
     /// Returns the members of established clusters that have tried to connect to this process.

@@ -17,6 +17,8 @@ pub struct Survey {
     pub responses: BTreeMap<PeerUrl, Result<Report, DiscoveryError>>,
     /// Whether former peers had enough time to connect before this round.
     pub has_listened: bool,
+    /// The cluster in the old files of a healing member.
+    pub former_cluster: Option<ClusterId>,
 }
 
 impl Survey {

@@ -187,7 +187,7 @@ impl Facts {
         let others = flags.seeds().into_iter().filter(|seed| *seed != url("kv1"));
         let responses = others.map(|url| (url, Err(DiscoveryError::Unreachable("refused".to_owned())))).collect();
         let directory = EmptyDirectory { directory_id: OWN_DIRECTORY, ..EmptyDirectory::default() };
-        Facts { flags, directory, survey: Survey { responses, has_listened: true } }
+        Facts { flags, directory, survey: Survey { responses, has_listened: true, former_cluster: None } }
     }
 
     fn response(mut self, host: &str, response: Result<Report, DiscoveryError>) -> Self {
@@ -529,4 +529,15 @@ fn eviction_does_not_admit_a_manual_rejoin() {
     let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
     check(manual().evicted_at("kv1").decide(), Waits("member 1 was evicted"));
     check(manual().evicted_at("kv9").check_healing(&corrupt()), Waits("member 1 was evicted"));
+}
+
+#[test]
+fn without_seeds_only_the_former_cluster_counts() {
+    let with_former_cluster = |id| {
+        let mut facts = Facts::new(list("kv1 kv8 kv9")).evicted_at("kv1");
+        facts.survey.former_cluster = ClusterId::new(id);
+        facts
+    };
+    check(with_former_cluster(7).check_healing(&corrupt()), Is(()));
+    check(with_former_cluster(8).check_healing(&corrupt()), Waits("No other member"));
 }
