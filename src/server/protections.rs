@@ -4,14 +4,13 @@
 //! file that loses its secret then stops the member instead of opening it to unauthenticated
 //! clients.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftkv_kv::Service;
-use raftkv_log::PeerUrl;
+use raftkv_kv::{Service, Store};
+use raftkv_log::{PeerUrl, Prepared};
 use raftkv_net::{Port, Tls, blocking};
 use tokio::time::interval;
 use tracing::{info, warn};
@@ -26,7 +25,6 @@ const AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The protections of this start, and those that the data directory records.
 pub struct Protections {
-    path: PathBuf,
     recorded: String,
     next: String,
 }
@@ -41,7 +39,7 @@ impl Protections {
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 String::new()
             }
-            read => read.map_err(|source| Error::Secured { path: path.clone(), source })?,
+            read => read.map_err(|source| Error::Secured { path, source })?,
         };
         let mut next = String::new();
         for (token, name, is_on) in [
@@ -62,28 +60,19 @@ impl Protections {
                 next += &format!("{token}\n");
             }
         }
-        Ok(Protections { path, recorded, next })
+        Ok(Protections { recorded, next })
     }
 
-    /// Updates the file. The data directory must exist and be locked.
-    pub async fn record(self) -> Result<(), Error> {
+    /// Updates the file in the data directory that the `log` has opened.
+    pub async fn record(self, log: &mut Prepared<Store>) -> Result<(), Error> {
         if self.next == self.recorded {
             return Ok(());
         }
-        let path = self.path.clone();
-        let replaced = blocking::run(move || replace(&self.path, &self.next)).await;
-        replaced.map_err(|source| Error::Secured { path, source })
+        let written = log.write_file(FILE, self.next.clone().into_bytes()).await;
+        written.map_err(|error| Error::Secured { path: error.path, source: error.source })?;
+        info!(protections = ?Vec::from_iter(self.next.lines()), "recorded the protections that later starts must have");
+        Ok(())
     }
-}
-
-/// Replaces a file atomically and durably.
-fn replace(path: &Path, content: &str) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(content.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(path.parent().expect("the file is in the data directory"))?.sync_all()
 }
 
 /// Tells the operator who can reach this member, and warns about each protection that is missing.

@@ -75,7 +75,7 @@ impl Setup {
         // The log keeps the runtime on which it was opened for raft and the peer connections.
         let opening = self.raft_runtime.spawn(Prepared::new(options, self.metrics.log.clone()));
         let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;
-        ports.during("writing to the data directory", protections.record()).await??;
+        ports.during("writing to the data directory", protections.record(&mut log)).await??;
         let ports = ports.finish(log.own_urls()).await?;
 
         let advertised = Advertised::new(config, log.id(), log.own_urls(), &ports).map_err(Error::Runtime)?;

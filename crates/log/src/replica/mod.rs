@@ -42,6 +42,7 @@ use crate::settings::{DEAD_VOTER_TIMEOUT, Setting};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal;
+use crate::wal::disk::{DiskError, replace_file};
 use crate::wal::identity::{Identity, Lock};
 use crate::wal::locked_disk::LockedDisk;
 use crate::wal::writer::Writer;
@@ -217,6 +218,19 @@ impl<S: StateMachine> Prepared<S> {
     /// Advertises the `HOST:PORT` at which clients of another protocol reach this member.
     pub fn advertise(&mut self, protocol: &str, address: String) {
         self.profile.addresses.insert(protocol.to_owned(), address);
+    }
+
+    /// Creates or replaces a file of the application in the data directory, atomically and durably.
+    ///
+    /// The file goes into the directory that this member has opened, even if its path now leads to
+    /// another one. The `name` must differ from those of the log's own files.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a disk error.
+    pub async fn write_file(&mut self, name: &'static str, content: Vec<u8>) -> Result<(), DiskError> {
+        let DataDir { disk, path, .. } = self.data_dir.clone();
+        blocking::run(move || replace_file(disk.as_ref(), &path, name, &content)).await
     }
 
     /// Starts the tasks. From now on the member takes part in the cluster.

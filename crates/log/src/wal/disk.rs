@@ -84,6 +84,17 @@ pub fn read_all(file: &dyn DiskFile) -> Result<Vec<u8>, DiskError> {
     Ok(bytes)
 }
 
+/// Creates or replaces the file `name` in `dir`, atomically and durably.
+pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, content: &[u8]) -> Result<(), DiskError> {
+    let new = dir.join(format!("{name}.new"));
+    disk.remove_if_exists(&new)?;
+    let mut file = disk.create(&new)?;
+    file.write_at(0, content)?;
+    file.sync_data()?;
+    disk.rename(&new, &dir.join(name))?;
+    disk.sync_dir(dir)
+}
+
 /// A failed file operation and its path.
 #[derive(Debug, thiserror::Error)]
 #[error("{operation} {}: {source}", path.display())]

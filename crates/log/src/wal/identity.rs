@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use rustix::fs::OFlags;
 
-use super::disk::{Disk, create_private_dir, failed, read_all};
+use super::disk::{Disk, create_private_dir, failed, read_all, replace_file};
 use super::error::Error;
 use super::locked_disk::open_at;
 use super::segment;
@@ -146,19 +146,12 @@ impl Identity {
 
     /// Writes the file. It is durable when this returns.
     pub fn save(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
-        let (path, new) = (data_dir.join(IDENTITY), data_dir.join("identity.new"));
         disk.create_dir(data_dir)?;
         // The data directory itself may be new.
         if let Some(parent) = data_dir.parent() {
             disk.sync_dir(if parent.as_os_str().is_empty() { Path::new(".") } else { parent })?;
         }
-        disk.remove_if_exists(&new)?;
-        let mut file = disk.create(&new)?;
-        file.write_at(0, self.to_text().as_bytes())?;
-        file.sync_data()?;
-        disk.rename(&new, &path)?;
-        disk.sync_dir(data_dir)?;
-        Ok(())
+        Ok(replace_file(disk, data_dir, IDENTITY, self.to_text().as_bytes())?)
     }
 
     fn to_text(&self) -> String {
