@@ -366,3 +366,16 @@ fn recovery_keeps_entries_before_corruption() {
     let saved = cluster.nodes[0].status().unwrap()["keys"].as_u64().unwrap();
     assert!((15..39).contains(&saved), "{saved} keys");
 }
+
+/// The operator empties the directory, but forgets to stop its member.
+#[test]
+fn restore_refuses_emptied_directory_in_use() {
+    let cluster = Cluster::start(1);
+    let (node, file) = (&cluster.nodes[0], cluster.root.path().join("backup"));
+    back_up(node, &file);
+    let empty = || command("sh").args(["-c", "rm -r ./*"]).current_dir(&node.dir).status().unwrap();
+    // The log may still be creating its spare segment.
+    wait_for("the deletion", || empty().success().then_some(()));
+    let (code, _, why) = run(&["restore", text(&file), "--data-dir", text(&node.dir)]);
+    assert!(code == Some(1) && why.contains("in use by another process"), "{why}");
+}

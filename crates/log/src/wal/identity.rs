@@ -44,6 +44,11 @@ impl Lock {
     pub fn take(data_dir: &Path) -> Result<Lock, Error> {
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
         let dir = File::open(data_dir).map_err(failed("open", data_dir))?;
+        // This lock outlasts `rm DIR/*`. The file is still needed: version 0.1 locks only that, and NFS
+        // cannot lock a directory.
+        if let Err(TryLockError::WouldBlock) = dir.try_lock() {
+            return Err(Error::Locked(data_dir.to_owned()));
+        }
         let path = data_dir.join(LOCK);
         let file = open_at(&dir, LOCK.as_ref(), OFlags::WRONLY | OFlags::CREATE).map_err(failed("open", &path))?;
         match file.try_lock() {
