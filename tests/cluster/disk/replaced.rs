@@ -5,7 +5,10 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::harness::{Cluster, Node, run, wait_for, wait_for_or};
+use raftkv_backup::restore::{Survivor, restore};
+use raftkv_log::{Member, PeerUrl};
+
+use crate::harness::{Cluster, Node, must_run, run, wait_for, wait_for_or};
 
 /// Returns the checksum of each file in a directory tree.
 fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
@@ -147,4 +150,39 @@ fn deleted_directory_is_written_again_from_memory() {
         node.wait_ready();
         assert_eq!(node.must_get("precious"), b"data");
     }
+}
+
+#[test]
+fn volume_mounted_during_a_restore_stays_intact() {
+    let mut cluster = Cluster::start(1);
+    let (backup, node) = (cluster.root.path().join("backup"), &mut cluster.nodes[0]);
+    must_run(&["backup", backup.to_str().unwrap(), "--endpoints", &node.endpoint()]);
+    let volume = unmounted_volume(node);
+    let before = checksums(&volume);
+    let replay = |_: &mut _| {
+        fs::rename(&node.dir, node.dir.with_file_name("underlying")).unwrap();
+        mount(&volume, &node.dir);
+        Ok(())
+    };
+    let own = Member { id: 1, urls: vec![PeerUrl::parse(&node.url()).unwrap()] };
+    let restored = restore(&backup, replay, &node.dir, own, None);
+    assert_eq!(checksums(&volume), before);
+    assert!(restored.unwrap_err().to_string().contains("is no longer the directory"));
+}
+
+#[test]
+fn volume_mounted_during_a_recovery_stays_intact() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    let volume = unmounted_volume(node);
+    let before = checksums(&volume);
+    node.start();
+    node.put_with_retries("other", "data");
+    node.stop();
+    let survivor = Survivor::open(&node.dir).unwrap();
+    fs::rename(&node.dir, node.dir.with_file_name("underlying")).unwrap();
+    mount(&volume, &node.dir);
+    let recovered = survivor.recover(None);
+    assert_eq!(checksums(&volume), before);
+    assert!(recovered.unwrap_err().to_string().contains("is no longer the directory"));
 }

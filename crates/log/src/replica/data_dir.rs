@@ -160,41 +160,35 @@ impl DataDir {
     }
 
     /// Fails if the path no longer leads to the directory that the member has opened.
-    pub async fn check_path(&self) -> Result<(), wal::Error> {
-        let disk = self.disk.clone();
-        blocking::run(move || disk.replaced_dir())
-            .await
-            .map_or(Ok(()), |dir| Err(wal::Error::DirectoryReplaced { dir }))
+    pub fn check_path(&self) -> Result<(), wal::Error> {
+        self.disk.replaced_dir().map_or(Ok(()), |dir| Err(wal::Error::DirectoryReplaced { dir }))
     }
 
-    /// Waits until [`DataDir::check_path`] fails. A member that waits for its cluster must notice the
-    /// volume that it should have started with.
-    pub async fn watch_path(&self) -> wal::Error {
+    /// Repeats a `check` on a blocking thread until it fails.
+    pub async fn watch(
+        self,
+        check: impl Fn(&DataDir) -> Result<(), wal::Error> + Clone + Send + 'static,
+    ) -> wal::Error {
         loop {
-            sleep(WATCH_INTERVAL).await;
-            if let Err(error) = self.check_path().await {
+            let (dir, check) = (self.clone(), check.clone());
+            if let Err(error) = blocking::run(move || check(&dir)).await {
                 return error;
             }
+            sleep(WATCH_INTERVAL).await;
         }
     }
 
     /// Waits until the path no longer leads to the files with this identity. Meanwhile, it keeps the
     /// list of the files that were set aside current.
     pub async fn watch_files(self, identity: Identity, checks: Arc<StateChecks>) -> wal::Error {
-        loop {
-            let (DataDir { disk, path, .. }, identity, checks) = (self.clone(), identity.clone(), checks.clone());
-            let look = move || {
-                // After an error, the last list is the best one until the next attempt.
-                if let Ok(dirs) = set_aside::list(disk.as_ref(), &path) {
-                    *checks.set_aside.lock() = dirs;
-                }
-                identity.check_owner(disk.as_ref(), &path)
-            };
-            if let Err(error) = blocking::run(look).await {
-                return error;
+        let check = move |DataDir { disk, path, .. }: &DataDir| {
+            // After an error, the last list is the best one until the next attempt.
+            if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
+                *checks.set_aside.lock() = dirs;
             }
-            sleep(WATCH_INTERVAL).await;
-        }
+            identity.check_owner(disk.as_ref(), path)
+        };
+        self.watch(check).await
     }
 
     pub fn marked(&self) -> Result<Option<Marked>, wal::Error> {

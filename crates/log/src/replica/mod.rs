@@ -187,9 +187,11 @@ impl<S: StateMachine> Prepared<S> {
         let started: Started<S> = tokio::select! {
             biased;
             started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
-            error = data_dir.watch_path() => return Err(error.into()),
+            // A member that waits for its cluster must notice the volume that it should have started with.
+            error = data_dir.clone().watch(DataDir::check_path) => return Err(error.into()),
         };
-        data_dir.check_path().await?;
+        let checked = data_dir.clone();
+        blocking::run(move || checked.check_path()).await?;
         let name = format!("member-{}", started.opened.identity.member);
         let mut settings = options.settings.clone();
         settings.insert(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(options.dead_voter_timeout));

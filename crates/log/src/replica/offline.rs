@@ -29,6 +29,7 @@ use crate::transport::unix_micros;
 use crate::wal::disk::{Disk, DiskError, RealDisk};
 pub use crate::wal::identity::{IDENTITY, LOG_DIR};
 use crate::wal::identity::{Identity, Lock, SNAPSHOT_DIR};
+use crate::wal::locked_disk::{Durability, LockedDisk};
 use crate::wal::mark::{Mark, Marked, Remedy};
 use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Recovered};
@@ -41,11 +42,10 @@ const NEW_CLUSTER: &str = "new-cluster";
 
 /// A data directory that is locked for disaster recovery.
 pub struct LockedDir {
-    path: PathBuf,
-    /// The directory with the member's files: `path`, or its set-aside copy.
+    dir: DataDir,
+    /// The directory with the member's files: `dir`, or its set-aside copy.
     source: PathBuf,
     identity: Identity,
-    _lock: Lock,
 }
 
 impl LockedDir {
@@ -56,15 +56,16 @@ impl LockedDir {
     ///
     /// Fails if the member is running, or if both the identity file and its copy are unreadable.
     pub fn open(path: &Path) -> Result<Self, StartError> {
-        let lock = Lock::take(path)?;
+        let dir = locked_dir(path)?;
         check_is_whole(path)?;
         for source in [path.to_owned(), path.join(SET_ASIDE)] {
             let has_files =
-                |name| RealDisk.list(&source.join(name)).map(|files| !files.is_empty()).map_err(wal::Error::from);
+                |name| dir.disk.list(&source.join(name)).map(|files| !files.is_empty()).map_err(wal::Error::from);
             if (has_files(LOG_DIR)? || has_files(SNAPSHOT_DIR)?)
-                && let Some(identity) = Identity::salvage(&RealDisk, &source)?.filter(|identity| identity.member != 0)
+                && let Some(identity) =
+                    Identity::salvage(dir.disk.as_ref(), &source)?.filter(|identity| identity.member != 0)
             {
-                return Ok(LockedDir { path: path.to_owned(), source, identity, _lock: lock });
+                return Ok(LockedDir { dir, source, identity });
             }
         }
         Err(StartError::NothingToResume { data_dir: path.to_owned() })
@@ -86,7 +87,7 @@ impl LockedDir {
     ///
     /// Fails if [`salvage`] does.
     pub fn salvage<S: StateMachine>(&self) -> Result<Salvaged<S>, StartError> {
-        salvage(&self.source)
+        DataDir { path: self.source.clone(), ..self.dir.clone() }.salvage()
     }
 
     /// Bootstraps a new cluster in this directory, and returns the path of the old files.
@@ -99,19 +100,18 @@ impl LockedDir {
     /// Fails on a disk error, if the owner is no longer a member, or if the log or snapshot
     /// directory is a mount point.
     pub fn recover<S: StateMachine>(&self, salvaged: &Salvaged<S>) -> Result<PathBuf, StartError> {
-        if let Some(dir) = real_dir(&self.path).mount_point() {
+        let DataDir { disk, path, .. } = &self.dir;
+        if let Some(dir) = self.dir.mount_point() {
             let reason = "it is a mount point; move its files into an ordinary directory of the same name first";
             return Err(disk_error("move", &dir)(io::Error::other(reason)).into());
         }
-        let new = self.path.join(NEW_CLUSTER);
-        if new.exists() {
-            fs::remove_dir_all(&new).map_err(disk_error("remove", &new))?;
-        }
-        RealDisk.create_dir(&new).map_err(wal::Error::from)?;
-        new_cluster_in(&new).recover(&self.identity, salvaged)?;
-        Mark::UnfinishedRecovery.set(&RealDisk, &self.path, "").map_err(wal::Error::from)?;
-        let old = swap(&self.path)?;
-        Ok(if self.source == self.path { old } else { self.source.clone() })
+        let new = path.join(NEW_CLUSTER);
+        remove_new_cluster(&self.dir)?;
+        disk.create_dir(&new).map_err(wal::Error::from)?;
+        NewCluster { data_dir: &new, ..new_cluster_in(&self.dir) }.recover(&self.identity, salvaged)?;
+        Mark::UnfinishedRecovery.set(disk.as_ref(), path, "").map_err(wal::Error::from)?;
+        let old = swap(&self.dir)?;
+        Ok(if self.source == *path { old } else { self.source.clone() })
     }
 }
 
@@ -125,35 +125,43 @@ pub fn finish_recovery(data_dir: &Path) -> Result<Option<PathBuf>, wal::Error> {
     if marked(data_dir)?.is_none_or(|marked| marked.mark != Mark::UnfinishedRecovery) {
         return Ok(None);
     }
-    let _lock = Lock::take(data_dir)?;
-    swap(data_dir).map(Some)
+    swap(&locked_dir(data_dir)?).map(Some)
 }
 
 /// Replaces the old cluster's files with the new ones. After a crash, the member refuses to start
 /// until this has run again.
-fn swap(data_dir: &Path) -> Result<PathBuf, wal::Error> {
+fn swap(dir: &DataDir) -> Result<PathBuf, wal::Error> {
+    let (disk, data_dir) = (dir.disk.as_ref(), &dir.path);
+    let exists = |path: &Path| disk.size(path).map(|size| size.is_some());
     let new = data_dir.join(NEW_CLUSTER);
     // The directory ID is new, so no earlier recovery has used this name.
-    let identity = Identity::load(&RealDisk, if new.join(IDENTITY).exists() { &new } else { data_dir })?;
+    let identity = Identity::load(disk, if exists(&new.join(IDENTITY))? { &new } else { data_dir })?;
     let directory_id = identity.map_or(0, |identity| identity.directory_id);
     let old = data_dir.join(format!("old-cluster-{directory_id:016x}"));
-    RealDisk.create_dir(&old)?;
+    disk.create_dir(&old)?;
     for name in [SNAPSHOT_DIR, LOG_DIR, IDENTITY] {
         let (here, next) = (data_dir.join(name), new.join(name));
-        if !next.exists() {
+        if !exists(&next)? {
             // An interrupted recovery has already moved it.
             continue;
         }
-        if here.exists() {
-            RealDisk.rename(&here, &old.join(name))?;
-            RealDisk.sync_dir(data_dir)?;
+        if exists(&here)? {
+            disk.rename(&here, &old.join(name))?;
+            disk.sync_dir(data_dir)?;
         }
-        RealDisk.rename(&next, &here)?;
-        RealDisk.sync_dir(data_dir)?;
+        disk.rename(&next, &here)?;
+        disk.sync_dir(data_dir)?;
     }
-    Mark::clear_all(&RealDisk, data_dir)?;
-    fs::remove_dir_all(&new).map_err(disk_error("remove", &new))?;
+    Mark::clear_all(disk, data_dir)?;
+    remove_new_cluster(dir)?;
     Ok(old)
+}
+
+/// Removes the working directory of a recovery. Fails if the data directory was replaced meanwhile.
+fn remove_new_cluster(dir: &DataDir) -> Result<(), wal::Error> {
+    dir.check_path()?;
+    let new = dir.path.join(NEW_CLUSTER);
+    if new.exists() { fs::remove_dir_all(&new).map_err(disk_error("remove", &new)) } else { Ok(()) }
 }
 
 /// Creates `data_dir`, and keeps members from starting there until [`restore`] succeeds. Call it
@@ -163,8 +171,7 @@ fn swap(data_dir: &Path) -> Result<PathBuf, wal::Error> {
 ///
 /// Fails on a disk error, or if `data_dir` already holds a member's files.
 pub fn begin_restore(data_dir: &Path) -> Result<(), StartError> {
-    let _lock = Lock::take(data_dir).map_err(StartError::from)?;
-    new_cluster_in(data_dir).begin_restore()
+    new_cluster_in(&locked_dir(data_dir)?).begin_restore()
 }
 
 /// Creates the data directory of a new cluster from a backup, and returns the restored state.
@@ -183,8 +190,8 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     own: Member,
     prepare: impl FnOnce(&mut S) -> Result<(), E>,
 ) -> Result<S, E> {
-    let _lock = Lock::take(data_dir).map_err(StartError::from)?;
-    let new_cluster = new_cluster_in(data_dir);
+    let dir = locked_dir(data_dir).map_err(StartError::from)?;
+    let new_cluster = new_cluster_in(&dir);
     new_cluster.begin_restore()?;
     let (meta, mut data) = open(backup).map_err(StartError::from)?;
     let applier = Applier::new(S::initial(BOOTSTRAP.index));
@@ -192,6 +199,7 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     let mut state = applier.into_state();
     prepare(&mut state)?;
     new_cluster.bootstrap(own, &meta, &state, Vec::new()).map_err(StartError::from)?;
+    dir.check_path().map_err(StartError::from)?;
     Ok(state)
 }
 
@@ -230,8 +238,8 @@ fn open(file: &Path) -> Result<(Meta, SnapshotReader), wal::Error> {
     SnapshotReader::open(RealDisk.open(file)?, file)
 }
 
-fn new_cluster_in(data_dir: &Path) -> NewCluster<'_> {
-    NewCluster { disk: Arc::new(RealDisk), data_dir, segment_bytes: SEGMENT_BYTES, now_micros: unix_micros() }
+fn new_cluster_in(dir: &DataDir) -> NewCluster<'_> {
+    NewCluster { disk: dir.disk.clone(), data_dir: &dir.path, segment_bytes: SEGMENT_BYTES, now_micros: unix_micros() }
 }
 
 /// The log and the snapshots in a data directory.
@@ -287,9 +295,9 @@ pub fn marked(data_dir: &Path) -> Result<Option<Marked>, wal::Error> {
 ///
 /// Fails on a disk error, if the directory is locked, or if an operation on it is unfinished.
 pub fn clear_marks(data_dir: &Path) -> Result<(), wal::Error> {
-    let _lock = Lock::take(data_dir)?;
+    let dir = locked_dir(data_dir)?;
     check_is_whole(data_dir)?;
-    Ok(Mark::clear_all(&RealDisk, data_dir)?)
+    Ok(Mark::clear_all(dir.disk.as_ref(), data_dir)?)
 }
 
 /// Fails if the directory has only a part of its files.
@@ -301,6 +309,13 @@ fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
     }
 }
 
+/// Locks a directory and holds it open, so that a volume that is mounted later stays unchanged.
+fn locked_dir(path: &Path) -> Result<DataDir, wal::Error> {
+    let disk = LockedDisk::new(Lock::take(path)?, path, Durability::Durable)?;
+    Ok(DataDir { disk: Arc::new(disk), ..real_dir(path) })
+}
+
+/// Returns a directory for reading. Its member may be running.
 fn real_dir(path: &Path) -> DataDir {
     let disk = Arc::new(RealDisk);
     let path = path.to_owned();
