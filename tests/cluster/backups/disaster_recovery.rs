@@ -379,3 +379,38 @@ fn restore_refuses_emptied_directory_in_use() {
     let (code, _, why) = run(&["restore", text(&file), "--data-dir", text(&node.dir)]);
     assert!(code == Some(1) && why.contains("in use by another process"), "{why}");
 }
+
+/// Starts a member, and returns the first directory that its status lists as set aside.
+fn start_and_find_kept(node: &mut Node) -> PathBuf {
+    node.start();
+    wait_for("files that were set aside", || node.status()?["set_aside"][0].as_str().map(PathBuf::from))
+}
+
+/// After a failed restore, the operator puts the old files back. The mark then asks for another restore.
+#[test]
+fn repeated_restore_keeps_files_that_were_put_back() {
+    let mut cluster = Cluster::start(1);
+    let [file, missing, old] = ["backup", "missing", "old"].map(|name| cluster.root.path().join(name));
+    let node = &mut cluster.nodes[0];
+    back_up(node, &file);
+    node.must_put("precious", "data");
+    node.stop();
+    fs::rename(&node.dir, &old).unwrap();
+    assert_eq!(run(&["restore", text(&missing), "--data-dir", text(&node.dir)]).0, Some(1));
+    copy_dir(&old, &node.dir);
+    must_run(&["restore", text(&file), "--data-dir", text(&node.dir)]);
+    assert!(must_run(&["export", "--from", text(&start_and_find_kept(node))]).contains("precious"));
+}
+
+#[cfg_attr(not(target_os = "linux"), ignore = "needs fallocate to punch holes")]
+#[test]
+fn files_from_before_recovery_are_small_and_listed() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    node.must_put("precious", "data");
+    node.stop();
+    must_run(&["recover", "--yes", "--data-dir", text(&node.dir)]);
+    let kept = start_and_find_kept(node);
+    assert!(disk_bytes(&kept) < 1 << 20, "{} bytes", disk_bytes(&kept));
+    assert!(must_run(&["export", "--from", text(&kept)]).contains("precious"));
+}

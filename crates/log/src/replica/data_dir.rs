@@ -16,7 +16,7 @@ use crate::node::{Policy, Replay, Stopped};
 use crate::state_checks::StateChecks;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
-use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
+use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
 use crate::wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
 use crate::wal::set_aside;
 pub use crate::wal::set_aside::SET_ASIDE;
@@ -285,23 +285,14 @@ impl DataDir {
     pub fn set_aside(&self) -> Result<(), wal::Error> {
         let (disk, target) = (self.disk.as_ref(), self.path.join(SET_ASIDE));
         Mark::UnfinishedSetAside.set(disk, &self.path, "")?;
-        disk.create_dir(&target)?;
-        let mut names = Vec::new();
-        for dir in [LOG_DIR, SNAPSHOT_DIR] {
-            names.extend((!disk.list(&self.path.join(dir))?.is_empty()).then_some(dir));
-        }
-        names.extend(disk.size(&self.path.join(IDENTITY))?.map(|_| IDENTITY));
-        let marks = Mark::list(disk, &self.path)?;
-        names.extend(marks.into_iter().filter(|mark| mark.remedy() == Remedy::Heal).map(Mark::file_name));
-        for name in names {
-            disk.rename(&self.path.join(name), &target.join(name))?;
+        set_aside::move_files(disk, &self.path, &target)?;
+        for mark in Mark::list(disk, &self.path)?.into_iter().filter(|mark| mark.remedy() == Remedy::Heal) {
+            disk.rename(&self.path.join(mark.file_name()), &target.join(mark.file_name()))?;
         }
         clear_reloaded(disk, &self.path)?;
         disk.sync_dir(&target)?;
         disk.sync_dir(&self.path)?;
-        if let Err(error) = set_aside::release_reserved_space(disk, &target) {
-            warn!(%error, "the files that were set aside keep their reserved disk space");
-        }
+        warn!(copy = %target.display(), "set the unsafe files aside; delete them once this member has rejoined");
         Ok(Mark::clear_all(disk, &self.path)?)
     }
 

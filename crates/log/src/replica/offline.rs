@@ -31,6 +31,7 @@ pub use crate::wal::identity::{IDENTITY, LOG_DIR};
 use crate::wal::identity::{Identity, Lock, SNAPSHOT_DIR};
 use crate::wal::locked_disk::{Durability, LockedDisk};
 use crate::wal::mark::{Mark, Marked, Remedy};
+use crate::wal::set_aside::{self, OLD_CLUSTER};
 use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Recovered};
 
@@ -137,7 +138,7 @@ fn swap(dir: &DataDir) -> Result<PathBuf, wal::Error> {
     // The directory ID is new, so no earlier recovery has used this name.
     let identity = Identity::load(disk, if exists(&new.join(IDENTITY))? { &new } else { data_dir })?;
     let directory_id = identity.map_or(0, |identity| identity.directory_id);
-    let old = data_dir.join(format!("old-cluster-{directory_id:016x}"));
+    let old = data_dir.join(format!("{OLD_CLUSTER}-{directory_id:016x}"));
     disk.create_dir(&old)?;
     for name in [SNAPSHOT_DIR, LOG_DIR, IDENTITY] {
         let (here, next) = (data_dir.join(name), new.join(name));
@@ -152,6 +153,7 @@ fn swap(dir: &DataDir) -> Result<PathBuf, wal::Error> {
         disk.rename(&next, &here)?;
         disk.sync_dir(data_dir)?;
     }
+    set_aside::release_reserved_space(disk, &old);
     Mark::clear_all(disk, data_dir)?;
     remove_new_cluster(dir)?;
     Ok(old)

@@ -5,14 +5,19 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use tracing::warn;
+
 use super::disk::{Disk, DiskError, DiskFile, failed};
 use super::error::Error;
-use super::identity::LOG_DIR;
+use super::identity::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
 use super::{segment, spare};
 
 /// The directory within a data directory to which a healing member moves all its files. The names of
 /// the other directories with files that were set aside begin like this one.
 pub const SET_ASIDE: &str = "set-aside";
+
+/// The prefix of each directory with the files from before a disaster recovery.
+pub const OLD_CLUSTER: &str = "old-cluster";
 
 /// The directory with a copy of each file that a repair has replaced.
 const CORRUPT: &str = "set-aside-corrupt";
@@ -26,7 +31,8 @@ const BLOCK_BYTES: usize = 4096;
 /// Returns the directories with files that were set aside.
 pub fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let mut dirs = Vec::new();
-    for name in disk.list(data_dir)?.iter().filter(|name| name.starts_with(SET_ASIDE)) {
+    for name in disk.list(data_dir)?.iter().filter(|name| name.starts_with(SET_ASIDE) || name.starts_with(OLD_CLUSTER))
+    {
         // An operator may have left an archive beside the directory, which cannot be listed.
         if disk.list(&data_dir.join(name)).is_ok_and(|files| !files.is_empty()) {
             dirs.push(data_dir.join(name));
@@ -95,8 +101,32 @@ fn read_content(
     Ok(checksum)
 }
 
+/// Moves the log, the snapshots and the identity to the directory `target`, as far as they exist. This
+/// is durable when it returns.
+pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(), DiskError> {
+    disk.create_dir(target)?;
+    for name in [SNAPSHOT_DIR, LOG_DIR] {
+        if !disk.list(&data_dir.join(name))?.is_empty() {
+            disk.rename(&data_dir.join(name), &target.join(name))?;
+        }
+    }
+    if disk.size(&data_dir.join(IDENTITY))?.is_some() {
+        disk.rename(&data_dir.join(IDENTITY), &target.join(IDENTITY))?;
+    }
+    disk.sync_dir(target)?;
+    disk.sync_dir(data_dir)?;
+    release_reserved_space(disk, target);
+    Ok(())
+}
+
 /// Frees the disk space that the log in `dir` has only reserved. Its segments read as before.
-pub fn release_reserved_space(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+pub fn release_reserved_space(disk: &dyn Disk, dir: &Path) {
+    if let Err(error) = trim_log(disk, dir) {
+        warn!(%error, "the files that were set aside keep their reserved disk space");
+    }
+}
+
+fn trim_log(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
     let log = dir.join(LOG_DIR);
     spare::remove(disk, &log)?;
     for id in segment::ids(disk, &log)? {

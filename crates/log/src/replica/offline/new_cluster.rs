@@ -11,8 +11,9 @@ use crate::replica::options::StartError;
 use crate::replica::seen::SeenRequests;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
-use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
+use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
 use crate::wal::mark::Mark;
+use crate::wal::set_aside::{self, SET_ASIDE};
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Append, Wal};
 
@@ -48,6 +49,13 @@ impl NewCluster<'_> {
     fn mark_and_clear(&self) -> Result<(), wal::Error> {
         let NewCluster { disk, data_dir, .. } = self;
         Mark::UnfinishedRestore.set(disk.as_ref(), data_dir, "")?;
+        // A restore writes the identity last. Files that have one may be a member's, which an operator
+        // has put back after the restore failed.
+        if disk.size(&data_dir.join(LOG_DIR).join(IDENTITY))?.is_some()
+            || matches!(Identity::load(disk.as_ref(), data_dir), Ok(Some(Identity { has_log: true, .. })))
+        {
+            set_aside::move_files(disk.as_ref(), data_dir, &data_dir.join(format!("{SET_ASIDE}-{}", self.now_micros)))?;
+        }
         for dir in [LOG_DIR, SNAPSHOT_DIR].map(|name| data_dir.join(name)) {
             disk.list(&dir)?.iter().try_for_each(|name| disk.remove(&dir.join(name)))?;
         }

@@ -261,10 +261,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             old.listed_by = flags.listing_cluster(&own, &old, &directory, &survey).or(old.listed_by);
         }
         data_dir.rename_set_aside(self.boot)?;
-        data_dir.set_aside()?;
-        let copy = data_dir.path.join(SET_ASIDE);
-        warn!(copy = %copy.display(), "set the unsafe files aside; delete them once this member has rejoined");
-        Ok(())
+        Ok(data_dir.set_aside()?)
     }
 
     /// Adds the peers in the `old` files to all later surveys. The flags may name only machines that
