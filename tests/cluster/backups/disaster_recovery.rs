@@ -414,3 +414,21 @@ fn files_from_before_recovery_are_small_and_listed() {
     assert!(disk_bytes(&kept) < 1 << 20, "{} bytes", disk_bytes(&kept));
     assert!(must_run(&["export", "--from", text(&kept)]).contains("precious"));
 }
+
+/// The log has a volume of its own, which returns to an earlier state.
+#[test]
+fn single_node_keeps_snapshot_beyond_its_log() {
+    let mut cluster = Cluster::start(1);
+    let (earlier, node) = (cluster.root.path().join("earlier"), &mut cluster.nodes[0]);
+    node.stop();
+    copy_dir(&node.dir.join("wal"), &earlier);
+    node.set_flags(&["--snapshot-count=10"]);
+    node.start();
+    (0..20).for_each(|_| node.put_with_retries("precious", "data"));
+    node.wait_logged("snapshot taken", 1);
+    node.stop();
+    fs::remove_dir_all(node.dir.join("wal")).unwrap();
+    fs::rename(earlier, node.dir.join("wal")).unwrap();
+    let copy = fs::read_dir(start_and_find_kept(node)).unwrap().next().unwrap().unwrap().path();
+    assert_eq!(restore(&copy, "restored", &[]).must_get("precious"), b"data");
+}

@@ -350,6 +350,16 @@ impl DataDir {
         let last = recovered.entries.last().unwrap_or(base.index);
         let newest = snapshots.newest(base, last, |index| recovered.entries.term(index))?;
         let (meta, replay, applier) = self.restore(&identity, &recovered, &snapshots, newest)?;
+        // A snapshot beyond the log usually comes from a leader. Without other members, the log was
+        // rolled back, and a later purge would delete the only copy of the writes that it lacks.
+        if replay.members_in_log().iter().all(|member| member.id == identity.member)
+            && let Some(ahead) = snapshots.list()?.pop().filter(|snapshot| snapshot.index > last)
+        {
+            let path = snapshots.path(ahead.index, ahead.term);
+            if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.path, &path).map_err(wal::Error::from)? {
+                warn!(copy = %copy.display(), "set a snapshot aside that is newer than the log; restore it if writes are missing");
+            }
+        }
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }
 
