@@ -186,3 +186,18 @@ fn volume_mounted_during_a_recovery_stays_intact() {
     assert_eq!(checksums(&volume), before);
     assert!(recovered.unwrap_err().to_string().contains("is no longer the directory"));
 }
+
+#[test]
+fn unused_log_is_deleted_without_other_files() {
+    let mut cluster = Cluster::new(2);
+    // Member 2 reports that it is empty, but keeps waiting, so member 1 never gets a vote.
+    cluster.nodes[1].set_flags(&["--join"]);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let node = &mut cluster.nodes[0];
+    node.wait_logged("data directory open", 1);
+    node.kill();
+    fs::write(node.dir.join("wal/notes"), "precious").unwrap();
+    node.start();
+    node.wait_logged("bootstrapping a new cluster", 2);
+    assert!(node.dir.join("wal/notes").exists());
+}

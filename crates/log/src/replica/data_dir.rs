@@ -153,10 +153,9 @@ impl DataDir {
         let log = self.log().dir;
         drop(opened);
         identity.save(self.disk.as_ref(), &self.path)?;
-        for name in self.disk.list(&log)? {
-            self.disk.remove(&log.join(name))?;
-        }
-        Ok(self.disk.sync_dir(&log)?)
+        Wal::remove(self.disk.as_ref(), &log)?;
+        info!("deleted a log without votes or entries, which an interrupted first start has left");
+        Ok(())
     }
 
     /// Fails if the path no longer leads to the directory that the member has opened.

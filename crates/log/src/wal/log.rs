@@ -12,11 +12,12 @@ use raft::eraftpb::HardState;
 
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
+use super::identity::IDENTITY;
 use super::record::{self, FRAME_BYTES_MAX};
 use super::recovery;
 use super::replay::Replay;
 use super::segment::{self, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
-use super::spare::Spare;
+use super::spare::{self, Spare};
 use super::{Append, FreeSpace, Options, Recovered};
 use crate::cluster::{LogPosition, Member};
 use crate::metrics::Metrics;
@@ -95,6 +96,16 @@ impl Wal {
     pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, Error> {
         // A segment gets its name only after its first frame is durable.
         Ok(!segment::ids(disk, dir)?.is_empty())
+    }
+
+    /// Deletes a closed log durably. Other files stay, such as the `lost+found` of a volume.
+    pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+        for id in segment::ids(disk, dir)? {
+            disk.remove(&segment::path(dir, id))?;
+        }
+        spare::remove(disk, dir)?;
+        disk.remove_if_exists(&dir.join(IDENTITY))?;
+        Ok(disk.sync_dir(dir)?)
     }
 
     pub fn directory(&self) -> &Path {
