@@ -114,10 +114,13 @@ impl Bucket {
             parts.try_collect().await.map_err(|source| Error::Content { url: self.url(name), source })?;
         let mut written = Digest::default();
         parts.iter().for_each(|part| written.add(part));
-        self.client.put(&self.key(name), PutPayload::from_iter(parts)).await.map_err(self.failed("write", name))?;
+        let key = self.key(name);
+        let put = self.client.put(&key, PutPayload::from_iter(parts)).await.map_err(self.failed("write", name))?;
         let read = self.digest(name).await?;
         let verified = written.verify(&read, self.url(name));
-        if verified.is_err() {
+        // Another member may have replaced the object with its own encryption of the same changes. If
+        // that was the leader, it has released them from the journal, and this is their only copy.
+        if verified.is_err() && self.client.head(&key).await.map_err(self.failed("read", name))?.e_tag == put.e_tag {
             self.delete(name).await?;
         }
         verified
@@ -185,5 +188,54 @@ fn if_exists<T>(result: object_store::Result<T>) -> object_store::Result<Option<
     match result {
         Err(object_store::Error::NotFound { .. }) => Ok(None),
         other => other.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader, Write};
+    use std::net::TcpListener;
+    use std::sync::mpsc;
+
+    use futures_util::stream;
+    use object_store::aws::AmazonS3Builder;
+
+    use super::*;
+    use crate::Location;
+
+    /// Returns a bucket whose objects never read back as written, and the methods of its requests. A
+    /// write gets the ETag `own`, and a read gets `stored_tag`.
+    fn mismatching_bucket(stored_tag: &'static str) -> (Bucket, mpsc::Receiver<String>) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", listener.local_addr().unwrap());
+        let (requests, methods) = mpsc::channel();
+        std::thread::spawn(move || {
+            for mut stream in listener.incoming().map(Result::unwrap) {
+                let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+                let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+                let method = head[0].split_once(' ').unwrap().0;
+                requests.send(method.to_owned()).unwrap();
+                let tag = if method == "PUT" { "own" } else { stored_tag };
+                let response =
+                    format!("HTTP/1.1 200 OK\r\netag: {tag}\r\nconnection: close\r\ncontent-length: 1\r\n\r\nx");
+                stream.write_all(response.as_bytes()).unwrap();
+            }
+        });
+        // This fails if an earlier call has installed it.
+        (*raftkv_tls::provider()).clone().install_default().ok();
+        let builder = AmazonS3Builder::new().with_bucket_name("bucket").with_endpoint(endpoint);
+        let client = builder.with_allow_http(true).with_skip_signature(true).build().unwrap();
+        let Ok(Location::S3(prefix)) = Location::parse("s3://bucket/prefix".as_ref()) else { unreachable!() };
+        (Bucket { client, prefix }, methods)
+    }
+
+    #[tokio::test]
+    async fn failed_verification_deletes_only_own_object() {
+        for (stored_tag, must_delete) in [("own", true), ("other", false)] {
+            let (bucket, methods) = mismatching_bucket(stored_tag);
+            assert!(bucket.put_small("name", stream::empty()).await.is_err());
+            let has_deleted = methods.try_iter().any(|method| ["DELETE", "POST"].contains(&method.as_str()));
+            assert_eq!(has_deleted, must_delete, "{stored_tag}");
+        }
     }
 }
