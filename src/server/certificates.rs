@@ -111,7 +111,7 @@ impl Publisher {
             Ok(()) if reload.has_changed => {
                 info!(secrets = ?self.sender.borrow().fingerprints, "reloaded the secret and the certificates");
             }
-            Ok(()) => {}
+            Ok(()) => info!("refreshed the certificates"),
             Err(error) => error!(%error, "cannot renew the certificates; the previous ones stay in use"),
         }
         self.warn_about_expiry();

@@ -112,8 +112,9 @@ impl<'a> Archiver<'a> {
             let room_bytes = blocking::run(move || directory::room_bytes(log.data_dir(), &log, state_bytes)).await;
             if source.journal().start() == start && room_bytes.is_ok_and(i64::is_negative) {
                 self.leader.open_gap(Some(Time(start.unix_millis)), DISK_SHORT);
-                if let Err(error) = self.leader.replicate(JOURNAL_OFF).await {
-                    debug!(%error, "cannot discard the journal; retrying");
+                match self.leader.replicate(JOURNAL_OFF).await {
+                    Ok(()) => warn!("discarded the unarchived changes: {DISK_SHORT}"),
+                    Err(error) => debug!(%error, "cannot discard the journal; retrying"),
                 }
             }
         }

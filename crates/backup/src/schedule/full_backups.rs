@@ -128,6 +128,7 @@ impl FullBackups<'_> {
             // The archiver may be writing this file.
             let _guard = self.archiver.lock_uploads().await;
             match target.discard(name).await {
+                Ok(()) => info!(url = target.url_of(name), "removed an unfinished backup"),
                 // If the target refuses deletes, each retry would leave another copy behind.
                 Err(error) if !leader.scheduler.policy().is_due(name.time, leader.now()) => return Err(error),
                 discarded => warn_if_not_discarded(discarded),

@@ -375,6 +375,7 @@ impl Wal {
             // The removal of each segment is synced before the next one. Otherwise a crash could
             // leave a gap between segments.
             self.disk.sync_dir(&self.options.dir)?;
+            tracing::info!(segment = oldest.id, "released a log segment that a snapshot covers");
         }
         Ok(())
     }

@@ -54,6 +54,7 @@ impl Snapshots {
         disk.sync_dir(data_dir)?;
         for name in disk.list(&dir)?.iter().filter(|name| name.ends_with(UNFINISHED)) {
             disk.remove(&dir.join(name))?;
+            tracing::info!(name, "deleted an unfinished snapshot");
         }
         // If the earlier process was killed, the name of a snapshot may not be durable yet. It must
         // be durable before the log relies on the snapshot.
@@ -187,6 +188,7 @@ impl Snapshots {
         }
         for LogPosition { index, term } in &found[..surplus] {
             self.disk.remove(&self.path(*index, *term))?;
+            tracing::info!(index, "deleted an old snapshot");
         }
         Ok(self.disk.sync_dir(&self.dir)?)
     }
@@ -195,6 +197,7 @@ impl Snapshots {
     pub fn remove(&self, snapshots: &[LogPosition]) -> Result<(), Error> {
         for LogPosition { index, term } in snapshots {
             self.disk.remove_if_exists(&self.path(*index, *term))?;
+            tracing::info!(index, "deleted an unused snapshot");
         }
         Ok(self.disk.sync_dir(&self.dir)?)
     }
