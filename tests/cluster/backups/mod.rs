@@ -258,11 +258,16 @@ fn unarchived_changes_give_way_to_the_log() {
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
     node.dir = disk.join("data");
     let Some(()) = start_with_small_disk(node, &disk, "152m", "100") else { return };
-    wait_for("a gap", || {
-        node.must_put(&fastrand::u8(..16).to_string(), vec![0; 1 << 20]);
-        let backup = node.status()?["backup"].clone();
-        (backup["gap"]["reason"].as_str()?.contains("no room") && backup["unarchived_bytes"] == 0).then_some(())
-    });
+    // Only an archive that has begun can have a gap, and the larger store leaves no room to begin one.
+    wait_backup(node);
+    // The writes are limited, because their history would fill the disk even without a journal.
+    let put = |key: u8| node.must_put(&key.to_string(), vec![0; 1 << 20]);
+    (0..12).for_each(put);
+    wait_status(node, "error", |error| error.to_string().contains("the space for the log"));
+    (12..17).for_each(put);
+    wait_status(node, "gap", |gap| gap["reason"].to_string().contains("no room"));
+    wait_status(node, "unarchived_bytes", |bytes| bytes == 0);
+    node.must_put("later", "value");
 }
 
 /// No backup is due, as on a former leader.
