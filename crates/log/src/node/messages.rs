@@ -10,6 +10,7 @@ use tracing::{debug, info, warn};
 use super::admit::{AdmitError, admit};
 use super::call::{Call, to_json};
 use super::durable_log::OnDurable;
+use super::integrity::Loss;
 use super::members::DirectoryCheck;
 use super::snapshotter::Received;
 use super::{Node, Stopped, reach_check};
@@ -203,6 +204,10 @@ impl<A: Send + 'static> Node<A> {
             }
             return Ok(());
         }
+        if self.integrity.has_loss() {
+            self.count_rejected("data lost");
+            return Ok(());
+        }
         if let Err(rejection) = admit(&message, &self.core) {
             return self.on_rejected(&message, rejection);
         }
@@ -258,7 +263,7 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    fn on_rejected(&self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
+    fn on_rejected(&mut self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
         match rejection {
             AdmitError::Invalid(reason) => {
                 debug!(from = message.from, kind = ?message.get_msg_type(), reason, "message rejected");
@@ -269,7 +274,10 @@ impl<A: Send + 'static> Node<A> {
             AdmitError::DataLost { .. } if self.members.vote_guard.is_fresh() => {
                 Err(Stopped::OtherDirectory { peer: message.from, is_new: true })
             }
-            AdmitError::DataLost { commit, last } => Err(Stopped::DataLost { leader: message.from, commit, last }),
+            AdmitError::DataLost { commit, last } => {
+                self.integrity.on_loss(Loss { leader: message.from, commit, last, since: self.now });
+                Ok(())
+            }
         }
     }
 
@@ -287,7 +295,7 @@ impl<A: Send + 'static> Node<A> {
     /// Steps raft with a received snapshot once its file is open.
     pub(super) fn on_received(&mut self, message: Message, received: Received) -> Result<(), Stopped> {
         // A contradicting log may hold the only copy of acknowledged writes.
-        if self.snapshotter.is_installing() || self.integrity.contradicts(message.from) {
+        if self.snapshotter.is_installing() || self.integrity.has_loss() || self.integrity.contradicts(message.from) {
             return Ok(());
         }
         if !received.matches(&message) {

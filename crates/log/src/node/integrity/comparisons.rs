@@ -137,6 +137,11 @@ impl Comparisons {
         self.peers.iter().map(|(peer, (comparison, _))| (*peer, *comparison)).collect()
     }
 
+    /// Whether a peer has agreed with this member at `index` or later.
+    pub fn agrees_at(&self, peer: u64, index: u64) -> bool {
+        self.peers.get(&peer).is_some_and(|(comparison, _)| comparison.agrees_at(index))
+    }
+
     pub fn difference(&self, peer: u64) -> Option<Difference> {
         let (Comparison { index, difference }, since) = *self.peers.get(&peer)?;
         Some(Difference { peer, kind: difference?, index, since, is_settled: self.settled.contains(&peer) })

@@ -44,6 +44,9 @@ const VERDICT_TIMEOUTS: u64 = 3;
 /// Election timeouts after a restart from which stale reads no longer wait for a leader.
 const UNCONFIRMED_TIMEOUTS: u64 = 2;
 
+/// Ticks for which a member that has lost entries waits for the leader to compare their logs.
+const COMPARISON_TICKS_MAX: u64 = 10;
+
 /// Failed repairs of the files after which a leader gives way.
 const FILE_REPAIRS_MAX: u32 = 2;
 
@@ -65,6 +68,16 @@ pub struct Integrity {
     /// The request that followed a fault which this member cannot repair while it runs.
     fault_request: Option<u64>,
     waiting: Vec<Waiting>,
+    loss: Option<Loss>,
+}
+
+/// A leader's claim that this member has acknowledged entries that its log lacks.
+#[derive(Clone, Copy)]
+pub struct Loss {
+    pub leader: u64,
+    pub commit: u64,
+    pub last: u64,
+    pub since: u64,
 }
 
 /// A client that waits for the verification of all members.
@@ -91,6 +104,7 @@ impl Integrity {
             last_request: 0,
             fault_request: None,
             waiting: Vec::new(),
+            loss: None,
         }
     }
 
@@ -112,6 +126,31 @@ impl Integrity {
     /// Whether the log of a peer contradicts this member's.
     pub fn contradicts(&self, peer: u64) -> bool {
         self.comparisons.difference(peer).is_some_and(|difference| difference.kind == FindingKind::Log)
+    }
+
+    /// Keeps all messages from raft until the leader has compared the logs.
+    ///
+    /// A member that was rolled back alone has a prefix of the leader's log, and may heal. A majority
+    /// that was rolled back may have acknowledged other writes since, and must keep them.
+    pub fn on_loss(&mut self, loss: Loss) {
+        self.loss.get_or_insert(loss);
+    }
+
+    /// Whether a leader has found that this member lacks entries, and their comparison is open.
+    pub fn has_loss(&self) -> bool {
+        self.loss.is_some()
+    }
+
+    /// Fails if this member has lost entries, unless its log contradicts that leader's. A quorum then
+    /// decides between the two logs.
+    fn check_loss(&mut self, now: u64) -> Result<(), Stopped> {
+        let Some(Loss { leader, commit, last, since }) = self.loss else { return Ok(()) };
+        if self.contradicts(leader) {
+            self.loss = None;
+        } else if self.comparisons.agrees_at(leader, self.checks.applied()) || now - since >= COMPARISON_TICKS_MAX {
+            return Err(Stopped::DataLost { leader, commit, last });
+        }
+        Ok(())
     }
 
     /// Compares the hashes in a packet. Returns whether raft may see its message.
@@ -197,11 +236,13 @@ impl Integrity {
         for response in self.reports.take_responses() {
             self.on_report(&response, core, now);
         }
+        self.check_loss(now)?;
         self.comparisons.forget(|peer| members.is_removed(peer));
         self.update_faults(core, now);
         self.update_diverged(core);
         let open = self.findings.open_after(now);
-        if open.is_empty() && self.waiting.is_empty() && self.comparisons.differences().next().is_none() {
+        let is_comparing = self.has_loss() || self.comparisons.differences().next().is_some();
+        if open.is_empty() && self.waiting.is_empty() && !is_comparing {
             return Ok(());
         }
         for finding in open.iter().filter(|finding| members.is_removed(finding.member)) {

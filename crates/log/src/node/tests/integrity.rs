@@ -131,6 +131,29 @@ async fn contradicted_follower_keeps_log_and_serves_none() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lost_entries_stop_member_unless_logs_differ() {
+    let (agreeing, differing) = (reports(None, 0), reports(Some(Log), 0));
+    for (reports, ticks, stops) in [(&agreeing[..], 3, true), (&[], 12, true), (&differing, 30, false)] {
+        let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let mut leader = Leader::of(&node);
+        leader.commit();
+        sleep(TICK).await;
+        let message = Message { commit: 9, ..leader.message(MessageType::MsgHeartbeat) };
+        node.others.emit(Event::Message(Packet { header: Header::default(), message }));
+        leader.append(Bytes::new(), Bytes::new());
+        leader.commit();
+        sleep(2 * TICK).await;
+        assert_eq!(node.status().await.commit, 3, "raft sees no message during the comparison");
+
+        node.hear(reports, ticks).await;
+        assert_eq!(node.node.is_finished(), stops, "{reports:?}");
+        if stops {
+            assert!(matches!(node.node.await.unwrap(), Err(Stopped::DataLost { commit: 9, .. })));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn finding_of_peer_is_open_until_repair_or_removal() {
     let node = TestNode::leader().await;
     node.hear(&reports(None, 0).map(faulty), 3).await;
