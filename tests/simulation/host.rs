@@ -220,6 +220,11 @@ impl World {
         self.hosts.get_mut(&id).expect("the host exists")
     }
 
+    /// Whether the process of a host considers itself the leader.
+    pub fn leads(&self, id: u64) -> bool {
+        self.hosts[&id].process.as_ref().is_some_and(|process| process.handle.leadership().leader == process.member)
+    }
+
     /// Returns the hosts with a running process that is not frozen.
     pub fn running(&self) -> Vec<u64> {
         let runs = |host: &&Host| host.process.as_ref().is_some_and(|process| !process.gate.is_frozen());

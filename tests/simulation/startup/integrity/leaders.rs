@@ -160,7 +160,7 @@ impl Scenario {
     }
 
     /// Requests a transfer through a random member.
-    async fn transfer_as_operator(&mut self, host: u64) {
+    pub async fn transfer_as_operator(&mut self, host: u64) {
         let through = pick(&mut self.rng, &self.hosts);
         let handle = lock(&self.world).process_mut(through).handle.clone();
         let member = lock(&self.world).process_mut(host).member;

@@ -39,6 +39,7 @@ enum Fault {
     RollbackBehindPartition,
     RollbackWithElection,
     RollbackWithoutQuorum,
+    RollbackUnderLeader,
     Memory,
     MemoryTwice,
     MemoryEverywhere,
@@ -59,7 +60,7 @@ enum Fault {
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 21] = [
+const FAULTS: [(Fault, u64); 22] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -81,6 +82,7 @@ const FAULTS: [(Fault, u64); 21] = [
     (Fault::BrokenLink, 3),
     (Fault::PreferredCrashes, 3),
     (Fault::PriorityZero, 2),
+    (Fault::RollbackUnderLeader, 3),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -108,6 +110,7 @@ impl Fault {
             | Fault::RollbackBehindPartition
             | Fault::RollbackWithElection
             | Fault::RollbackWithoutQuorum
+            | Fault::RollbackUnderLeader
             | Fault::StateEverywhere => Settings { snapshot_count: 1 << 20, snapshot_log_bytes: 1 << 20, ..random },
             // No regular verification is due, so the transfer must cause one.
             Fault::SnapshotInTransit | Fault::SnapshotOfBadMemory => {
@@ -134,7 +137,10 @@ impl Scenario {
         self.deploy();
         self.converge().await;
         match self.fault {
-            Fault::Rollback | Fault::RollbackBehindPartition | Fault::RollbackWithElection => self.roll_back().await,
+            Fault::Rollback
+            | Fault::RollbackBehindPartition
+            | Fault::RollbackWithElection
+            | Fault::RollbackUnderLeader => self.roll_back().await,
             Fault::RollbackWithoutQuorum => self.roll_back_without_quorum().await,
             Fault::Memory if self.hosts.len() < 3 => self.flip_without_quorum(1).await,
             Fault::Memory | Fault::State => self.flip_once().await,

@@ -10,7 +10,6 @@ use raftkv_log::status::FindingKind;
 use tokio::time::sleep;
 
 use super::{COMPARED_MILLIS_MAX, Fault, OBSERVATION, Scenario};
-use crate::process::Process;
 use crate::startup::{Defect, wait_for};
 use crate::users::caller;
 use crate::world::{Millis, Shared, World, lock, sleep_random};
@@ -23,12 +22,15 @@ const ELECTION_MILLIS_MAX: Millis = 4000;
 const VERDICT_MILLIS_MAX: Millis = 2000;
 
 impl Scenario {
-    /// The minority serves no client, stops, and keeps its data.
+    /// The minority serves no client, stops, and keeps its data. The majority keeps its later writes.
     pub async fn roll_back(&mut self) {
         let (minority, majority) = self.fork_log().await;
         let mut detected_millis_max = COMPARED_MILLIS_MAX;
         if self.fault == Fault::RollbackWithElection {
             self.restart(&majority);
+        }
+        // The higher term of an old leader can depose the new one.
+        if self.fault == Fault::RollbackWithElection || minority.iter().any(|host| lock(&self.world).leads(*host)) {
             detected_millis_max += ELECTION_MILLIS_MAX;
         }
         self.allow_exit(&minority);
@@ -41,6 +43,10 @@ impl Scenario {
         }
         self.detect(&minority, detected_millis_max).await;
         self.stop(&minority, detected_millis_max + VERDICT_MILLIS_MAX).await;
+        for host in majority {
+            let is_kept = serves(&self.world, host, KEPT_KEY, Consistency::Linearizable).await;
+            self.expect(is_kept, &format!("host {host} does not serve the writes since the rollback"));
+        }
     }
 
     /// No member stops while neither log has a quorum, and clients see at most one of them.
@@ -78,6 +84,12 @@ impl Scenario {
             self.restart(&self.hosts);
             self.write_unchecked(minority[0], "election").await;
         }
+        if self.fault == Fault::RollbackUnderLeader {
+            for host in &self.hosts {
+                self.write_unchecked(*host, "filler").await;
+            }
+            self.transfer_as_operator(minority[0]).await;
+        }
         self.write_unchecked(minority[0], LOST_KEY).await;
         for _ in 0..self.rng.u32(2..20) {
             self.write_unchecked(minority[0], "filler").await;
@@ -89,6 +101,11 @@ impl Scenario {
         for host in &minority {
             match self.fault {
                 Fault::RollbackBehindPartition => lock(&self.world).net.separate(*host, &majority),
+                // A paused leader does not step down, and remembers what the others have acknowledged.
+                Fault::RollbackUnderLeader => {
+                    lock(&self.world).net.separate(*host, &majority);
+                    lock(&self.world).freeze(*host);
+                }
                 _ => lock(&self.world).keep_stopped(*host),
             }
         }
@@ -104,12 +121,6 @@ impl Scenario {
             }
         }
         sleep_random(&self.world, 200..2000).await;
-        // A leader remembers what the others had acknowledged. If it returned before it has stepped
-        // down, it would prove their rollback to them, and they would stop instead.
-        let leads = |process: &Process| process.handle.leadership().leader == process.member;
-        let has_no_leader =
-            |world: &World| !minority.iter().any(|host| world.hosts[host].process.as_ref().is_some_and(leads));
-        wait_for(&self.world, "the minority has no leader", has_no_leader).await;
         (minority, majority)
     }
 
@@ -126,6 +137,7 @@ impl Scenario {
         for host in hosts {
             world.host(*host).state = crate::host::State::Healthy;
             world.start(*host);
+            world.thaw(*host);
         }
     }
 
