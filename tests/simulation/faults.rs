@@ -12,7 +12,7 @@ use raftkv_log::internal::cluster::Member;
 use crate::clients::{self, ClientLoad};
 use crate::corruption;
 use crate::host::{Host, State, member, url};
-use crate::network::Link;
+use crate::network::{Link, LinkFault};
 use crate::progress;
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
@@ -23,7 +23,7 @@ const MEMBERS_MAX: usize = 7;
 /// Attempts to add one more member after the faults.
 const ADDITIONS: usize = 10;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     /// Cuts the power of a host, now or at one of its next disk operations.
     PowerCut,
@@ -35,6 +35,8 @@ pub enum Fault {
     FreezeAll,
     Partition,
     OneWay,
+    /// The link between two hosts fails, in one direction or in both.
+    Link(LinkFault),
     BadNetwork,
     /// Limits the inbound bandwidth of a host.
     SlowLink,
@@ -55,7 +57,7 @@ pub enum Fault {
     Move,
 }
 
-const ALL: [Fault; 21] = [
+const ALL: [Fault; 23] = [
     Fault::PowerCut,
     Fault::Blackout,
     Fault::Kill,
@@ -63,6 +65,8 @@ const ALL: [Fault; 21] = [
     Fault::FreezeAll,
     Fault::Partition,
     Fault::OneWay,
+    Fault::Link(LinkFault::LosesAll),
+    Fault::Link(LinkFault::LosesLarge),
     Fault::BadNetwork,
     Fault::SlowLink,
     Fault::SlowDisk,
@@ -197,6 +201,7 @@ pub fn reset_faults(world: &mut World, parameters: &Parameters) {
     world.net.loss = parameters.loss;
     world.net.duplicates = parameters.duplicates;
     world.net.cut.clear();
+    world.net.faulty.clear();
     world.net.slow.clear();
     let ids: Vec<u64> = world.hosts.keys().copied().collect();
     for id in ids {
@@ -242,6 +247,8 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
     let duration = match fault {
         // The leader must notice it, and another member must take over.
         Fault::FullDisk | Fault::HungDisk => world.rng.u64(500..50_000),
+        // It must outlast the wait before a transfer for priority.
+        Fault::Link(_) => world.rng.u64(500..20_000),
         _ => world.rng.u64(100..10_000),
     };
     world.note(format_args!("fault {fault:?}: host {id}, {duration} ms"));
@@ -273,6 +280,7 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
             let link = |other| if from_it { Link { from: id, to: other } } else { Link { from: other, to: id } };
             cut(world, others.map(link).collect(), duration);
         }
+        Fault::Link(fault) => break_link(world, id, &hosts, fault, duration),
         Fault::BadNetwork => {
             world.net.loss = pick(&mut world.rng, &[20, 100, 400]);
             world.net.jitter = pick(&mut world.rng, &[5, 50, 500]);
@@ -352,6 +360,16 @@ fn cut_power_soon(world: &mut World, id: u64) {
 pub fn cut(world: &mut World, links: Vec<Link>, duration: Millis) {
     world.net.cut.extend(links.iter().copied());
     world.after(duration, move |world| world.net.cut.retain(|link| !links.contains(link)));
+}
+
+fn break_link(world: &mut World, id: u64, hosts: &[u64], fault: LinkFault, duration: Millis) {
+    let others = Vec::from_iter(hosts.iter().copied().filter(|other| *other != id));
+    let Some(other) = world.rng.choice(others) else { return };
+    let mut links = vec![Link { from: id, to: other }, Link { from: other, to: id }];
+    links.truncate(world.rng.usize(1..=2));
+    world.note(format_args!("{links:?} fail"));
+    world.net.faulty.extend(links.iter().map(|link| (*link, fault)));
+    world.during_faults(duration, move |world| world.net.faulty.retain(|link, _| !links.contains(link)));
 }
 
 /// Whether the cluster survives data loss on one more member. No raft cluster survives the loss of

@@ -12,6 +12,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_log::internal::channel::{Rejection, RequestId};
 use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl};
@@ -38,12 +39,22 @@ pub const FORWARD_TIMEOUT_MILLIS: Millis = 5000;
 const QUEUE_RETRY_MILLIS: Millis = 1;
 /// A connection without progress is closed after this time.
 const STALLED_MILLIS: Millis = 5000;
+/// Heartbeats, votes and appends of one small write are below this size.
+const LARGE_BYTES: usize = 200;
 
 /// One direction of the path between two hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
     pub from: u64,
     pub to: u64,
+}
+
+/// Which messages a single link loses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkFault {
+    LosesAll,
+    /// Only small messages arrive, as on a path with a wrong MTU.
+    LosesLarge,
 }
 
 /// The generations of the processes at both ends of a stream.
@@ -77,6 +88,8 @@ pub struct Network {
     pub duplicates: u32,
     /// Blocked links.
     pub cut: BTreeSet<Link>,
+    /// Links that fail while the other links of both hosts work.
+    pub faulty: BTreeMap<Link, LinkFault>,
     /// Hosts with limited inbound bandwidth.
     pub slow: BTreeMap<u64, SlowLink>,
     /// Open streams.
@@ -98,6 +111,7 @@ impl Default for Network {
             loss: 0,
             duplicates: 0,
             cut: BTreeSet::new(),
+            faulty: BTreeMap::new(),
             slow: BTreeMap::new(),
             streams: BTreeMap::new(),
             lost_at: BTreeMap::new(),
@@ -110,7 +124,26 @@ impl Default for Network {
 
 impl Network {
     pub fn reaches(&self, from: u64, to: u64) -> bool {
-        !self.cut.contains(&Link { from, to })
+        self.carries(Link { from, to }, 0)
+    }
+
+    /// Whether a message of this size can pass a link.
+    fn carries(&self, link: Link, size_bytes: usize) -> bool {
+        match self.faulty.get(&link) {
+            Some(LinkFault::LosesAll) => false,
+            Some(LinkFault::LosesLarge) if size_bytes >= LARGE_BYTES => false,
+            _ => !self.cut.contains(&link),
+        }
+    }
+
+    /// Gives both directions of the link between two hosts a fault.
+    pub fn break_link(&mut self, one: u64, other: u64, fault: LinkFault) {
+        self.faulty.extend([(Link { from: one, to: other }, fault), (Link { from: other, to: one }, fault)]);
+    }
+
+    /// Whether the link between two hosts has a fault in either direction.
+    pub fn is_faulty(&self, one: u64, other: u64) -> bool {
+        [Link { from: one, to: other }, Link { from: other, to: one }].iter().any(|link| self.faulty.contains_key(link))
     }
 
     /// Blocks both directions between a host and each of the others.
@@ -201,15 +234,17 @@ impl Peers for SimulatedPeers {
 
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
         let (from, (reply, response)) = (self.member, oneshot::channel());
+        let size_bytes = proposals.iter().map(|(_, command)| command.len()).sum();
         let request = move |reply| Event::Propose { from, proposals, reply };
-        self.with(|world| world.forward(self.id, self.generation, leader, request, reply));
+        self.with(|world| world.forward(self.id, self.generation, leader, size_bytes, request, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
     fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
         let (reply, response) = oneshot::channel();
+        let size_bytes = body.len();
         let request = move |reply| Event::Call { body, reply };
-        self.with(|world| world.forward(self.id, self.generation, peer, request, reply));
+        self.with(|world| world.forward(self.id, self.generation, peer, size_bytes, request, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
@@ -327,9 +362,9 @@ impl World {
         self.net.latency + if self.net.jitter > 0 { self.rng.u64(0..=self.net.jitter) } else { 0 }
     }
 
-    fn is_lost(&mut self, from: u64, to: u64) -> bool {
+    fn is_lost(&mut self, from: u64, to: u64, size_bytes: usize) -> bool {
         let loss = self.net.loss;
-        let is_lost = !self.net.reaches(from, to) || self.chance(loss);
+        let is_lost = !self.net.carries(Link { from, to }, size_bytes) || self.chance(loss);
         if is_lost {
             self.net.lost_at.insert(Link { from, to }, self.now());
         }
@@ -458,7 +493,7 @@ impl World {
         if self.message_rules.loses_entry(message) {
             return self.trace(message, true);
         }
-        let lost = self.is_lost(from, to) || self.message_rules.loses_kind(message);
+        let lost = self.is_lost(from, to, message.compute_size() as usize) || self.message_rules.loses_kind(message);
         let now = self.now();
         let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(message, now));
         self.trace(message, lost || receiver.is_none() || sends.is_none());
@@ -533,7 +568,7 @@ impl World {
         let announced = process.cluster_id.map(|_| process.handle.own_urls().to_vec());
         let host = found.unwrap_or(peer);
         let delay = self.delay();
-        let lost = self.is_lost(id, host) || found.is_none();
+        let lost = self.is_lost(id, host, 0) || found.is_none();
         let is_heard = !lost && self.hosts[&host].listens();
         if is_heard && let Some(urls) = announced {
             self.host(host).record_inbound_peer(urls);
@@ -694,6 +729,7 @@ impl World {
         id: u64,
         generation: u64,
         leader: u64,
+        size_bytes: usize,
         request: impl FnOnce(oneshot::Sender<T>) -> Event + Send + 'static,
         reply: oneshot::Sender<Result<T, ForwardError>>,
     ) {
@@ -702,7 +738,7 @@ impl World {
             reply.send(Err(ForwardError::NotSent("not connected".to_owned()))).ok();
             return;
         };
-        if self.is_lost(id, leader) {
+        if self.is_lost(id, leader, size_bytes) {
             return self.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
         }
         let delay = self.delay();
@@ -719,7 +755,7 @@ impl World {
             tokio::spawn(async move {
                 let response = response.await;
                 let mut world = lock(&shared);
-                let (delay, lost) = (world.delay(), world.is_lost(leader, id));
+                let (delay, lost) = (world.delay(), world.is_lost(leader, id, 0));
                 match response {
                     Ok(response) if !lost => {
                         // The requester may be gone.
@@ -759,7 +795,7 @@ impl World {
     fn copy_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) -> bool {
         let receiver = self.connected(from, message.to);
         let to = receiver.map_or(message.to, |receiver| receiver.host);
-        let lost = self.is_lost(from, to) || self.is_lost(to, from) || self.net.snapshots_lost;
+        let lost = self.is_lost(from, to, LARGE_BYTES) || self.is_lost(to, from, 0) || self.net.snapshots_lost;
         self.trace(&message, lost || receiver.is_none());
         if self.net.snapshots_lost {
             self.note(format_args!("a snapshot from {from} to {to} is lost"));

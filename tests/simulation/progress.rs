@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::clients::write;
 use crate::costs::TICK_MILLIS;
-use crate::faults;
+use crate::faults::{self, Fault, Parameters};
 use crate::host::State;
 use crate::network::FORWARD_TIMEOUT_MILLIS;
 use crate::reached::mark_exempt;
@@ -40,6 +40,11 @@ const SLOW_SYNC_MILLIS: Millis = 1100;
 /// The number of writes while all disks are slow, and their total timeout.
 const SLOW_WRITES: usize = 4;
 const SLOW_WRITES_MILLIS_MAX: Millis = 30_000;
+/// Leadership has settled after this time without an election. A leader waits up to 8.3 s before a
+/// transfer for priority, and up to 2 s for the candidates.
+const QUIET_MILLIS: Millis = 12_000;
+/// Elections before it settles: one for a faulty link, and one transfer for each higher priority.
+const SETTLING_ELECTIONS_MAX: usize = 3;
 
 /// Healthy, connected processes that are a majority of the voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -213,6 +218,34 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     set_disks(sync_millis);
 }
 
+/// Checks that the elections end after the faults, even if one link stays faulty.
+pub async fn check_leadership_settles(world: &Shared, parameters: &Parameters) {
+    keep_link_faulty(&mut lock(world), parameters);
+    let elections = || lock(world).oracle.elections();
+    let before = elections();
+    while elections() - before <= SETTLING_ELECTIONS_MAX {
+        let known = elections();
+        run_for(world, QUIET_MILLIS).await;
+        if elections() == known {
+            return lock(world).net.faulty.clear();
+        }
+    }
+    let count = elections() - before;
+    lock(world).oracle.fail(format!("leadership does not settle: {count} elections after the faults"));
+}
+
+/// Breaks a random link, if the run has such faults.
+fn keep_link_faulty(world: &mut World, parameters: &Parameters) {
+    let mut members = Vec::from_iter(faults::expected(world));
+    world.rng.shuffle(&mut members);
+    let link_fault = parameters.faults.iter().find(|fault| matches!(fault, Fault::Link(_)));
+    if let (Some(Fault::Link(fault)), [one, other, ..]) = (link_fault, &members[..]) {
+        mark_reached("probe: leadership with a faulty link");
+        world.note(format_args!("the link between {one} and {other} stays faulty: {fault:?}"));
+        world.net.break_link(*one, *other, *fault);
+    }
+}
+
 /// Returns the largest healthy majority.
 fn find_majority(world: &World) -> Option<BTreeMap<u64, u64>> {
     let healthy: Vec<_> = world
@@ -237,7 +270,13 @@ fn is_majority(world: &World, processes: &BTreeMap<u64, u64>) -> bool {
         && net.loss == 0
         && net.jitter <= JITTER_MILLIS_MAX
         && processes.iter().all(|(id, generation)| is_healthy(world, *id, *generation))
-        && links.all(|(from, to)| net.reaches(from, to))
+        && links.all(|(from, to)| net.reaches(from, to) && !net.is_faulty(from, to))
+        && !processes.keys().any(|id| has_faulty_link_to_leader(world, *id))
+}
+
+/// A leader stays while a quorum responds to its heartbeats, and no member relays for another.
+fn has_faulty_link_to_leader(world: &World, id: u64) -> bool {
+    world.hosts.keys().any(|other| world.net.is_faulty(id, *other) && world.leads(*other))
 }
 
 fn is_healthy(world: &World, id: u64, generation: u64) -> bool {

@@ -109,6 +109,7 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
         faults::check_addition(world).await;
         programs::check_turn(world, parameters).await;
         expiry::check_latest(world, parameters).await;
+        progress::check_leadership_settles(world, parameters).await;
         check_recovery(world, parameters.client_load.keys).await;
     });
     RunResult { counts: take_reached(), ..result }
