@@ -37,10 +37,10 @@ pub fn to_json(value: &impl Serialize) -> Bytes {
 pub fn call_all<T: DeserializeOwned>(
     peers: &dyn Peers,
     members: &[u64],
-    call: &Call,
+    call: Bytes,
     limit: Duration,
 ) -> impl Future<Output = BTreeMap<u64, T>> + use<T> {
-    let start = |id: &u64| (*id, tokio::spawn(timeout(limit, peers.call(*id, to_json(call)))));
+    let start = |id: &u64| (*id, tokio::spawn(timeout(limit, peers.call(*id, call.clone()))));
     let requests = Vec::from_iter(members.iter().map(start));
     async move {
         let mut responses = BTreeMap::new();

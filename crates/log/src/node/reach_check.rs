@@ -21,6 +21,9 @@ use crate::transport::Peers;
 const VOTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the leader waits for the candidates.
 const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The size of a candidate's calls, which exceeds a jumbo frame. A link with a wrong MTU carries a
+/// small call, but would lose the candidate's appends.
+const PADDED_BYTES: usize = 10 << 10;
 
 /// The voters that each candidate reaches. A candidate that has not responded is missing.
 pub type Reached = BTreeMap<u64, Vec<u64>>;
@@ -67,7 +70,8 @@ pub fn ask(peers: &dyn Peers, members: &Members, question: &Question) -> oneshot
         channel::respond(reply, question.candidates.iter().map(|id| (*id, question.voters.clone())).collect());
         return result;
     }
-    let responses = call_all(peers, &question.candidates, &Call::Reach(question.voters.clone()), CANDIDATE_TIMEOUT);
+    let call = to_json(&Call::Reach(question.voters.clone()));
+    let responses = call_all(peers, &question.candidates, call, CANDIDATE_TIMEOUT);
     tokio::spawn(async move { channel::respond(reply, responses.await) });
     result
 }
@@ -76,8 +80,10 @@ pub fn ask(peers: &dyn Peers, members: &Members, question: &Question) -> oneshot
 pub fn respond(peers: &dyn Peers, members: &Members, voters: &[u64], reply: oneshot::Sender<Bytes>) {
     let own = members.own_id();
     let others = Vec::from_iter(members.iter().map(|member| member.id).filter(|id| *id != own && voters.contains(id)));
-    // Every version responds to this call.
-    let responses = call_all::<IgnoredAny>(peers, &others, &Call::Position, VOTER_TIMEOUT);
+    // Every version responds to this call, and ignores the spaces after it.
+    let mut call = to_json(&Call::Position).to_vec();
+    call.resize(PADDED_BYTES, b' ');
+    let responses = call_all::<IgnoredAny>(peers, &others, call.into(), VOTER_TIMEOUT);
     tokio::spawn(async move {
         let mut reached = vec![own];
         reached.extend(responses.await.into_keys());

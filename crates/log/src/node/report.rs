@@ -116,7 +116,7 @@ impl<A: Send + 'static> Node<A> {
     pub(super) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
         let mut positions = Positions::from([(self.settings.id, self.position())]);
         let connected = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| peer.id));
-        let responses = call_all::<Position>(&*self.peers, &connected, &Call::Position, POSITION_TIMEOUT);
+        let responses = call_all::<Position>(&*self.peers, &connected, to_json(&Call::Position), POSITION_TIMEOUT);
         tokio::spawn(async move {
             positions.extend(responses.await);
             channel::respond(reply, positions);

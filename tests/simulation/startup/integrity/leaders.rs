@@ -7,6 +7,7 @@ use tokio::time::sleep;
 
 use super::{OBSERVATION, SYNC_MILLIS, Scenario};
 use crate::faults::pick;
+use crate::network::LinkFault;
 use crate::startup::wait_for;
 use crate::world::{Millis, World, lock};
 
@@ -91,19 +92,19 @@ impl Scenario {
     }
 
     /// The preferred member leads only after its link to another follower is repaired.
-    pub async fn break_link_of_preferred(&mut self) {
+    pub async fn break_link_of_preferred(&mut self, fault: LinkFault) {
         let leader = self.leader().await;
         let followers = Vec::from_iter(self.hosts.iter().copied().filter(|host| *host != leader));
         let (preferred, other) = (followers[0], followers[1]);
         self.pause_clients(self.is_idle);
-        lock(&self.world).net.separate(preferred, &[other]);
+        lock(&self.world).net.break_link(preferred, other, fault);
         lock(&self.world).host(preferred).settings.leader_priority = 2;
         self.restart(&[preferred]);
         for _ in 0..3 {
             self.expect_stable_leader().await;
         }
         self.write(other, "served").await;
-        lock(&self.world).net.cut.clear();
+        lock(&self.world).net.faulty.clear();
         self.wait_until_leading(preferred).await;
     }
 

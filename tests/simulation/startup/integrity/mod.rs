@@ -19,6 +19,7 @@ use super::flags::Style;
 use super::{check_membership, run_to_end, wait_for, wait_until_all_serve};
 use crate::clients;
 use crate::faults::pick;
+use crate::network::LinkFault;
 use crate::run::{RunResult, run_scenario};
 use crate::settings::Settings;
 use crate::world::{Millis, Shared, World, lock};
@@ -54,13 +55,13 @@ enum Fault {
     SlowBeforeTransfer,
     SlowWhileLeading,
     Priorities,
-    BrokenLink,
+    BrokenLink(LinkFault),
     PreferredCrashes,
     PriorityZero,
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 22] = [
+const FAULTS: [(Fault, u64); 23] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -79,10 +80,11 @@ const FAULTS: [(Fault, u64); 22] = [
     (Fault::SlowBeforeTransfer, 3),
     (Fault::SlowWhileLeading, 3),
     (Fault::Priorities, 2),
-    (Fault::BrokenLink, 3),
+    (Fault::BrokenLink(LinkFault::LosesAll), 3),
     (Fault::PreferredCrashes, 3),
     (Fault::PriorityZero, 2),
     (Fault::RollbackUnderLeader, 3),
+    (Fault::BrokenLink(LinkFault::LosesLarge), 3),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -155,7 +157,7 @@ impl Scenario {
             Fault::SlowBeforeTransfer => self.slow_down_before_transfer().await,
             Fault::SlowWhileLeading => self.slow_down_while_leading().await,
             Fault::Priorities => self.vary_priorities().await,
-            Fault::BrokenLink => self.break_link_of_preferred().await,
+            Fault::BrokenLink(fault) => self.break_link_of_preferred(fault).await,
             Fault::PreferredCrashes => self.crash_preferred_leader().await,
             Fault::PriorityZero => self.elect_priority_zero().await,
         }
