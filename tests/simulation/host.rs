@@ -19,7 +19,7 @@ use tokio::sync::{oneshot, watch};
 use crate::dns::Dns;
 use crate::process::Process;
 use crate::settings::Settings;
-use crate::startup::{Directory, Mistake, Starting};
+use crate::startup::{Directory, Mistake, Starting, Volume};
 use crate::world::{Millis, World, lock};
 
 /// Delay before a joining host retries.
@@ -62,6 +62,8 @@ pub struct Host {
     pub inbound_peers: BTreeSet<PeerUrl>,
     pub disk: MemoryDisk,
     pub directory: Directory,
+    /// What the path of the data directory leads to, if the current process has opened other files.
+    pub next_volume: Option<Volume>,
     pub state: State,
     /// An older version of raftkv is installed.
     pub is_old: bool,
@@ -167,6 +169,7 @@ impl World {
             inbound_peers: BTreeSet::new(),
             disk,
             directory: Directory::default(),
+            next_volume: None,
             state: State::Healthy,
             is_old,
             mistake: None,

@@ -16,6 +16,7 @@ mod clients;
 mod commands;
 mod corruption;
 mod costs;
+mod deletions;
 mod dns;
 mod event_log;
 mod expiry;

@@ -444,7 +444,8 @@ impl World {
         let process = self.hosts[&from].process.as_ref().expect("the sender is running");
         let (member, directory_id) = (process.member, process.process.directory_id);
         // Without the shipped startup, a wiped host runs under its old ID until a peer rejects it.
-        if self.is_supervised {
+        // Hosts without their volumes are another cluster, which uses the same IDs.
+        if self.is_supervised && self.hosts[&from].directory.defect != Some(startup::Defect::Unmounted) {
             self.oracle.sent_by_directory(directory_id, message);
         }
         if let Some(oracle) = self.oracle_for(from) {

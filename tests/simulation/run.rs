@@ -19,7 +19,7 @@ use crate::host::{Host, State};
 use crate::reached::{Counts, add_counts, unreached};
 use crate::settings::Settings;
 use crate::world::{Millis, Shared, World, lock, run_until, run_while};
-use crate::{blocking, costs, expiry, jobs, locks, operations, panics, programs, progress, users, watchers};
+use crate::{blocking, costs, deletions, expiry, jobs, locks, operations, panics, programs, progress, users, watchers};
 
 /// After the faults end, the cluster must work again within this time.
 pub const RECOVERY_MILLIS_MAX: Millis = 60_000;
@@ -98,6 +98,7 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
             jobs::start(world, fault_millis);
         }
         locks::start(world, parameters.contenders, fault_millis);
+        deletions::watch(&mut lock(world));
         progress::watch(&mut lock(world), fault_millis);
         run_until(world, fault_millis).await;
         raftkv_net::blocking::in_place();

@@ -12,6 +12,8 @@ pub struct Directory {
     pub defect: Option<Defect>,
     /// Whether a process has exited because of the defect, which it must therefore remember.
     pub is_unsafe: bool,
+    /// Whether an operator has deleted what a member had set aside.
+    pub is_copy_deleted: bool,
     /// The directory ID with which a member last ran.
     pub id: u64,
     /// Its latest view of the cluster with the data.
@@ -41,6 +43,8 @@ pub enum Defect {
     Replaced,
     /// It bootstrapped a second cluster, because it could not detect the first.
     Stray,
+    /// It is the empty mount point of a volume, and so are those of all other hosts.
+    Unmounted,
     /// It was restored while the cluster still works.
     Restored,
     /// It receives entries of a kind that only a newer version knows.
@@ -67,6 +71,7 @@ impl Directory {
                     | Defect::Outgrown
                     | Defect::Replaced
                     | Defect::Stray
+                    | Defect::Unmounted
                     | Defect::Restored
             )
         )

@@ -1,10 +1,12 @@
 //! Runs the shipped startup on a simulated host, and checks its decision.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_kv::Store;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
+use raftkv_log::internal::node::Stopped;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened, SET_ASIDE};
 use raftkv_log::internal::replica::startup::address::Machine;
 use raftkv_log::internal::replica::startup::decision::WaitsFor;
@@ -20,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::coverage::row_of_wait;
 use super::flags::Style;
 use super::{Defect, VISITOR, client};
+use crate::deletions;
 use crate::world::{Shared, World, lock, sleep_random};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,6 +48,7 @@ impl World {
     /// Starts a process with the flags of its host.
     pub fn run_startup(&mut self, host: u64) {
         self.note(format_args!("host {host} begins its startup"));
+        self.open_next_volume(host);
         if self.deployment.interrupts_starts && self.rng.u32(0..3) == 0 {
             let disk = &self.hosts[&host].disk;
             disk.stop_at(disk.operations() + self.rng.u64(1..150));
@@ -52,8 +56,12 @@ impl World {
         let (world, flags, data_dir) = (self.shared(), self.flags(host), self.data_dir(host));
         let task = self.spawn_gated(host, self.new_gate(host), async move {
             let settings = lock(&world).hosts[&host].settings.shared.clone();
-            let started =
-                startup::open(&flags, &settings, &data_dir, &SimulatedEnvironment { world: world.clone(), host }).await;
+            let environment = SimulatedEnvironment { world: world.clone(), host };
+            let started = tokio::select! {
+                biased;
+                started = startup::open(&flags, &settings, &data_dir, &environment) => started,
+                error = data_dir.clone().watch(DataDir::check_path) => Err(error.into()),
+            };
             let mut world = lock(&world);
             // Ignore whatever a power cut has caused.
             let has_power = |world: &World| !world.hosts[&host].disk.has_stopped();
@@ -74,7 +82,13 @@ impl World {
         if let Err(why) = self.check_start(host, &opened) {
             self.oracle.fail(why);
         }
+        let replaced = data_dir.clone().watch_files(opened.identity.clone(), Arc::default());
         self.run(host, data_dir, opened, members, own_urls)?;
+        let world = self.shared();
+        self.spawn(host, async move {
+            let error = replaced.await;
+            lock(&world).on_stop(host, &Stopped::Wal(error));
+        });
         self.host(host).starting = None;
         let process = self.hosts[&host].process.as_ref().expect("the process was just created");
         let (handle, events, cluster_id) = (process.handle.clone(), process.peer_events.clone(), process.cluster_id);
@@ -113,7 +127,7 @@ impl World {
         }
         directory.id = directory_id;
         // Without a list, only an inbound peer can tell the first host that its cluster exists.
-        if style == Style::Join && host == 1 && !directory.is_initial {
+        if style == Style::Join && host == 1 && !directory.is_initial && directory.defect != Some(Defect::Unmounted) {
             if cluster_id.is_none() && !was_called {
                 directory.defect = Some(Defect::Stray);
             } else if cluster_id.is_some() {
@@ -124,6 +138,7 @@ impl World {
         self.note(format_args!("host {host} runs as member {id}{defect}"));
         if has_healed {
             self.count("Set aside");
+            deletions::check_healing(self, host)?;
         }
         self.count(match cluster_id {
             _ if !opened.replay.is_fresh() || opened.is_restored() => "Resume",
@@ -190,6 +205,7 @@ impl Environment for SimulatedEnvironment {
         if what == WaitsFor::Operator && world.rng.u32(0..20) == 0 {
             world.note(format_args!("the operator deletes what host {host} has set aside"));
             world.hosts[&host].disk.delete_tree(&world.data_dir(host).path.join(SET_ASIDE));
+            world.host(host).directory.is_copy_deleted = true;
         }
     }
 

@@ -22,6 +22,8 @@ enum Cause {
     Transient(Defect),
     /// An operator has made a mistake.
     Mistake,
+    /// The path of the data directory leads to other files.
+    OtherFiles,
     /// Any accident.
     Any,
 }
@@ -36,6 +38,7 @@ impl World {
     pub fn on_stop(&mut self, host: u64, stopped: &Stopped) {
         let (row, cause) = match stopped {
             Stopped::Wal(error) if is_injected(error) => ("Disk error", Cause::Any),
+            Stopped::Wal(error) if is_about_other_files(error) => ("Other files", Cause::OtherFiles),
             Stopped::Wal(_) => ("Disk error", Cause::Unsafe(Defect::Corrupt)),
             Stopped::DataLost { .. } => ("Data lost", Cause::Unsafe(Defect::RolledBack)),
             Stopped::UnknownVoter { .. } => ("Unknown voter", Cause::Unsafe(Defect::Outgrown)),
@@ -65,6 +68,7 @@ impl World {
         let (row, cause) = match error {
             StartError::Wal(wal::Error::Marked(marked)) => return self.on_marked(host, marked),
             StartError::Wal(error) if is_injected(error) => ("Exit: unreadable", Cause::Any),
+            StartError::Wal(error) if is_about_other_files(error) => ("Other files", Cause::OtherFiles),
             StartError::Wal(_) => ("Exit: unreadable", Cause::Unsafe(Defect::Corrupt)),
             StartError::Apply(_) => ("Exit: unreadable", Cause::Any),
             StartError::Copy { .. } => ("Exit: copy", Cause::Unsafe(Defect::Copy)),
@@ -80,6 +84,7 @@ impl World {
         // A host can lose the race to bootstrap without any fault.
         let may_exit =
             row == "Preempted" || self.deployment.may_exit.as_ref().is_none_or(|hosts| hosts.contains(&host));
+        let has_other_files = self.hosts[&host].next_volume.is_some();
         let is_mistaken = self.hosts[&host].mistake.is_some();
         let directory = &mut self.host(host).directory;
         let is_explained = match cause {
@@ -87,6 +92,7 @@ impl World {
                 directory.defect == Some(defect)
             }
             Cause::Mistake => is_mistaken,
+            Cause::OtherFiles => has_other_files,
             Cause::Any => true,
         };
         if !is_explained || !may_exit {
@@ -95,7 +101,7 @@ impl World {
         match cause {
             Cause::Unsafe(_) => (directory.is_unsafe, directory.view) = (true, None),
             Cause::Unusable(_) => self.move_aside(host),
-            Cause::Transient(_) | Cause::Mistake | Cause::Any => {}
+            Cause::Transient(_) | Cause::Mistake | Cause::OtherFiles | Cause::Any => {}
         }
     }
 
@@ -114,6 +120,10 @@ impl World {
         self.note(format_args!("the operator moves the directory of host {host} aside"));
         self.replace_disk(host);
     }
+}
+
+fn is_about_other_files(error: &wal::Error) -> bool {
+    matches!(error, wal::Error::DirectoryReplaced { .. } | wal::Error::ForeignFiles { .. })
 }
 
 /// Whether the simulation has injected the error: a full disk, or an I/O error of kind `Other`.

@@ -2,8 +2,8 @@
 //! to their disks and addresses. Partitions and power cuts interrupt every step.
 //!
 //! The processes run the shipped startup in [`environment`]. So a host may change its member ID, and
-//! a second cluster may appear. [`faults`] and [`procedures`] cause the accidents, and [`exits`]
-//! checks how the processes react.
+//! a second cluster may appear. [`faults`], [`procedures`] and [`volumes`] cause the accidents, and
+//! [`exits`] checks how the processes react.
 
 mod client;
 mod coverage;
@@ -14,6 +14,7 @@ mod faults;
 mod flags;
 pub mod integrity;
 mod procedures;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,6 +28,8 @@ pub use self::directory::{Defect, Directory};
 pub use self::environment::{Starting, discover};
 pub use self::flags::Mistake;
 use self::flags::Style;
+pub use self::volumes::Volume;
+use crate::deletions;
 use crate::faults::pick;
 use crate::host::{Host, State};
 use crate::reached::{Counts, add_counts, unreached};
@@ -63,6 +66,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     let size = pick(&mut rng, &[3, 3, 3, 5]);
     run_scenario(rng.u64(..), Settings::random(&mut rng), keep_events, async |world| {
         lock(world).deploy(size, Style::of(seed));
+        deletions::watch(&mut lock(world));
         let scenario = async {
             faults::inject_until(world, fault_millis).await;
             lock(world).repair();

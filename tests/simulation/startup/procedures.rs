@@ -4,6 +4,7 @@
 
 use std::error::Error;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_kv::Store;
@@ -12,8 +13,9 @@ use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::internal::replica::Applier;
 use raftkv_log::internal::replica::data_dir::DataDir;
 use raftkv_log::internal::replica::startup::decision::WaitsFor;
+use raftkv_log::internal::wal::disk::Disk as _;
 use raftkv_log::internal::wal::disk_memory::MemoryDisk;
-use raftkv_log::internal::wal::identity::Identity;
+use raftkv_log::internal::wal::identity::{Identity, LOG_DIR};
 use raftkv_log::internal::wal::snapshot::SnapshotReader;
 use raftkv_log::offline::new_cluster::NewCluster;
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
@@ -21,7 +23,7 @@ use tokio::time::sleep;
 
 use super::client::check_read;
 use super::flags::{Mistake, Style};
-use super::{Defect, Directory, VISITOR, check_membership, wait_for, wait_until, wait_until_all_serve};
+use super::{Defect, Directory, VISITOR, check_membership, volumes, wait_for, wait_until, wait_until_all_serve};
 use crate::faults::pick;
 use crate::host;
 use crate::world::{Shared, World, lock, sleep_random};
@@ -33,7 +35,7 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
     let (choice, is_leader, has_no_seeds) = {
         let mut world = lock(world);
         let is_leader = world.host(host).directory.view.as_ref().is_some_and(|view| view.leader == view.id);
-        (world.rng.u32(0..11), is_leader, world.deployment.style == Style::Join && host == 1)
+        (world.rng.u32(0..14), is_leader, world.deployment.style == Style::Join && host == 1)
     };
     match choice {
         0 => serve_without_being_dialed(world, host).await,
@@ -52,6 +54,9 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
             wait_until_moved_aside(world, host).await;
         }
         10 => replace_dead_machine(world, host, other).await,
+        11 if !has_no_seeds => volumes::mount_one_late(world, host).await,
+        12 => volumes::mount_all_late(world).await,
+        13 => volumes::restore_into_used_path(world, host).await,
         _ => {}
     }
     lock(world).deployment.interrupts_starts = true;
@@ -147,7 +152,10 @@ async fn swap_directory(world: &Shared, host: u64) {
         world.restart(host);
         let DataDir { disk, path, .. } = world.data_dir(host);
         let identity = world.identity(host).expect("a voter has an identity");
-        Identity { directory_id: world.rng.u64(1..), ..identity }.save(disk.as_ref(), &path).expect("the disk works");
+        let unknown = Identity { directory_id: world.rng.u64(1..), ..identity };
+        for dir in [path.join(LOG_DIR), path] {
+            unknown.save(disk.as_ref(), &dir).expect("the disk works");
+        }
         world.set_defect(host, Defect::Unknown);
     }
     wait_until_moved_aside(world, host).await;
@@ -169,7 +177,8 @@ async fn restore_beside_cluster(world: &Shared, host: u64) {
     let Some(backup) = back_up(world, host).await else { return };
     let is_partitioned = {
         let mut world = lock(world);
-        world.restore(host, backup).expect("the restore succeeds");
+        let disk = world.new_disk(host);
+        world.restore(host, &disk, &backup).expect("the restore succeeds");
         world.set_defect(host, Defect::Restored);
         world.rng.bool()
     };
@@ -206,8 +215,9 @@ async fn recover(world: &Shared, host: u64, other: u64) {
         world.wipe_all();
         world.host(other).directory = directory;
         world.roll_back(other, survivor, Defect::Replaced);
+        let disk = world.new_disk(host);
         world
-            .new_cluster(host, |new_cluster| new_cluster.recover(&identity, &salvaged))
+            .new_cluster(host, &disk, |new_cluster| new_cluster.recover(&identity, &salvaged))
             .expect("the recovery succeeds");
         world.adopt_cluster(host, &salvaged.state, acknowledged);
         world.start(other);
@@ -225,7 +235,8 @@ pub async fn restore(world: &Shared, host: u64, other: u64) {
         let mut world = lock(world);
         world.repair_hosts();
         world.wipe_all();
-        let state = world.restore(host, backup).expect("the restore succeeds");
+        let disk = world.new_disk(host);
+        let state = world.restore(host, &disk, &backup).expect("the restore succeeds");
         world.adopt_cluster(host, &state, acknowledged);
         world.deployment.style
     };
@@ -276,7 +287,7 @@ async fn bootstrap_too_late(world: &Shared, restored: u64, late: u64) {
     wait_for(world, "the late host gives up", |world| world.deployment.counts["Preempted"] > preempted).await;
 }
 
-async fn back_up(world: &Shared, host: u64) -> Option<Vec<u8>> {
+pub async fn back_up(world: &Shared, host: u64) -> Option<Vec<u8>> {
     let source = lock(world).host(host).process.as_ref()?.handle.clone();
     if lock(world).host(host).directory.is_outside() || check_read(world, host, &source).await.is_err() {
         return None;
@@ -356,20 +367,27 @@ impl World {
         }
     }
 
-    /// Gives a host a new directory, and lets `write` create a cluster in it.
-    fn new_cluster<T>(&mut self, host: u64, write: impl FnOnce(NewCluster<'_>) -> T) -> T {
+    /// Gives a host an empty disk, and returns it.
+    fn new_disk(&mut self, host: u64) -> MemoryDisk {
         self.replace_disk(host);
-        let DataDir { disk, path, segment_bytes, .. } = self.data_dir(host);
+        self.hosts[&host].disk.clone()
+    }
+
+    /// Lets `write` create a cluster on a disk of a host.
+    fn new_cluster<T>(&self, host: u64, disk: &MemoryDisk, write: impl FnOnce(NewCluster<'_>) -> T) -> T {
+        let DataDir { path, segment_bytes, .. } = self.data_dir(host);
+        let disk = Arc::new(disk.clone());
         write(NewCluster { disk, data_dir: &path, segment_bytes, now_micros: self.wall_clock_micros(host) })
     }
 
     /// Restores a backup on a host, and returns its state.
-    fn restore(&mut self, host: u64, backup: Vec<u8>) -> Result<State, Box<dyn Error>> {
+    pub fn restore(&mut self, host: u64, disk: &MemoryDisk, backup: &[u8]) -> Result<State, Box<dyn Error>> {
         self.note(format_args!("host {host} is restored from a backup"));
-        self.new_cluster(host, |new_cluster| {
+        self.new_cluster(host, disk, |new_cluster| {
             let (file, own) = (Path::new("/backup"), Member { id: 1, urls: vec![PeerUrl::default()] });
-            new_cluster.disk.create(file)?.write_at(0, &backup)?;
-            let (meta, mut data) = SnapshotReader::open(new_cluster.disk.open(file)?, file)?;
+            let source = MemoryDisk::new();
+            source.set_content(file, backup.to_vec());
+            let (meta, mut data) = SnapshotReader::open(source.open(file)?, file)?;
             let applier = Applier::new(Store::initial(BOOTSTRAP.index));
             applier.restore(meta.index, &mut data)?;
             new_cluster.begin_restore()?;

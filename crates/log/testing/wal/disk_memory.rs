@@ -30,6 +30,8 @@ struct Shared {
     capacity_bytes: Option<u64>,
     operations: u64,
     syncs: u64,
+    deletions: u64,
+    replaced_dir: Option<PathBuf>,
     fail_at: Option<u64>,
     stop_at: Option<u64>,
     crashes: u64,
@@ -70,6 +72,23 @@ impl MemoryDisk {
     /// Returns an independent copy of the disk.
     pub fn fork(&self) -> Self {
         MemoryDisk { shared: Arc::new(Mutex::new(self.shared().clone())) }
+    }
+
+    /// Returns the current content of all files, synced or not.
+    pub fn files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        let shared = self.shared();
+        shared.names.iter().map(|(path, id)| (path.clone(), shared.files[id].bytes.clone())).collect()
+    }
+
+    /// Sets the path that leads to another disk now, as after a mount. The files here stay usable,
+    /// like those of a directory that is held open.
+    pub fn set_replaced_dir(&self, dir: PathBuf) {
+        self.shared().replaced_dir = Some(dir);
+    }
+
+    /// Returns the number of files that were removed or renamed so far.
+    pub fn deletions(&self) -> u64 {
+        self.shared().deletions
     }
 
     /// Limits the total size of all files. `None` removes the limit.
@@ -264,6 +283,7 @@ impl Shared {
     }
 
     fn change(&mut self, path: &Path, change: Change) {
+        self.deletions += u64::from(!matches!(change, Change::Link(..)));
         change.apply(&mut self.names);
         self.changes.push((path.parent().unwrap_or(path).to_owned(), change));
     }
@@ -396,6 +416,10 @@ impl Disk for MemoryDisk {
     fn free_bytes(&self, _: &Path) -> Result<u64, DiskError> {
         let used = self.used_bytes();
         Ok(self.shared().capacity_bytes.map_or(u64::MAX, |capacity| capacity.saturating_sub(used)))
+    }
+
+    fn replaced_dir(&self) -> Option<PathBuf> {
+        self.shared().replaced_dir.clone()
     }
 
     /// Returns a number that depends only on the seed and the call count, so that tests are
