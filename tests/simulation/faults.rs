@@ -53,11 +53,13 @@ pub enum Fault {
     RollingRestart,
     Add,
     Remove,
+    /// A machine dies, and the operator adds a successor.
+    Replace,
     /// Gives a member another address.
     Move,
 }
 
-const ALL: [Fault; 23] = [
+const ALL: [Fault; 24] = [
     Fault::PowerCut,
     Fault::Blackout,
     Fault::Kill,
@@ -80,6 +82,7 @@ const ALL: [Fault; 23] = [
     Fault::RollingRestart,
     Fault::Add,
     Fault::Remove,
+    Fault::Replace,
     Fault::Move,
 ];
 
@@ -249,6 +252,7 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         Fault::FullDisk | Fault::HungDisk => world.rng.u64(500..50_000),
         // It must outlast the wait before a transfer for priority.
         Fault::Link(_) => world.rng.u64(500..20_000),
+        Fault::Replace => world.rng.u64(3000..15_000),
         _ => world.rng.u64(100..10_000),
     };
     world.note(format_args!("fault {fault:?}: host {id}, {duration} ms"));
@@ -340,6 +344,7 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         }
         Fault::Add => add(world),
         Fault::Remove => remove(world, id),
+        Fault::Replace => replace_dead_machine(world, id, duration),
         Fault::Move => relocate(world, id),
     }
 }
@@ -449,6 +454,34 @@ fn replace_if_lost(world: &mut World, id: u64) {
         }
         State::Healthy | State::Removed | State::Stopped => {}
     });
+}
+
+/// Stops a host, and adds a successor. After `duration`, the host returns, and the operator may have
+/// removed it.
+fn replace_dead_machine(world: &mut World, id: u64, duration: Millis) {
+    let is_any_dead = world.hosts.values().any(|host| host.state == State::Stopped);
+    let host = &world.hosts[&id];
+    if host.process.is_none() || host.wiped || is_any_dead && !can_lose_one(world) {
+        return;
+    }
+    world.kill(id);
+    world.host(id).state = State::Stopped;
+    let pause = world.rng.u64(0..duration / 2);
+    world.during_faults(pause, add);
+    world.during_faults(duration, move |world| {
+        if expected(world).len() > 1 && world.rng.u32(0..3) == 0 {
+            remove(world, id);
+        }
+        revive(world, id);
+    });
+}
+
+/// Starts a host, even if its machine was dead.
+fn revive(world: &mut World, id: u64) {
+    if world.hosts[&id].state == State::Stopped {
+        world.host(id).state = State::Healthy;
+    }
+    world.start(id);
 }
 
 fn members(world: &World) -> Vec<u64> {
@@ -630,7 +663,7 @@ pub fn repair(world: &mut World, parameters: &Parameters) {
     for id in ids {
         // Cancel faults that have not happened yet.
         world.host(id).disk.heal();
-        world.start(id);
+        revive(world, id);
     }
     world.note(format_args!("all faults repaired"));
 }
@@ -654,6 +687,9 @@ pub fn check_members(world: &World) -> Result<(), String> {
     let mut added = world.added.iter().filter(|id| !world.removals.contains_key(id));
     if let Some(id) = added.find(|id| !voters.contains(id) && world.hosts[id].state == State::Healthy) {
         return Err(format!("member {id} was added, but does not vote"));
+    }
+    if let Some(id) = expected(world).intersection(&world.oracle.demoted).next() {
+        return Err(format!("member {id} was demoted, and does not get its vote back"));
     }
     let is_healthy = |id: &&u64| world.hosts[*id].process.is_some() && !world.hosts[*id].wiped;
     if voters.iter().filter(is_healthy).count() <= voters.len() / 2 {

@@ -9,6 +9,7 @@
 
 mod archive;
 mod auth_model;
+mod automation;
 #[cfg(feature = "backups")]
 mod backups;
 mod blocking;

@@ -16,9 +16,11 @@ use raftkv_kv::store::{CommandResult, Page, State};
 use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use raftkv_log::internal::channel::Commit;
 use raftkv_log::internal::cluster::{BOOTSTRAP, ClusterId, LogPosition};
+use raftkv_net::rare_paths::mark_reached;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::auth_model::AuthModel;
+use crate::automation::Automation;
 use crate::model::{self, Model};
 use crate::reference::Reference;
 
@@ -47,6 +49,8 @@ pub struct Oracle {
     /// The state hashes at each index.
     hashes: BTreeMap<u64, StateHashes>,
     reference: Reference,
+    /// Scripts and supervised hosts change the members in ways that this model does not know.
+    pub automation: Option<Automation>,
     /// The highest index of a write that was acknowledged.
     acknowledged_index: u64,
     /// The writes of each value.
@@ -57,6 +61,8 @@ pub struct Oracle {
     /// Index of the entry that set the current voters.
     voters_since: u64,
     removed: BTreeSet<u64>,
+    /// The learners that were voters.
+    pub demoted: BTreeSet<u64>,
     members: BTreeSet<u64>,
     /// Indices of the membership changes that took effect.
     changed: BTreeSet<u64>,
@@ -172,6 +178,19 @@ impl Oracle {
         }
     }
 
+    /// Shows a committed entry to the model of the automation, with the current voters.
+    fn check_automation(
+        &mut self,
+        index: u64,
+        check: impl FnOnce(&mut Automation, &BTreeSet<u64>) -> Result<(), String>,
+    ) {
+        if let Some(automation) = &mut self.automation
+            && let Err(why) = check(automation, &self.voters)
+        {
+            self.fail(format!("entry {index}: {why}"));
+        }
+    }
+
     /// Checks that only one cluster exists. A member learns the ID before it serves.
     pub fn identified(&mut self, host: u64, cluster_id: ClusterId) {
         let first = *self.cluster_id.get_or_insert(cluster_id);
@@ -192,6 +211,9 @@ impl Oracle {
 
     /// Checks a message that leaves a node. The other nodes rely on its content from now on.
     pub fn sent(&mut self, from: u64, message: &Message) {
+        if let Some(automation) = &mut self.automation {
+            automation.sent(message);
+        }
         let (term, kind) = (message.term, message.get_msg_type());
         match kind {
             MessageType::MsgRequestVote => self.check_vote(from, term, from),
@@ -319,7 +341,11 @@ impl Oracle {
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
             let none = raftkv_log::internal::channel::Writes::none();
-            self.apply(LogPosition { index, term: entry_term }, what.unwrap_or(&none));
+            let position = LogPosition { index, term: entry_term };
+            self.apply(position, what.unwrap_or(&none));
+            if what.is_none() {
+                self.check_automation(index, |automation, voters| automation.committed(position, voters));
+            }
             let revision = self.reference.model.revision;
             let writes = what.map_or(0, |writes| writes.count() as u64);
             self.committed.push(Committed { term: entry_term, known_in: term.max(entry_term), hash, revision, writes });
@@ -338,7 +364,8 @@ impl Oracle {
     /// Applies a membership change once it was sent by a leader and is committed.
     fn change(&mut self, index: u64, term: u64) {
         let committed = self.at(index).is_some_and(|committed| committed.term == term);
-        let Some(change) = self.changes.get(&LogPosition { term, index }).cloned() else { return };
+        let position = LogPosition { term, index };
+        let Some(change) = self.changes.get(&position).cloned() else { return };
         if !committed || !self.changed.insert(index) {
             return;
         }
@@ -349,6 +376,8 @@ impl Oracle {
                 self.voters.remove(&id);
                 self.members.remove(&id);
                 self.removed.insert(id);
+                self.demoted.remove(&id);
+                self.check_automation(index, |automation, voters| automation.removed(id, voters.len()));
                 let stays = self.stays.contains(&id);
                 self.expect(!stays, || {
                     format!("entry {index} removes member {id}, but the client was told that the member stays")
@@ -364,10 +393,23 @@ impl Oracle {
             });
             self.members.insert(id);
             if kind == ConfChangeType::AddNode {
-                self.voters.insert(id);
-            } else {
+                self.promote(position, id);
+            } else if self.voters.contains(&id) {
+                self.check_automation(index, |automation, voters| automation.demoted(position, id, voters));
+                self.demoted.insert(id);
                 self.voters.remove(&id);
             }
+        }
+    }
+
+    fn promote(&mut self, position: LogPosition, id: u64) {
+        if self.demoted.remove(&id) {
+            mark_reached("automation: a demoted member votes again");
+        }
+        if self.voters.insert(id)
+            && let Some(automation) = &mut self.automation
+        {
+            automation.voters_changed(position);
         }
     }
 
@@ -409,6 +451,9 @@ impl Oracle {
     /// A client asks for the removal of member `id`.
     pub fn may_leave(&mut self, id: u64) {
         self.stays.remove(&id);
+        if let Some(automation) = &mut self.automation {
+            automation.may_leave(id);
+        }
     }
 
     /// Returns the index of the last entry known to be committed.
@@ -417,10 +462,17 @@ impl Oracle {
     }
 
     fn apply(&mut self, position: LogPosition, writes: &raftkv_log::internal::channel::Writes) {
+        let old_limit = self.reference.history_bytes_max();
         let written = match self.reference.apply(position, writes) {
             Ok(written) => written,
             Err(why) => return self.fail(why),
         };
+        let limit = self.reference.history_bytes_max();
+        if limit < old_limit {
+            self.check_automation(position.index, |automation, voters| {
+                automation.history_lowered(position, limit, voters)
+            });
+        }
         for (value, header) in written {
             self.writes.entry(value.clone()).or_default().applied.push(header);
             self.check_count(&value);

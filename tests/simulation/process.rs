@@ -47,14 +47,16 @@ pub const VALUE_BYTES_MAX: usize = 4096;
 /// Decides who wins the elections in scripts. Each node mixes in its own ID.
 const SCRIPT_SEED: u64 = 104;
 
-/// The newest command format of the older simulated version, which only supports plain writes.
-pub const OLD_FORMAT: u32 = Store::FORMAT;
-const NEW_FORMAT: u32 = OLD_FORMAT + 1;
+/// The newest command format of the older simulated version, which only supports plain writes and
+/// the limit of the history. Like version 0.1, it shares no settings.
+pub const OLD_FORMAT: u32 = Store::SHARED_SETTINGS_FORMAT - 1;
+const NEW_FORMAT: u32 = Store::FORMAT;
 
-/// Returns the format of a command, as if all but plain writes were new.
+/// Returns the format of a command, as if all others were new.
 fn format(command: &[u8]) -> Option<u32> {
-    let is_put = matches!(Envelope::decode(command).ok()?.commands[..], [Command::Put { .. }]);
-    Some(if is_put { OLD_FORMAT } else { NEW_FORMAT })
+    let is_old =
+        matches!(Envelope::decode(command).ok()?.commands[..], [Command::Put { .. } | Command::Settings { .. }]);
+    Some(if is_old { OLD_FORMAT } else { NEW_FORMAT })
 }
 
 /// A running process.
@@ -225,6 +227,12 @@ impl World {
         options.node.tick = host.tick;
         options.rules.format = format;
         options.own_urls = own_urls;
+        if host.is_old {
+            options.node.process.profile.settings.clear();
+        }
+        if let Some(automation) = &mut self.oracle.automation {
+            automation.started(id, &options.node.process);
+        }
         let Identity { member, bootstrap_hash, replaces, .. } = opened.identity.clone();
         let cluster_id = opened.replay.cluster_id();
         let (process, snapshots, applied) =

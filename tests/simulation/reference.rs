@@ -93,6 +93,10 @@ impl Reference {
         Ok(written)
     }
 
+    pub fn history_bytes_max(&self) -> u64 {
+        self.store.history_bytes_max()
+    }
+
     /// Returns whether a member's history may start at this revision. A snapshot already lacks the
     /// large chunks that the other members drop with their next entry.
     pub fn may_be_compacted_to(&self, revision: u64) -> bool {

@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use raftkv_kv::Consistency;
+use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::internal::cluster::{Member, Profile};
 use raftkv_log::status::Queues;
-use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
+use raftkv_net::rare_paths::{mark_reached, set_threshold_seed, take_reached};
 
 use crate::archive;
+use crate::automation::Automation;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
 use crate::host::{Host, State};
@@ -152,6 +154,7 @@ pub fn bootstrap_cluster(world: &mut World, parameters: &Parameters) {
         world.host(id).tick = Duration::from_millis(100 - parameters.skew + skew);
     }
     world.oracle.bootstrapped(1..=parameters.initial_members);
+    world.oracle.automation = Some(Automation::new(parameters.initial_members as usize));
     faults::reset_faults(world, parameters);
     for id in 1..=parameters.initial_members {
         let pause = world.rng.u64(0..300);
@@ -276,7 +279,30 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
     if faults::close_old_addresses(&mut lock(&world), &members)? {
         return Err("members that have moved were restarted at their new addresses".to_owned());
     }
+    check_limits(&lock(&world))?;
     costs::check_disks(&lock(&world))
+}
+
+/// Checks that each member applies the voters' largest limits, unless the memory of one caps them.
+fn check_limits(world: &World) -> Result<(), String> {
+    let running = faults::expected(world);
+    // The last flags or the version of another member may be unknown.
+    if !world.oracle.members().is_subset(&running) {
+        return Ok(());
+    }
+    let limit = |name: &str| {
+        let settings = world.oracle.voters().iter().filter_map(|id| world.hosts[id].settings.shared.get(name));
+        let largest = settings.clone().map(|setting| setting.value).max()?;
+        Some(settings.filter_map(|setting| setting.cap).fold(largest, u64::min))
+    };
+    let (Some(quota), Some(history)) = (limit(QUOTA_BYTES), limit(HISTORY_BYTES)) else { return Ok(()) };
+    mark_reached("probe: the limits in effect");
+    for process in running.iter().filter_map(|id| world.hosts[id].process.as_ref()) {
+        if process.service.quota_bytes() != quota || process.view.state().lacks_history_limit(history) {
+            return Err(format!("host {} lacks the quota {quota} or the history limit {history}", process.member));
+        }
+    }
+    Ok(())
 }
 
 /// Checks the client history and returns the result of the run.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_kv::Store;
+use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::Profile;
 use raftkv_log::internal::node;
 use raftkv_log::internal::node::Policy;
@@ -15,6 +16,10 @@ use crate::faults::pick;
 
 pub const LOG_RESERVE_BYTES: u64 = 1 << 10;
 pub const MESSAGE_BYTES_MAX: u64 = 1 << 10;
+
+/// The shared limits, with their smallest values. No run fills the quota. The history has its limit
+/// only in the runs in which its minimum is tiny.
+const LIMITS: [(&str, u64); 2] = [(HISTORY_BYTES, 1 << 10), (QUOTA_BYTES, 1 << 30)];
 
 /// The values are small, so that rare situations occur often.
 #[derive(Debug, Clone)]
@@ -87,8 +92,8 @@ impl Settings {
             snapshot_interval: Duration::from_secs(pick(rng, &[0, 0, 0, 3, 20])),
             snapshot_keep: pick(rng, &[1, 2, 3]),
             request_timeout: Duration::from_secs(pick(rng, &[2, 5])),
-            dead_voter_timeout: Duration::ZERO,
-            shared: MemberSettings::new(),
+            dead_voter_timeout: Duration::from_secs(if rng.u32(0..16) == 0 { 0 } else { pick(rng, &[2, 3, 4, 6]) }),
+            shared: LIMITS.into_iter().map(|(name, unit)| (name.to_owned(), random_limit(rng, unit))).collect(),
             election_ticks: pick(rng, &[10, 10, 15]),
             requests_max: pick(rng, &[4, 256]),
             peer_events_max: pick(rng, &[4, 32, 256]),
@@ -106,4 +111,10 @@ impl Settings {
             ..Policy::default()
         }
     }
+}
+
+/// Returns a limit, which a small machine sometimes caps.
+fn random_limit(rng: &mut Rng, unit: u64) -> Setting {
+    let cap = (rng.u32(0..8) == 0).then_some(2 * unit);
+    Setting { cap, ..Setting::new(unit * pick(rng, &[1, 1, 1, 2, 3])) }
 }

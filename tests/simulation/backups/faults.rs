@@ -1,9 +1,12 @@
-//! Injects faults into the target, the clocks and the leader.
+//! Injects faults into the target, the clocks, the flags and the leader.
+
+use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_backup::Policy;
 use raftkv_backup::testing::Outage;
 
-use super::Scenario;
+use super::{POLICY, Scenario};
 use crate::faults::{cut, pick};
 use crate::network::Link;
 use crate::world::{Millis, World, lock};
@@ -109,6 +112,14 @@ impl Scenario {
             }
         }
     }
+}
+
+/// Sets the backup flags for the next start of a host. Only the last host never has a typo.
+pub fn choose_flags(world: &mut World, id: u64) {
+    let choices = [POLICY, Policy { retention: Duration::from_secs(1), ..POLICY }, Policy { keep: Some(1), ..POLICY }];
+    let policy = if id == world.hosts.len() as u64 { POLICY } else { pick(&mut world.rng, &choices) };
+    world.note(format_args!("host {id} gets {policy:?}"));
+    world.host(id).settings.shared = policy.to_settings(true);
 }
 
 pub fn set_clocks(world: &mut World, offset_micros: i64) {

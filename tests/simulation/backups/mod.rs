@@ -34,6 +34,13 @@ use crate::{expiry, operations, users};
 const INTERVAL_MILLIS: Millis = 8000;
 const RETENTION_MILLIS: Millis = 20_000;
 
+const POLICY: Policy = Policy {
+    interval: Duration::from_millis(INTERVAL_MILLIS),
+    retention: Duration::from_millis(RETENTION_MILLIS),
+    keep: None,
+    allows_plaintext: false,
+};
+
 /// The members' readings of the cluster's clock differ by less than this.
 const MARGIN_MILLIS: Millis = 2000;
 
@@ -67,13 +74,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     set_threshold_seed(None);
     users::HAS_USERS.set(false);
     timeline::start();
-    let policy = Policy {
-        interval: Duration::from_millis(INTERVAL_MILLIS),
-        retention: Duration::from_millis(RETENTION_MILLIS),
-        keep: None,
-        allows_plaintext: false,
-    };
-    let settings = Settings { shared: policy.to_settings(true), ..Settings::default() };
+    let settings = Settings { shared: POLICY.to_settings(true), ..Settings::default() };
     let result = run_scenario(rng.u64(..), settings, keep_events, async |world| {
         let mut scenario = Scenario {
             world: world.clone(),
@@ -117,6 +118,7 @@ impl Scenario {
     async fn run(&mut self, parameters: &Parameters, fault_millis: Millis) -> Checked {
         self.target.lock().latency = Duration::from_millis(pick(&mut self.rng, &[1, 20, 100]));
         bootstrap_cluster(&mut lock(&self.world), parameters);
+        (1..=parameters.initial_members).for_each(|id| faults::choose_flags(&mut lock(&self.world), id));
         clients::start(&self.world, parameters.client_load, fault_millis);
         operations::start(&self.world, parameters.operations, fault_millis);
         expiry::start(&self.world, fault_millis);

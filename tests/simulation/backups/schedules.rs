@@ -10,6 +10,7 @@ use raftkv_log::{Options, Startup};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use super::faults::choose_flags;
 use super::{Checked, STEP_MILLIS};
 use crate::world::{Millis, World};
 
@@ -80,6 +81,7 @@ impl Schedules {
             running.task.abort();
         }
         if !self.is_shut_down {
+            choose_flags(world, id);
             let pause = world.rng.u64(100..3000);
             world.during_faults(pause, move |world| world.start(id));
         }

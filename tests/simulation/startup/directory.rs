@@ -37,7 +37,7 @@ pub enum Defect {
     /// The cluster knows the member by another directory ID.
     Unknown,
     Removed,
-    /// The cluster has removed its member as a dead voter.
+    /// Its host has started without it, and may have replaced its member.
     Evicted,
     /// Its cluster was lost, and recovered on another host.
     Replaced,

@@ -9,7 +9,7 @@ use crate::corruption;
 use crate::faults::pick;
 use crate::world::{Millis, Shared, World, lock, sleep_random};
 
-const HOSTS_MAX: usize = 5;
+pub const HOSTS_MAX: usize = 5;
 
 pub async fn inject_until(world: &Shared, end: Millis) {
     while lock(world).now() < end {
@@ -117,7 +117,14 @@ impl World {
     }
 
     fn voters(&self) -> impl Iterator<Item = u64> {
-        self.member_hosts().into_iter().filter(|host| self.hosts[host].directory.is_voter())
+        self.member_hosts().into_iter().filter(|host| self.hosts[host].directory.is_voter() && !self.is_demoted(*host))
+    }
+
+    /// Whether another host knows that this one has lost its vote.
+    fn is_demoted(&self, host: u64) -> bool {
+        let Some(own) = &self.hosts[&host].directory.view else { return false };
+        let mut views = self.hosts.values().filter_map(|other| other.directory.view.as_ref());
+        views.any(|view| view.commit > own.commit && !view.voters.contains(&own.id))
     }
 
     /// Whether the first host may bootstrap alone. Another empty host could then join its cluster.

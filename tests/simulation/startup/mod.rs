@@ -109,8 +109,6 @@ impl World {
         let host = self.host(id);
         host.urls = vec![address];
         host.sync_millis = 20;
-        // The startup knows only the shipped format, not the newer one of a simulated upgrade.
-        host.is_old = true;
         host
     }
 

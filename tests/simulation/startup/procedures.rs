@@ -22,6 +22,7 @@ use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
 use tokio::time::sleep;
 
 use super::client::check_read;
+use super::faults::HOSTS_MAX;
 use super::flags::{Mistake, Style};
 use super::{Defect, Directory, VISITOR, check_membership, volumes, wait_for, wait_until, wait_until_all_serve};
 use crate::faults::pick;
@@ -105,13 +106,17 @@ async fn remove(world: &Shared, host: u64, other: u64) {
     wait_until_moved_aside(world, host).await;
 }
 
-/// A machine dies, and returns much later. In a cluster of three, a successor joins meanwhile.
+/// A machine dies, and returns much later. It loses its vote only if a successor joins meanwhile,
+/// and gets it back under its old ID.
 async fn replace_dead_machine(world: &Shared, host: u64, other: u64) {
-    const TIMEOUT: Duration = Duration::from_secs(30);
+    const TIMEOUT: Duration = Duration::from_secs(10);
     /// Enough for the election of a new leader, which starts the timeout again.
     const DELAY_MAX: Duration = Duration::from_secs(15);
+    let usual_timeout = lock(world).settings.dead_voter_timeout;
     lock(world).restart_with_dead_voter_timeout(TIMEOUT);
     wait_until_all_serve(world).await;
+    // The cluster records its size.
+    sleep(TIMEOUT + DELAY_MAX).await;
     let size = lock(world).member_hosts().len();
     let dead = lock(world).process_mut(host).member;
     let voters = |world: &World| world.hosts[&other].directory.view.as_ref().expect("the host serves").voters.clone();
@@ -123,24 +128,19 @@ async fn replace_dead_machine(world: &Shared, host: u64, other: u64) {
     };
     lock(world).note(format_args!("the machine of host {host} dies"));
     lock(world).keep_stopped(host);
-    sleep(TIMEOUT - Duration::from_secs(1)).await;
+    sleep(TIMEOUT + DELAY_MAX).await;
     expect_voters(size, true);
-    sleep(DELAY_MAX).await;
-    if size == 3 {
-        expect_voters(3, true);
-        lock(world).add_machine(4);
-        wait_for(world, "the successor votes", |world| world.hosts[&4].directory.is_voter()).await;
+    if size < HOSTS_MAX {
+        let successor = size as u64 + 1;
+        lock(world).add_machine(successor);
+        wait_for(world, "the successor votes", |world| world.hosts[&successor].directory.is_voter()).await;
         sleep(DELAY_MAX).await;
-    }
-    if size == 5 {
-        expect_voters(5, true);
-    } else {
-        expect_voters(3, false);
-        lock(world).set_defect(host, Defect::Evicted);
+        expect_voters(size, false);
     }
     lock(world).restart(host);
     wait_until_all_serve(world).await;
-    lock(world).restart_with_dead_voter_timeout(Duration::ZERO);
+    expect_voters(HOSTS_MAX.min(size + 1), true);
+    lock(world).restart_with_dead_voter_timeout(usual_timeout);
     wait_until_all_serve(world).await;
 }
 
