@@ -172,12 +172,16 @@ fn scripts_l_to_z_print_recorded_output() {
     script::check_all("scripts", |name| name >= "l");
 }
 
-/// Runs an integrity scenario for every fifth seed and a backup scenario for every tenth, for
-/// `scripts/mutants` and `scripts/coverage`.
+/// Runs an integrity scenario for every fifth seed, and a backup and a startup scenario for every
+/// tenth, for `scripts/mutants` and `scripts/coverage`.
 fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
     #[cfg(feature = "backups")]
     if seed % 10 == 1 {
         return backups::run(seed, fault_millis, keep_events);
+    }
+    if seed % 10 == 2 {
+        // So few runs do not reach all rows of the startup.
+        return RunResult { counts: Counts::new(), ..startup::run(seed, fault_millis, keep_events) };
     }
     let run = if seed.is_multiple_of(5) { startup::integrity::run } else { run };
     run(seed, fault_millis, keep_events)
