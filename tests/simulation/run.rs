@@ -73,7 +73,8 @@ impl RunResult {
 /// recover. `keep_events` keeps the text of all events for the report.
 pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     let mut rng = Rng::with_seed(seed);
-    let parameters = Parameters::random(&mut rng);
+    // With random parameters, hundreds of seeds may miss the races of logins.
+    let parameters = if seed % 30 == 29 { Parameters::for_races(&mut rng) } else { Parameters::random(&mut rng) };
     run_with(rng, &parameters, fault_millis, keep_events)
 }
 
