@@ -75,6 +75,8 @@ impl Setting {
 pub struct SharedSettings {
     /// The settings of each voter, by ID. They are empty for a voter that has never announced them,
     /// and for all voters until every member's version shares its settings.
+    ///
+    /// A learner that replaces a voter's lost disk counts as a voter here.
     pub voters: BTreeMap<u64, MemberSettings>,
     /// This member's settings. They apply while those of no voter are known.
     pub own: MemberSettings,

@@ -56,7 +56,14 @@ fn shorter_retention_applies_once_all_voters_have_it() {
     let disagreement = "--backup-retention: 90d on member 1, 1s on member 2, 1s on member 3; in effect: 90d";
     wait_reported(&cluster.nodes[1], disagreement);
 
-    // After the restart, only the log has the value of member 1.
+    // The member is a learner until it has caught up.
+    lead(&cluster.nodes[1]);
+    cluster.nodes[0].wipe();
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    assert!(!cluster.nodes[1].log().rsplit("replace member 1").next().unwrap().contains("--backup-retention 1s"));
+
+    // After the restart, only the log has the longer retention.
     cluster.nodes[0].stop();
     restart(&mut cluster.nodes[1], &short);
     (0..3).for_each(|_| back_up(&cluster.nodes[1]));

@@ -432,6 +432,7 @@ impl Changes {
         let is_stuck = |round: &Round| now - round.since >= ROUND_TIMEOUTS_MAX * table.timeout_ticks();
         let is_catching_up = |id: &&u64| {
             !members.is_held(**id)
+                && members.check_memory(**id).is_ok()
                 && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
                 && !self.rounds.get(id).is_some_and(is_stuck)
         };

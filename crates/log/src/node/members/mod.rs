@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
-use crate::channel::{Change, Conflict, Directory};
+use crate::channel::{Change, Conflict, Directory, JoinRequest};
 use crate::cluster::{ClusterId, Evicted, Member, PeerUrl, Process, Profile};
 use crate::discovery::ClusterView;
 use crate::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
@@ -39,6 +39,8 @@ pub struct Members {
     held: BTreeSet<u64>,
     /// Learners that were dead voters.
     demoted: BTreeSet<u64>,
+    /// Learners that replace a voter which has lost its data. Their settings count like a voter's.
+    replacements: BTreeSet<u64>,
     /// The number of voters below which none is demoted. `None` until the log has shared settings.
     size: Option<usize>,
     removed: BTreeSet<u64>,
@@ -103,6 +105,7 @@ impl Members {
         self.voters = meta.voters.iter().copied().collect();
         self.held = meta.held.clone();
         self.demoted = meta.demoted.clone();
+        self.replacements = meta.replacements.clone();
         self.size = meta.size;
         self.removed = meta.removed.clone();
         self.evicted = meta.evicted.clone();
@@ -139,6 +142,7 @@ impl Members {
             command_format: self.command_format,
             held: self.held.clone(),
             demoted: self.demoted.clone(),
+            replacements: self.replacements.clone(),
             size: self.size,
             removed: self.removed.clone(),
             evicted: self.evicted.clone(),
@@ -424,7 +428,7 @@ impl Members {
     }
 
     fn publish_settings(&self) {
-        let voters = self.voters.iter().map(|id| (*id, self.settings_of(*id))).collect();
+        let voters = self.voters.union(&self.replacements).map(|id| (*id, self.settings_of(*id))).collect();
         let own = self.processes.get(&self.id).map(|own| own.profile.settings.clone());
         self.settings.send_modify(|settings| {
             settings.voters = voters;
@@ -460,21 +464,11 @@ impl Members {
             Change::Add(member) | Change::Move(member) => {
                 self.members.insert(member.id, member.clone());
             }
-            Change::Join(join_request) => {
-                let id = join_request.id;
-                self.members.insert(id, Member { id, urls: join_request.urls.clone() });
-                if join_request.stays_learner {
-                    self.held.insert(id);
-                }
-                if let Some(Directory { directory_id, command_format }) = join_request.directory {
-                    // The member's first boot replaces this partial profile.
-                    let profile = Profile { command_format, ..Profile::default() };
-                    self.learn(id, Process { directory_id, boot: 0, profile });
-                }
-            }
+            Change::Join(request) => self.apply_join(request),
             Change::Promote(id) => {
                 self.held.remove(id);
                 self.demoted.remove(id);
+                self.replacements.remove(id);
             }
             Change::Demote(id) => {
                 self.demoted.insert(*id);
@@ -491,6 +485,7 @@ impl Members {
         if let Some(id) = change.removed() {
             self.held.remove(&id);
             self.demoted.remove(&id);
+            self.replacements.remove(&id);
             if let Some(member) = self.members.remove(&id)
                 && !matches!(change, Change::Remove(_))
             {
@@ -506,6 +501,28 @@ impl Members {
         self.address_book.settle(self.id, &self.members);
         self.voters = conf_state.voters.iter().copied().collect();
         self.publish_settings();
+    }
+
+    fn apply_join(&mut self, request: &JoinRequest) {
+        let id = request.id;
+        self.members.insert(id, Member { id, urls: request.urls.clone() });
+        if request.stays_learner {
+            self.held.insert(id);
+        }
+        // A lost disk must change no setting. So the voter's values stay in effect while its
+        // replacement catches up. Until the cluster has a size, its log has no settings.
+        let mut settings = MemberSettings::new();
+        if let Some(old) = request.replaces.filter(|old| self.voters.contains(old) || self.replacements.contains(old))
+            && self.size.is_some()
+        {
+            self.replacements.insert(id);
+            settings = self.logged.get(&old).map(|process| process.profile.settings.clone()).unwrap_or_default();
+        }
+        if let Some(Directory { directory_id, command_format }) = request.directory {
+            // The member's first boot replaces this partial profile.
+            let profile = Profile { command_format, settings, ..Profile::default() };
+            self.learn(id, Process { directory_id, boot: 0, profile });
+        }
     }
 
     /// Whether this node may vote and campaign. See [`VoteGuard::may_vote`].

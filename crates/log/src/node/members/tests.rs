@@ -5,7 +5,7 @@ use raft::eraftpb::ConfChangeType;
 use super::super::decision::{Decision, voters_after};
 use super::super::logged_change::LoggedChange;
 use super::*;
-use crate::channel::{ChangeFailure, JoinRequest, RequestId};
+use crate::channel::{ChangeFailure, RequestId};
 use crate::cluster::URLS_MAX;
 use crate::settings::Setting;
 
@@ -405,4 +405,25 @@ fn only_the_latest_start_of_each_voter_counts() {
     assert_eq!(two.settings().agreed("retention"), Some(20));
     two.apply(&Change::Promote(3), &(vec![1, 2, 3], vec![]).into());
     assert_eq!(two.settings().agreed("retention"), Some(90));
+}
+
+#[test]
+fn lost_disk_changes_no_setting() {
+    let mut two = members(1, 2, false);
+    two.set_own(with_retention(1, 1, 3), SHARED_SETTINGS_FORMAT);
+    two.check_process(2, with_retention(2, 1, 90));
+    log_profiles(&mut two);
+    // The second disk is lost before its member votes.
+    for id in [3, 4] {
+        let directory = Some(Directory { directory_id: 10 + id, command_format: SHARED_SETTINGS_FORMAT });
+        let join = JoinRequest { id, directory, replaces: Some(id - 1), ..JoinRequest::default() };
+        let conf_state = (vec![1], vec![id]).into();
+        two.apply(&Change::Join(join), &conf_state);
+        two.restore(&two.meta(9, 2, 0, &conf_state));
+        assert_eq!(two.settings().agreed("retention"), Some(90));
+    }
+    two.check_process(4, with_retention(4, 1, 30));
+    assert_eq!(two.settings().agreed("retention"), Some(30));
+    two.apply(&Change::Remove(4), &(vec![1], vec![]).into());
+    assert_eq!(two.settings().agreed("retention"), Some(3));
 }

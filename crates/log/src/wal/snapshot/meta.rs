@@ -49,6 +49,9 @@ pub struct Meta {
     /// Learners that were dead voters. There are none without a `size`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub demoted: BTreeSet<u64>,
+    /// Learners that replace a voter which has lost its data. There are none without a `size`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub replacements: BTreeSet<u64>,
 }
 
 impl Meta {
