@@ -255,7 +255,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
             old.obstacle = data_dir.set_aside_obstacle(old.marked.mark)?;
             match flags.check_healing(&own, &old, &directory, S::FORMAT, &survey) {
-                Ok(()) => break,
+                Ok(()) => break self.check_memory(&survey)?,
                 Err(blocked) => self.wait(blocked).await?,
             }
             old.listed_by = flags.listing_cluster(&own, &old, &directory, &survey).or(old.listed_by);
