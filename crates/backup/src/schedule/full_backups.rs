@@ -210,6 +210,7 @@ impl FullBackups<'_> {
         let checksum = leader.scheduler.put(target, name, about_bytes, Box::pin(content)).await?;
 
         Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &leader.scheduler.policy());
+        leader.record.lock().requires_encryption = is_encrypted;
         leader.record.lock().oldest.get_or_insert(RestorePoint::end_of(name));
         if starts_chain {
             leader.record.lock().close_gap(time);
