@@ -167,3 +167,21 @@ fn outgrown_learner_caps_nothing_and_gets_no_vote() {
     let (code, _, why) = run(&["member", "promote", "2", "--endpoints", &large.endpoint()]);
     assert!(code != Some(0) && why.contains("member 2 is too small to vote"), "{why}");
 }
+
+/// The journal has started with the limit of the larger memory.
+#[test]
+fn unarchived_changes_obey_a_lower_cap() {
+    let mut cluster = Cluster::new(1);
+    let (target, node) = (cluster.root.path().join("backups"), &mut cluster.nodes[0]);
+    let to = format!("--backup-to={}", target.display());
+    node.set_flags(&[&to, "--memory-bytes=4GiB"]);
+    node.start();
+    wait_status(node, "last", Value::is_object);
+    restart(node, &[&to, "--memory-bytes=256MiB"]);
+    fs::rename(&target, target.with_extension("old")).unwrap();
+    fs::write(&target, "not a directory").unwrap();
+    write_mebibytes(node, 20, |_| "key".to_owned());
+    wait_status(node, "unarchived_bytes", |bytes| bytes.as_u64() > Some(20 << 20));
+    write_mebibytes(node, 13, |_| "key".to_owned());
+    node.wait_logged("discarded the unarchived changes", 1);
+}

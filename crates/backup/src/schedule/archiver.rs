@@ -33,6 +33,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 const STOP_RETRIES: usize = 4;
 
 const DISK_SHORT: &str = "the target failed, and the disk of the log had no room for the unarchived changes";
+const TOO_LARGE: &str = "the target failed, and the unarchived changes exceeded the limit of the history";
 
 pub struct Archiver<'a> {
     leader: &'a Leader<'a>,
@@ -98,6 +99,8 @@ impl<'a> Archiver<'a> {
 
     /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
     /// contains the journal, so a failing target could otherwise fill the disk and stop writes.
+    ///
+    /// It does the same if the journal has become too large for the voters' memory.
     pub async fn discard_stuck_journal(&self) {
         let Scheduler { source, log, .. } = self.leader.scheduler;
         let mut poller = Poller::new();
@@ -110,12 +113,16 @@ impl<'a> Archiver<'a> {
             }
             let (log, state_bytes) = (log.clone(), self.leader.scheduler.snapshot_bytes());
             let room_bytes = blocking::run(move || directory::room_bytes(log.data_dir(), &log, state_bytes)).await;
-            if source.journal().start() == start && room_bytes.is_ok_and(i64::is_negative) {
-                self.leader.open_gap(Some(Time(start.unix_millis)), DISK_SHORT);
-                match self.leader.replicate(JOURNAL_OFF).await {
-                    Ok(()) => warn!("discarded the unarchived changes: {DISK_SHORT}"),
-                    Err(error) => debug!(%error, "cannot discard the journal; retrying"),
-                }
+            let reason = match room_bytes {
+                _ if source.journal().start() != start => continue,
+                Ok(..0) => DISK_SHORT,
+                _ if source.is_journal_too_large() => TOO_LARGE,
+                _ => continue,
+            };
+            self.leader.open_gap(Some(Time(start.unix_millis)), reason);
+            match self.leader.replicate(JOURNAL_OFF).await {
+                Ok(()) => warn!("discarded the unarchived changes: {reason}"),
+                Err(error) => debug!(%error, "cannot discard the journal; retrying"),
             }
         }
     }

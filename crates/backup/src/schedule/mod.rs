@@ -125,12 +125,16 @@ async fn lead_without_schedule(source: &BackupSource, term: u64) {
         if is_off || source.leads(term).await != Ok(true) {
             continue;
         }
-        if source.read_settings(|settings| settings.agreed(BACKUP_TO)) != Some(0) {
+        let reason = if source.read_settings(|settings| settings.agreed(BACKUP_TO)) == Some(0) {
+            "no voter has --backup-to"
+        } else if source.is_journal_too_large() {
+            "the unarchived changes exceed the limit of the history"
+        } else {
             warn!("this member leads without --backup-to; it keeps the changes for a leader that has the flag");
             continue;
-        }
+        };
         match source.replicate(term, &source.record(), JOURNAL_OFF).await {
-            Ok(()) => info!("no voter has --backup-to: stopped recording changes for the archive"),
+            Ok(()) => info!("{reason}: stopped recording changes for the archive"),
             Err(error) => debug!(%error, "cannot turn the journal off; retrying"),
         }
     }
