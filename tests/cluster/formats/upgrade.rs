@@ -72,7 +72,8 @@ fn rolling_upgrade_loses_no_write() {
         // The new version leads, and sends a snapshot to the previous one.
         lead(&cluster, 0);
         replace(&mut cluster, 1, &previous);
-        if previous != CURRENT {
+        let format_of = |at: usize| cluster.nodes[0].status().unwrap()["members"][at]["command_format"].as_u64();
+        if format_of(1) < format_of(0) {
             must_wait_for(&cluster.nodes[0], json!([2, 3]));
         }
         // An operator may roll back while any member runs the previous version.
