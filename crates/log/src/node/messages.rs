@@ -16,7 +16,7 @@ use super::snapshotter::Received;
 use super::{Node, Stopped, reach_check};
 use crate::channel::{self, COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use crate::clock::Timestamp;
-use crate::cluster::{LogSummary, Process};
+use crate::cluster::{BOOTSTRAP, LogSummary, Process};
 use crate::metrics::Reason;
 use crate::transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
 use crate::wal::Append;
@@ -271,7 +271,7 @@ impl<A: Send + 'static> Node<A> {
                 Ok(())
             }
             // This directory never held the entries, so another directory acknowledged them.
-            AdmitError::DataLost { .. } if self.members.vote_guard.is_fresh() => {
+            AdmitError::DataLost { last, .. } if self.members.vote_guard.is_fresh() && last == BOOTSTRAP.index => {
                 Err(Stopped::OtherDirectory { peer: message.from, is_new: true })
             }
             AdmitError::DataLost { commit, last } => {
