@@ -20,6 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::faults::{Parameters, pick};
 use crate::model::Model;
 use crate::operations::service;
+use crate::reached::mark_exempt;
 use crate::redis_model::{COMMANDS, Keys, normalize};
 use crate::users::caller;
 use crate::world::{Millis, Shared, lock, run_while};
@@ -169,6 +170,14 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
         let members = world.running().into_iter().filter(|id| world.oracle.members().contains(id));
         (Vec::from_iter(members.filter_map(|id| world.service(id))), world.now())
     };
+    // The recovery does not wait for a member whose removal is in doubt, so its last slow sync may run.
+    if lock(world)
+        .hosts
+        .values()
+        .any(|host| host.process.is_some() && host.syncs_until > began + parameters.sync_millis)
+    {
+        return mark_exempt("exempt: a script would wait for a slow sync");
+    }
     let mut writers = JoinSet::new();
     for service in services.clone() {
         writers.spawn(async move {
