@@ -668,6 +668,7 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// Gives up on a hung disk. That is safe, because only durable writes were acknowledged.
     async fn close(mut self, outcome: Result<(), Stopped>) -> Result<(), Stopped> {
+        let outcome = outcome.and_then(|()| self.integrity.check_at_stop());
         if let Err(Stopped::Removed) = &outcome {
             self.changes.on_own_removal();
         }

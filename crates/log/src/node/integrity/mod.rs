@@ -153,6 +153,14 @@ impl Integrity {
         Ok(())
     }
 
+    /// Fails if a comparison is still open at shutdown. A restart would forget the loss, and vote.
+    pub fn check_at_stop(&self) -> Result<(), Stopped> {
+        match self.loss.filter(|loss| !self.contradicts(loss.leader)) {
+            Some(Loss { leader, commit, last, .. }) => Err(Stopped::DataLost { leader, commit, last }),
+            None => Ok(()),
+        }
+    }
+
     /// Compares the hashes in a packet. Returns whether raft may see its message.
     pub fn admit(&mut self, Packet { header, message }: &Packet, core: &Core, now: u64) -> bool {
         self.comparisons.compare(message.from, header, core, now);

@@ -154,6 +154,19 @@ async fn lost_entries_stop_member_unless_logs_differ() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shutdown_does_not_forget_lost_entries() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut leader = Leader::of(&node);
+    leader.commit();
+    sleep(TICK).await;
+    let message = Message { commit: 9, ..leader.message(MessageType::MsgHeartbeat) };
+    node.others.emit(Event::Message(Packet { header: Header::default(), message }));
+    sleep(TICK).await;
+    node.stop.cancel();
+    assert!(matches!(node.node.await.unwrap(), Err(Stopped::DataLost { commit: 9, .. })));
+}
+
+#[tokio::test(start_paused = true)]
 async fn finding_of_peer_is_open_until_repair_or_removal() {
     let node = TestNode::leader().await;
     node.hear(&reports(None, 0).map(faulty), 3).await;
