@@ -100,7 +100,7 @@ impl<'a> Archiver<'a> {
     /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
     /// contains the journal, so a failing target could otherwise fill the disk and stop writes.
     ///
-    /// It does the same if the journal has become too large for the voters' memory.
+    /// It does the same if uploads fail, and the journal has become too large for the voters' memory.
     pub async fn discard_stuck_journal(&self) {
         let Scheduler { source, log, .. } = self.leader.scheduler;
         let mut poller = Poller::new();
@@ -116,7 +116,7 @@ impl<'a> Archiver<'a> {
             let reason = match room_bytes {
                 _ if source.journal().start() != start => continue,
                 Ok(..0) => DISK_SHORT,
-                _ if source.is_journal_too_large() => TOO_LARGE,
+                _ if source.is_journal_too_large() && self.leader.archive_error.lock().is_some() => TOO_LARGE,
                 _ => continue,
             };
             self.leader.open_gap(Some(Time(start.unix_millis)), reason);
