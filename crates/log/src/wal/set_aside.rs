@@ -53,24 +53,28 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
         opened => opened?,
     };
     let mut content_bytes = 0;
-    read_content(original.as_ref(), |_, block| {
+    let checksum = read_content(original.as_ref(), |_, block| {
         content_bytes += block.len() as u64;
         Ok(())
     })?;
+    let dir = data_dir.join(CORRUPT);
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let copy = dir.join(format!("{name}.{checksum:08x}"));
+    if disk.size(&copy)?.is_some() {
+        // The earlier attempt may have ended before this sync.
+        return disk.sync_dir(&dir).map(|()| Some(copy));
+    }
     // The repair needs as much space again, and the log must not run out of it.
     if disk.free_bytes(data_dir)? / 2 < content_bytes {
         return Err(failed("copy", path)(io::ErrorKind::StorageFull.into()));
     }
-    let dir = data_dir.join(CORRUPT);
     let unfinished = dir.join(UNFINISHED);
     disk.create_dir(&dir)?;
     disk.sync_dir(data_dir)?;
     disk.remove_if_exists(&unfinished)?;
     let mut file = disk.create(&unfinished)?;
-    let checksum = read_content(original.as_ref(), |offset, block| file.write_at(offset, block))?;
+    read_content(original.as_ref(), |offset, block| file.write_at(offset, block))?;
     file.sync_data()?;
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let copy = dir.join(format!("{name}.{checksum:08x}"));
     disk.rename(&unfinished, &copy)?;
     disk.sync_dir(&dir)?;
     Ok(Some(copy))
