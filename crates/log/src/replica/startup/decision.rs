@@ -217,7 +217,7 @@ impl Startup {
 
     /// Returns the newest view of the cluster that the seeds belong to. If they have none, a healing
     /// member accepts its former cluster at any URL.
-    fn find_cluster<'a>(
+    pub(super) fn find_cluster<'a>(
         &self,
         directory: &EmptyDirectory,
         survey: &'a Survey,

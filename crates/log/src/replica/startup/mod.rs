@@ -255,7 +255,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
             old.obstacle = data_dir.set_aside_obstacle(old.marked.mark)?;
             match flags.check_healing(&own, &old, &directory, S::FORMAT, &survey) {
-                Ok(()) => break self.check_memory(&survey)?,
+                Ok(()) => break self.check_memory(&directory, &survey)?,
                 Err(blocked) => self.wait(blocked).await?,
             }
             old.listed_by = flags.listing_cluster(&own, &old, &directory, &survey).or(old.listed_by);
@@ -304,7 +304,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             }
             let step = flags.decide(&own, &directory, S::FORMAT, &survey);
             if step.is_ok() {
-                self.check_memory(&survey)?;
+                self.check_memory(&directory, &survey)?;
             }
             let blocked = match step {
                 Ok(Step::Create { id, cluster_id, initial_members, members }) => {
@@ -326,13 +326,13 @@ impl<'a, E: Environment> Opener<'a, E> {
     }
 
     /// Fails if this member is too small for the cluster's data, and warns if it would lower a limit.
-    fn check_memory(&mut self, survey: &Survey) -> Result<(), StartError> {
-        let Some((_, newest)) = survey.views().max_by_key(|(_, view)| view.commit) else { return Ok(()) };
+    fn check_memory(&mut self, directory: &EmptyDirectory, survey: &Survey) -> Result<(), StartError> {
+        let Ok(Some((_, newest))) = self.flags.find_cluster(directory, survey) else { return Ok(()) };
         newest.requirements.check(self.settings)?;
         let reductions = newest.requirements.reductions(self.settings);
         if !reductions.is_empty() && reductions != self.reductions {
             let limits = reductions.join(", and ");
-            warn!("this member has less memory than the voters; once it votes, it lowers the cluster's {limits}");
+            warn!("this member has less memory than the voters; as a voter, it lowers the cluster's {limits}");
         }
         self.reductions = reductions;
         Ok(())
