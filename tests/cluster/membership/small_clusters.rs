@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::backups::wait_archived;
+use crate::backups::{wait_archived, wait_status};
 use crate::harness::*;
 use crate::membership::startup::{must_have_data, start_with_data, voters};
 
@@ -90,6 +90,7 @@ fn small_leader_changes_neither_history_nor_quota() {
         wait_for_or(report, || limits.iter().all(|limit| report().contains(limit)).then_some(()));
         assert_eq!(node.status().unwrap()["compacted"], 1);
     };
+    wait_status(&cluster.nodes[0], "last", Value::is_object);
     // Each change also holds the previous value, so the history grows to 35 MiB.
     for (leader, writes) in [(0, 6), (SMALL, 12), (1, 0)] {
         let node = &cluster.nodes[leader];
