@@ -228,7 +228,7 @@ impl DataDir {
 
     /// Returns the log or snapshot directory if it is a mount point, which cannot be moved.
     pub fn mount_point(&self) -> Option<PathBuf> {
-        [LOG_DIR, SNAPSHOT_DIR].map(|name| self.path.join(name)).into_iter().find(|dir| self.disk.is_mount_point(dir))
+        set_aside::mount_point(self.disk.as_ref(), &self.path)
     }
 
     /// Returns why the member cannot set its files aside, and what the operator must do.

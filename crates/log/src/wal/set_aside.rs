@@ -108,6 +108,9 @@ fn read_content(
 /// Moves the log, the snapshots and the identity to the directory `target`, as far as they exist. This
 /// is durable when it returns.
 pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(), DiskError> {
+    if let Some(dir) = mount_point(disk, data_dir) {
+        return Err(failed("move", &dir)(io::Error::other("it is a mount point; move the files aside yourself")));
+    }
     disk.create_dir(target)?;
     for name in [SNAPSHOT_DIR, LOG_DIR] {
         if !disk.list(&data_dir.join(name))?.is_empty() {
@@ -121,6 +124,11 @@ pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(),
     disk.sync_dir(data_dir)?;
     release_reserved_space(disk, target);
     Ok(())
+}
+
+/// Returns the log or snapshot directory if it is a mount point, which cannot be moved.
+pub fn mount_point(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
+    [LOG_DIR, SNAPSHOT_DIR].map(|name| data_dir.join(name)).into_iter().find(|dir| disk.is_mount_point(dir))
 }
 
 /// Frees the disk space that the log in `dir` has only reserved. Its segments read as before.
