@@ -94,7 +94,7 @@ pub struct Config {
     ///
     /// A member that returns with the directory that it had lost rejoins, too.
     ///
-    /// With false, the member waits until `raftkv member remove` has removed its old ID. Use that
+    /// With false, the member waits until you start it once with true, or remove its old ID. Use that
     /// if a machine may start before its data volume is mounted.
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, help_heading = "Membership")]
     pub auto_rejoin: bool,

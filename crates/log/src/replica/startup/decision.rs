@@ -348,8 +348,8 @@ impl Startup {
         if self.rejoins_manually {
             let why = format!(
                 "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, \
-                 mount it and start again. To admit this machine under a new ID, run `raftkv member remove {id}` \
-                 at another member"
+                 mount it and start again. To replace member {id} and keep its role and settings, start once with \
+                 --auto-rejoin true. After `raftkv member remove {id}`, this machine would join as a new voter instead"
             );
             return wait(Operator, why);
         }
