@@ -70,6 +70,7 @@ impl<A: Send + 'static> Node<A> {
         changes: Vec<(u64, ConfChangeV2)>,
     ) -> Result<bool, Stopped> {
         let had_cluster_id = self.members.cluster_id().is_some();
+        let old_format = self.members.command_format();
         let has_changes = !changes.is_empty();
         // A received snapshot replaces the state before any later entry is applied.
         if let Some(metadata) = restored {
@@ -77,7 +78,7 @@ impl<A: Send + 'static> Node<A> {
         }
         self.snapshotter.drop_unused(&self.core);
         self.add_entries(committed, changes)?;
-        self.check_command_format()?;
+        self.check_command_format(old_format)?;
         self.proposals.note_committed();
         if !had_cluster_id && let Some(cluster_id) = self.members.cluster_id() {
             self.on_cluster_id(cluster_id);
@@ -139,12 +140,15 @@ impl<A: Send + 'static> Node<A> {
         self.changes.on_applied(&logged);
     }
 
-    /// Fails if the members use commands that this version does not know.
-    fn check_command_format(&self) -> Result<(), Stopped> {
+    /// Fails if the members use commands that this version does not know. Logs an upgrade.
+    fn check_command_format(&self, old_format: u32) -> Result<(), Stopped> {
         let format = self.members.command_format();
         // The removal of this member may allow the others to use newer commands.
         if format > self.settings.process.profile.command_format && !self.is_removed() {
             return Err(Stopped::TooOld { format });
+        }
+        if (1..format).contains(&old_format) {
+            info!(format, "all members are upgraded: the previous version can no longer run in this cluster");
         }
         Ok(())
     }
