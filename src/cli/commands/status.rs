@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use raftkv_client::{Client, Error};
 use raftkv_kv::moment::Time;
-use raftkv_kv::settings::{BACKUP_TO, SettingStatus};
+use raftkv_kv::settings::{BACKUP_TO, QUOTA_BYTES, SettingStatus};
 use raftkv_log::status::Finding;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -28,9 +28,9 @@ const COLUMNS: &[&str] = &[
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
-/// unreachable member, no open finding and no failing backups. It also reports the moments that the
-/// backups can restore, the repaired findings of the last day, files that were set aside, the
-/// shared settings in effect, and the members that an upgrade waits for.
+/// unreachable member, no open finding, no full store and no failing backups. It also reports the
+/// moments that the backups can restore, the repaired findings of the last day, files that were set
+/// aside, the shared settings in effect, and the members that an upgrade waits for.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
@@ -145,12 +145,17 @@ fn report_settings(status: &Value, problems: &mut Vec<String>) {
     let Ok(settings) = Vec::<SettingStatus>::deserialize(json) else {
         return problems.push(format!("unknown settings {json}"));
     };
+    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
+    warn(format_args!("settings in effect: {values}"));
+    if let Some(quota) = settings.iter().find(|setting| setting.name == QUOTA_BYTES)
+        && status["is_full"] == true
+    {
+        problems.push(format!("the store is full, and rejects new values: {}", quota.describe()));
+    }
     if let Some(outdated) = status.get("upgrade_waits_for") {
         let members = Vec::from_iter(elements(outdated).map(|id| format!("member {id}"))).join(" and ");
         return warn(format_args!("the upgrade waits for {members}; until then, an upgraded leader {SUSPENDED}"));
     }
-    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
-    warn(format_args!("settings in effect: {values}"));
     for disagreement in settings.iter().filter_map(SettingStatus::describe_disagreement) {
         warn(format_args!("{disagreement}"));
     }

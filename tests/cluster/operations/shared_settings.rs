@@ -127,6 +127,7 @@ fn lower_limits_apply_once_all_voters_have_them() {
     for node in &cluster.nodes {
         wait_for("a shorter history", || (compacted(node) > 1).then_some(()));
         wait_for("a full store", || (node.put("other", "value").ok()?.status == 507).then_some(()));
+        assert_eq!(wait_reported(node, "the store is full, and rejects new values: --quota-bytes 1MiB"), Some(1));
     }
 }
 

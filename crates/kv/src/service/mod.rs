@@ -120,6 +120,8 @@ pub struct ServiceStatus {
     pub keys: usize,
     /// The number of leases.
     pub leases: usize,
+    /// Whether the store exceeds its quota, or an operator has raised the `NOSPACE` alarm.
+    pub is_full: bool,
     /// The shared settings in effect.
     pub settings: Vec<SettingStatus>,
 }
@@ -320,7 +322,9 @@ impl Service {
     async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<ServiceStatus, Error> {
         let node = self.log.status().await.map_err(Error::NotApplied)?;
         let settings = self.log.read_settings(SettingStatus::list);
+        let is_full = self.is_full();
         Ok(self.log.read_stale(|state| ServiceStatus {
+            is_full,
             node,
             settings,
             applied: state.applied(),
