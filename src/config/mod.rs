@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, FromArgMatches};
 pub use raftkv_http::origin::Origin;
+use raftkv_log::settings::MemberSettings;
 pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
@@ -417,7 +418,7 @@ impl Config {
             request_timeout: self.request_timeout,
             leader_priority: self.leader_priority,
             dead_voter_timeout: self.dead_voter_timeout,
-            settings: self.backups.shared_settings(),
+            settings: MemberSettings::new(),
             snapshots: SnapshotPolicy {
                 writes: self.snapshot_count,
                 log_bytes: self.snapshot_log_bytes,

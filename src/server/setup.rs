@@ -142,6 +142,7 @@ impl Setup {
     fn log_options(&self) -> Options {
         let mut options = self.config.log_options(self.shares.log_bytes, self.tls.clone());
         options.settings.extend(self.shares.shared_settings(&self.config));
+        options.settings.extend(self.config.backups.shared_settings());
         options
     }
 
