@@ -33,7 +33,8 @@ impl<A: Send + 'static> Node<A> {
             votes: self.core.conf_state().voters.contains(&member.id),
             stays_learner: self.members.is_held(member.id),
             is_demoted: self.members.is_demoted(member.id),
-            is_too_small: self.members.check_memory(member.id).is_err(),
+            is_too_small: self.core.conf_state().learners.contains(&member.id)
+                && self.members.check_memory(member.id).is_err(),
             progress: self.core.progress(member.id),
             connection: connections.iter().find(|peer| peer.id == member.id).cloned(),
         });
