@@ -92,8 +92,9 @@ fn voter_that_never_started_suspends_the_retention() {
 #[test]
 fn leader_without_target_is_reported_and_adds_no_gap() {
     let target = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::new(2);
-    cluster.nodes[0].set_flags(&[&format!("--backup-to={}", target.path().display())]);
+    // Member 2 must stay the leader until it has checked the journal.
+    let mut cluster = Cluster::with_flags(2, &["--election-ticks=100"]);
+    cluster.nodes[0].add_flag(&format!("--backup-to={}", target.path().display()));
     cluster.start_all();
     let [with_target, without] = &cluster.nodes[..] else { unreachable!() };
     lead(with_target);
