@@ -346,6 +346,8 @@ fn every_written_format_has_been_recorded() {
     let mut node = Node::at(1, &url, &root.path().join("data"), &["--snapshot-count=2"]);
     node.start();
     node.wait_ready();
+    // An earlier snapshot would have the format of 0.1.
+    wait_for("the size of the cluster", || node.status()?["size"].as_u64());
     (0..4).for_each(|n| node.must_put("key", n.to_string()));
     put_concurrently(&node);
     wait_for("a snapshot", || (node.status()?["snapshot"]["index"].as_u64()? > 0).then_some(()));
