@@ -385,6 +385,8 @@ impl<A: Send + 'static> Node<A> {
         if self.is_removed() {
             return Err(self.removal());
         }
+        // This member may lead before its first tick, and must know its own priority by then.
+        self.peer_table.note_health(self.settings.id, self.health(), self.now);
         let mut ticks = tokio::time::interval(self.settings.tick);
         // Skip missed ticks after a pause. Otherwise the node would start an election before it
         // reads the queued heartbeats.
