@@ -31,6 +31,8 @@ const RESULTS_BYTES_MIN: u64 = 16 << 20;
 pub struct Quota {
     /// Whether the store is known to be at least [`MARGIN_BYTES`] below the quota.
     has_margin: AtomicBool,
+    /// The quota at the monitor's last tick. It spares each write the lock of the shared settings.
+    cached_bytes_max: AtomicU64,
     /// The bytes that the writes in flight may add.
     reserved_bytes: AtomicU64,
     /// Whether the results that are stored for retries exceed their share.
@@ -65,7 +67,10 @@ impl Quota {
         let bytes = added_bytes(command);
         let reserved_bytes = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let reservation = Reservation(Some((&self.reserved_bytes, bytes)));
-        let is_full = log.read_stale(|store| store.size_bytes()) + reserved_bytes > Quota::bytes_max(log);
+        let total_bytes = log.read_stale(|store| store.size_bytes()) + reserved_bytes;
+        // Only the current quota rejects a write, because it may have risen since the last tick.
+        let is_full =
+            total_bytes > self.cached_bytes_max.load(Ordering::Relaxed) && total_bytes > Quota::bytes_max(log);
         if is_full { Err(Error::StoreFull) } else { Ok(reservation) }
     }
 
@@ -83,6 +88,7 @@ impl Quota {
             ticks.tick().await;
             let bytes = log.read_stale(|store| store.size_bytes());
             let quota = Quota::bytes_max(log);
+            self.cached_bytes_max.store(quota, Ordering::Relaxed);
             self.has_margin.store(bytes + MARGIN_BYTES <= quota, Ordering::Relaxed);
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
             let has_too_many_results = log.read_stale(|store| store.stored_results_bytes()) > results_bytes_max;
