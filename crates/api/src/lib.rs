@@ -79,12 +79,12 @@ impl Api {
     /// Checks that there is a leader, that this member has caught up with it, and that its disk
     /// works. Returns `false` if the member is a learner that waits for its promotion.
     pub async fn is_ready(&self) -> Result<bool, raftkv_kv::Error> {
-        if self.service.status().await?.node.wal.hung {
+        if self.service.node_status().await?.wal.hung {
             return Err(raftkv_kv::Error::NotApplied(Rejection::DiskHung));
         }
         self.service.caught_up().await?;
         // A rolling replacement must not continue while the new member is still a learner.
-        let node = self.service.status().await?.node;
+        let node = self.service.node_status().await?;
         Ok(node.members.iter().any(|member| member.id == node.id && (member.votes || member.stays_learner)))
     }
 

@@ -318,9 +318,14 @@ impl Service {
         self.status_for(None).await
     }
 
+    /// Returns only the log's part of [`Service::status`], which costs less.
+    pub async fn node_status(&self) -> std::result::Result<NodeStatus, Error> {
+        self.log.status().await.map_err(Error::NotApplied)
+    }
+
     /// Like [`Service::status`], with the hashes if the caller may see them.
     async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<ServiceStatus, Error> {
-        let node = self.log.status().await.map_err(Error::NotApplied)?;
+        let node = self.node_status().await?;
         let settings = self.log.read_settings(SettingStatus::list);
         let is_full = self.is_full();
         Ok(self.log.read_stale(|state| ServiceStatus {

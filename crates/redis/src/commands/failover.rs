@@ -95,7 +95,7 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
         [_, kind, name] => (kind, name),
         _ => return Ok(unsupported()),
     };
-    let node = api.service.status().await?.node;
+    let node = api.service.node_status().await?;
     let master = client.sentinel.update_master(&node).filter(|_| client.period.is_available);
     let others: Vec<_> = node.members.iter().filter(|member| member.id != node.id).filter_map(Endpoint::of).collect();
     let describe_master = |master: &Endpoint| {

@@ -74,7 +74,7 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
 
 /// `WAIT replicas timeout`. It never waits, because a majority has every acknowledged write.
 pub async fn wait(api: &Api) -> Parsed<'static> {
-    let members = api.service.status().await.map_err(|error| error_reply(error.into()))?.node.members;
+    let members = api.service.node_status().await.map_err(|error| error_reply(error.into()))?.members;
     let others = members.iter().filter(|member| member.votes).count() / 2;
     Ok(Step::new(Vec::new(), move |_| Frame::Integer(others as i64)))
 }
