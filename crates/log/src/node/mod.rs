@@ -670,7 +670,8 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// Gives up on a hung disk. That is safe, because only durable writes were acknowledged.
     async fn close(mut self, outcome: Result<(), Stopped>) -> Result<(), Stopped> {
-        let outcome = outcome.and_then(|()| self.integrity.check_at_stop());
+        // A restart would forget a loss whose comparison is still open, and vote.
+        let outcome = outcome.and_then(|()| self.integrity.resolve_loss());
         if let Err(Stopped::Removed) = &outcome {
             self.changes.on_own_removal();
         }

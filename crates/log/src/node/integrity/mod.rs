@@ -141,24 +141,22 @@ impl Integrity {
         self.loss.is_some()
     }
 
-    /// Fails if this member has lost entries, unless its log contradicts that leader's. A quorum then
-    /// decides between the two logs.
+    /// Resolves a loss once the logs are compared, or the time for that is up.
     fn check_loss(&mut self, now: u64) -> Result<(), Stopped> {
-        let Some(Loss { leader, commit, last, since }) = self.loss else { return Ok(()) };
-        if self.contradicts(leader) {
-            self.loss = None;
-        } else if self.comparisons.agrees_at(leader, self.checks.applied()) || now - since >= COMPARISON_TICKS_MAX {
-            return Err(Stopped::DataLost { leader, commit, last });
-        }
-        Ok(())
+        let Some(Loss { leader, since, .. }) = self.loss else { return Ok(()) };
+        let is_compared = self.contradicts(leader) || self.comparisons.agrees_at(leader, self.checks.applied());
+        if is_compared || now - since >= COMPARISON_TICKS_MAX { self.resolve_loss() } else { Ok(()) }
     }
 
-    /// Fails if a comparison is still open at shutdown. A restart would forget the loss, and vote.
-    pub fn check_at_stop(&self) -> Result<(), Stopped> {
-        match self.loss.filter(|loss| !self.contradicts(loss.leader)) {
-            Some(Loss { leader, commit, last, .. }) => Err(Stopped::DataLost { leader, commit, last }),
-            None => Ok(()),
+    /// Fails if this member has lost entries, unless its log contradicts that leader's. A quorum then
+    /// decides between the two logs.
+    pub fn resolve_loss(&mut self) -> Result<(), Stopped> {
+        let Some(Loss { leader, commit, last, .. }) = self.loss else { return Ok(()) };
+        if self.contradicts(leader) {
+            self.loss = None;
+            return Ok(());
         }
+        Err(Stopped::DataLost { leader, commit, last })
     }
 
     /// Compares the hashes in a packet. Returns whether raft may see its message.

@@ -65,6 +65,16 @@ fn faulty(report: IntegrityReport) -> IntegrityReport {
     IntegrityReport { faults: [(Memory, "why".to_owned())].into(), ..report }
 }
 
+/// Returns a leader that has told `node` to commit entry 9, which its log lacks.
+async fn reveal_loss(node: &TestNode) -> Leader {
+    let mut leader = Leader::of(node);
+    leader.commit();
+    sleep(TICK).await;
+    let message = Message { commit: 9, ..leader.message(MessageType::MsgHeartbeat) };
+    node.others.emit(Event::Message(Packet { header: Header::default(), message }));
+    leader
+}
+
 async fn single_node() -> TestNode {
     let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
     node.lead().await;
@@ -135,11 +145,7 @@ async fn lost_entries_stop_member_unless_logs_differ() {
     let (agreeing, differing) = (reports(None, 0), reports(Some(Log), 0));
     for (reports, ticks, stops) in [(&agreeing[..], 3, true), (&[], 12, true), (&differing, 30, false)] {
         let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
-        let mut leader = Leader::of(&node);
-        leader.commit();
-        sleep(TICK).await;
-        let message = Message { commit: 9, ..leader.message(MessageType::MsgHeartbeat) };
-        node.others.emit(Event::Message(Packet { header: Header::default(), message }));
+        let mut leader = reveal_loss(&node).await;
         leader.append(Bytes::new(), Bytes::new());
         leader.commit();
         sleep(2 * TICK).await;
@@ -156,11 +162,7 @@ async fn lost_entries_stop_member_unless_logs_differ() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_does_not_forget_lost_entries() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
-    let mut leader = Leader::of(&node);
-    leader.commit();
-    sleep(TICK).await;
-    let message = Message { commit: 9, ..leader.message(MessageType::MsgHeartbeat) };
-    node.others.emit(Event::Message(Packet { header: Header::default(), message }));
+    reveal_loss(&node).await;
     sleep(TICK).await;
     node.stop.cancel();
     assert!(matches!(node.node.await.unwrap(), Err(Stopped::DataLost { commit: 9, .. })));
