@@ -15,6 +15,7 @@ mod security;
 mod server_flags;
 mod source;
 
+use std::env;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -100,7 +101,8 @@ fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error> {
     let typed = Vec::from_iter(args);
     let args = arguments::normalize(typed.iter().cloned());
-    let (matches, settings) = sources::parse(Cli::command(), args.clone()).map_err(|error| {
+    let variables = env::vars_os().collect();
+    let (matches, settings) = sources::parse(Cli::command(), args.clone(), &variables).map_err(|error| {
         let error = arguments::restore_single_dash(error, &typed);
         server_flags::suggest_endpoints(error, &Cli::command(), &args)
     })?;

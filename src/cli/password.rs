@@ -1,11 +1,12 @@
 //! Reads passwords. They never come from an argument, which other users can see with `ps`.
 
-use std::env::{self, VarError};
+use std::env;
 use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use super::error::{CommandError, Result};
+use crate::config::kind::reject_empty;
 
 /// Where a password comes from: a file, or else a variable, or else a prompt.
 pub struct PasswordSource<'a> {
@@ -53,11 +54,11 @@ impl PasswordSource<'_> {
     }
 }
 
-/// Returns a confidential variable. An empty one counts as unset, and an error never shows it.
+/// Returns a confidential variable. An error never shows it.
+///
+/// An empty one is an error. Without its token, for example, a client with the secret acts as root.
 pub fn variable(name: &str) -> Result<Option<String>> {
-    match env::var(name) {
-        Ok(value) if !value.is_empty() => Ok(Some(value)),
-        Ok(_) | Err(VarError::NotPresent) => Ok(None),
-        Err(VarError::NotUnicode(_)) => Err(CommandError::Usage(format!("{name} is not valid UTF-8"))),
-    }
+    let Some(value) = env::var_os(name) else { return Ok(None) };
+    reject_empty(name, &value).map_err(CommandError::Usage)?;
+    value.into_string().map(Some).map_err(|_| CommandError::Usage(format!("{name} is not valid UTF-8")))
 }

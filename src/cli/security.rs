@@ -12,6 +12,7 @@ use raftkv_tls::{ClientSettings, KeyFiles, SecretSource, Secrets};
 
 use super::error::{CommandError, Result, warn};
 use super::password::{PasswordSource, variable};
+use crate::config::kind::Declare;
 use crate::config::sources::variable_for;
 
 /// The flags for a cluster.
@@ -97,7 +98,7 @@ impl<const IS_SOURCE: bool> Args for Flags<IS_SOURCE> {
             let variable = Self::variable(name);
             let help = format!("{help} [env: {variable}]");
             // The ID must differ from that of the argument KEY.
-            Arg::new(&variable).long(Self::flag(name)).help(help).env(variable).global(true)
+            Arg::new(&variable).long(Self::flag(name)).help(help).env(variable).global(true).protective()
         };
         let file = |name, help: &str| arg(name, help).value_name("FILE").value_parser(value_parser!(PathBuf));
         let [secret, password, token] = ["secret", "password", "token"].map(Self::variable);

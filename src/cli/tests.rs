@@ -268,6 +268,29 @@ fn server_address_flag_suggests_endpoints() {
     }
 }
 
+/// `config::tests` covers the flags of a server.
+#[test]
+fn client_variables_are_protective_and_not_empty() {
+    for command in Cli::command().get_subcommands() {
+        let mut nested = command.get_subcommands().flat_map(clap::Command::get_arguments);
+        assert!(nested.all(|flag| flag.get_env().is_none()), "{command}: make a flag with a variable global");
+        for flag in command.get_arguments().filter(|flag| flag.get_id() != "endpoints") {
+            let Some(variable) = flag.get_env() else { continue };
+            let error = |typed: &[&str], value: &str| {
+                let args = ["raftkv", command.get_name()].iter().chain(typed).map(OsString::from).collect();
+                let definition = clap::Command::new("raftkv").subcommand(command.clone());
+                let parsed = sources::parse(definition, args, &[(variable.to_owned(), value.into())].into());
+                parsed.err().map(|error| error.to_string()).unwrap_or_default()
+            };
+            let long = format!("--{}", flag.get_long().unwrap());
+            let advice = format!("declare `{command} {long}` protective(), or exempt it here");
+            assert!(error(&[], "").contains(&format!("{} is empty", variable.display())), "{advice}");
+            assert!(error(&[&long, " "], "x").contains(&format!("{long} is empty")), "{advice}");
+            assert!(!error(&[&long, "x"], "").contains("is empty"), "{command} {long} overrides its variable");
+        }
+    }
+}
+
 #[test]
 fn every_command_and_argument_is_described() {
     fn check(command: &clap::Command) {

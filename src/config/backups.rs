@@ -6,6 +6,7 @@ use clap::Args;
 use raftkv_backup::{Location, Policy, Recipients, Schedule};
 use raftkv_kv::settings::MemberSettings;
 
+use super::kind::Declare;
 use super::ranges;
 use super::values::{duration, number, value};
 
@@ -20,7 +21,7 @@ pub struct BackupFlags {
     /// AWS_REGION and AWS_ENDPOINT_URL.
     // `schedule` checks the value. An error from clap would quote the value, including any
     // credentials.
-    #[arg(long, value_name = "URL", value_parser = value(|text| Ok(text.to_owned())))]
+    #[arg(long, protective(), value_name = "URL", value_parser = value(|text| Ok(text.to_owned())))]
     pub backup_to: Option<String>,
 
     /// Time between full backups
@@ -32,7 +33,8 @@ pub struct BackupFlags {
     /// How far back a moment can be restored. Older files are deleted
     ///
     /// The longest value among the voters applies, so a shorter one takes effect once all have it.
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration(ranges::BACKUP_RETENTION))]
+    #[arg(long, protective(), value_name = "TIME", default_value = "7d")]
+    #[arg(value_parser = duration(ranges::BACKUP_RETENTION))]
     pub backup_retention: Duration,
 
     /// Maximum number of full backups to keep, even if that shortens the retention [default: none]
@@ -45,14 +47,14 @@ pub struct BackupFlags {
     ///
     /// Each of their private keys can decrypt the backups. Keep those away from the members.
     // `schedule` checks the value, too. It may be a private key.
-    #[arg(long, value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
+    #[arg(long, protective(), list(","), value_name = "KEY,KEY", value_parser = value(|text| Ok(text.to_owned())))]
     pub backup_recipients: Option<String>,
 
     /// End the encryption of backups
     ///
     /// Once a cluster encrypts its backups, a member without --backup-recipients writes none,
     /// unless all voters have this flag.
-    #[arg(long)]
+    #[arg(long, switch())]
     pub backup_allow_plaintext: bool,
 }
 
@@ -62,6 +64,9 @@ impl BackupFlags {
         let recipients = self.backup_recipients.as_deref().map(Recipients::parse).transpose();
         let recipients = recipients.map_err(|why| format!("--backup-recipients: {why}"))?.unwrap_or_default();
         let Some(url) = &self.backup_to else { return Ok(None) };
+        if url.parse::<bool>().is_ok() {
+            return Err(format!("--backup-to takes a directory or a URL, not {url}; to take no backups, remove it"));
+        }
         let location = Location::parse(url.as_ref()).map_err(|why| format!("--backup-to: {why}"))?;
         if self.backup_interval.subsec_nanos() != 0 {
             return Err(format!("--backup-interval {:?}: use whole seconds", self.backup_interval));

@@ -6,6 +6,8 @@ use std::path::Path;
 use clap::{Arg, Command};
 use toml::de::{DeTable, DeValue};
 
+use super::kind::Kind;
+
 /// The name and the ID of the flag that names the file.
 pub const FLAG: &str = "config";
 
@@ -16,9 +18,8 @@ const SIMILARITY_MIN: f64 = 0.7;
 #[derive(Debug)]
 pub struct FileSetting {
     pub name: String,
-    /// The equivalent argument, such as `--port=9121`. A switch that is off and an empty list
-    /// have none.
-    pub argument: Option<String>,
+    /// The value as the command line has it. `None` leaves the flag unset.
+    pub value: Option<String>,
     /// The place of the key, such as `raftkv.toml, line 3`.
     pub line: String,
 }
@@ -44,47 +45,43 @@ pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
     for (key, value) in keys {
         let name = key.get_ref().to_string();
         let line = line_at(key.span().start);
-        let argument = match flags().find(|arg| arg.get_long() == Some(&name)) {
-            Some(flag) => argument(flag, &name, value.get_ref()),
+        let text = match flags().find(|arg| arg.get_long() == Some(&name)) {
+            Some(flag) => to_text(flag, &name, value.get_ref()),
             None if value.get_ref().is_table() => Err(format!("unknown table {name:?}; put all keys at the top level")),
             None => Err(format!("unknown key {name:?}; {}", suggestion(&name, flags().filter_map(Arg::get_long)))),
         };
-        let argument = argument.map_err(|error| format!("{line}: {error}"))?;
-        settings.push(FileSetting { name, argument, line });
+        let value = text.map_err(|error| format!("{line}: {error}"))?;
+        settings.push(FileSetting { name, value, line });
     }
     Ok(settings)
 }
 
-fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>, String> {
+fn to_text(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>, String> {
     if !flag.get_action().takes_values() {
-        let is_on = value.as_bool().ok_or_else(|| format!("{name} takes true or false, without quotes"))?;
-        return Ok(is_on.then(|| format!("--{name}")));
+        return Err(command_line_only(name));
     }
-    let text = match (value, list_separator(flag)) {
-        (DeValue::Array(items), Some(_)) if items.is_empty() => return Ok(None),
+    let kind = Kind::of(flag);
+    let text = match (value, kind.list_separator) {
+        (DeValue::Array(items), Some(_)) if items.is_empty() && !kind.is_protective => return Ok(None),
         (DeValue::Array(items), Some(separator)) => {
             let items: Option<Vec<_>> = items.iter().map(|item| item.get_ref().as_str()).collect();
             items.ok_or_else(|| format!("{name} takes an array of strings"))?.join(separator)
         }
         (DeValue::String(text), _) => text.to_string(),
-        (DeValue::Boolean(is_on), _) if is_boolean(flag) => is_on.to_string(),
+        (DeValue::Boolean(is_on), _) if kind.is_boolean => is_on.to_string(),
         (DeValue::Integer(integer), _) => i128::from_str_radix(integer.as_str(), integer.radix())
             .map_err(|error| format!("{name}: {error}"))?
             .to_string(),
+        _ if kind.is_boolean => return Err(format!("{name} takes true or false, not a TOML {}", value.type_str())),
         _ => return Err(format!("{name} takes a string or an integer, not a TOML {}", value.type_str())),
     };
-    Ok(Some(format!("--{name}={text}")))
+    Ok(Some(text))
 }
 
-/// Returns the separator of a flag that takes a list. The help shows it: `URL,URL` or `URL+URL`.
-fn list_separator(flag: &Arg) -> Option<&'static str> {
-    let placeholder = flag.get_value_names()?.first()?;
-    [",", "+"].into_iter().find(|separator| placeholder.contains(separator))
-}
-
-/// Whether a flag takes `true` or `false`, alone or besides other values.
-pub fn is_boolean(flag: &Arg) -> bool {
-    flag.get_value_parser().type_id() == clap::value_parser!(bool).type_id() || flag.get_default_values() == ["false"]
+/// Returns the error for a key or a variable whose flag takes no value. That is `--temporary`: a
+/// leftover setting must not make a real member delete its data.
+pub fn command_line_only(name: &str) -> String {
+    format!("only the flag --{name} has this effect; remove this setting")
 }
 
 fn suggestion<'a>(key: &str, flags: impl Iterator<Item = &'a str>) -> String {

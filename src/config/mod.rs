@@ -1,10 +1,12 @@
 //! The server settings. [`Config`] defines each one's flag, default, limits and help.
 //!
 //! A field's name determines its flag, `--data-dir`, its environment variable, `RAFTKV_DATA_DIR`,
-//! and its key in the configuration file, `data-dir`.
+//! and its key in the configuration file, `data-dir`. A list, a boolean and a flag that protects
+//! something declare that with the methods in `kind`.
 
 mod backups;
 mod file;
+pub(crate) mod kind;
 mod ranges;
 pub mod sources;
 mod tls;
@@ -13,13 +15,14 @@ pub mod values;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgAction, Args, FromArgMatches};
+use clap::{Args, FromArgMatches};
 pub use raftkv_http::origin::Origin;
 use raftkv_log::settings::MemberSettings;
 pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
 pub use self::backups::BackupFlags;
+use self::kind::Declare;
 pub use self::tls::TlsFlags;
 pub use self::values::Join;
 use self::values::{
@@ -56,7 +59,7 @@ pub struct Config {
     /// TOML file whose keys are the names of these flags, for example: data-dir = "/var/lib/raftkv"
     ///
     /// Flags and environment variables override the file. `raftkv config` prints the result.
-    #[arg(id = "config", long = "config", value_name = "FILE")]
+    #[arg(id = "config", long = "config", protective(), value_name = "FILE")]
     pub file: Option<PathBuf>,
 
     /// Start a throwaway member for a test, and print its addresses as one line of JSON when it is ready
@@ -79,7 +82,7 @@ pub struct Config {
     /// Separate multiple URLs of one member with +. A member with an empty data directory joins
     /// the cluster of the others, or bootstraps a new one if they are empty, too. A member with data
     /// takes the membership from its directory.
-    #[arg(long, value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
+    #[arg(long, list(","), value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
     #[arg(help_heading = "Membership")]
     pub cluster: Members,
 
@@ -87,8 +90,9 @@ pub struct Config {
     ///
     /// Use client or peer URLs. Without a URL, the member joins the cluster in --cluster. A member
     /// with data uses the URLs only to find peers that have moved.
-    #[arg(long, value_name = "URL,URL", default_value = "false", value_parser = value(join), hide_default_value = true)]
-    #[arg(action = ArgAction::Set, num_args = 0..=1, default_missing_value = "true", help_heading = "Membership")]
+    #[arg(long, boolean(), list(","), value_name = "URL,URL", default_value = "false", value_parser = value(join))]
+    #[arg(hide_default_value = true)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", help_heading = "Membership")]
     pub join: Join,
 
     /// Rejoin under a new ID if the data directory is empty, corrupt or rolled back
@@ -97,7 +101,7 @@ pub struct Config {
     ///
     /// With false, the member waits until you start it once with true, or remove its old ID. Use that
     /// if a machine may start before its data volume is mounted.
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, help_heading = "Membership")]
+    #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true, help_heading = "Membership")]
     pub auto_rejoin: bool,
 
     /// Demote a voter that is silent for this long, once a new member has taken its place; 0 disables it
@@ -122,7 +126,7 @@ pub struct Config {
     ///
     /// This confirms that the data directory belongs to the new list. The flag has no effect once
     /// the new URLs are committed.
-    #[arg(long, value_name = "URL,URL", value_parser = value(peer_urls), help_heading = "Membership")]
+    #[arg(long, list(","), value_name = "URL,URL", value_parser = value(peer_urls), help_heading = "Membership")]
     pub moved_from: Option<PeerUrls>,
 
     /// Human-readable member name [default: the host name]
@@ -152,11 +156,11 @@ pub struct Config {
     /// Allow the Redis commands FLUSHALL, and FLUSHDB on database 0
     ///
     /// They delete all keys, including those of etcd and HTTP clients.
-    #[arg(long, help_heading = "Addresses")]
+    #[arg(long, switch(), help_heading = "Addresses")]
     pub redis_allow_flush: bool,
 
     /// Allow Redis clients to run Lua scripts
-    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, help_heading = "Addresses")]
+    #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true, help_heading = "Addresses")]
     pub redis_scripts: bool,
 
     /// Peer URLs to advertise to the other members, separated by + [default: those in --cluster, or
@@ -164,7 +168,7 @@ pub struct Config {
     ///
     /// With --join URL, the default is the local address of the connection to the cluster, with
     /// port 9021. To move a member, restart it with new URLs. It notifies the others.
-    #[arg(long, value_name = "URL+URL", value_parser = value(own_urls), help_heading = "Addresses")]
+    #[arg(long, list("+"), value_name = "URL+URL", value_parser = value(own_urls), help_heading = "Addresses")]
     pub advertise_peer: Option<PeerUrls>,
 
     /// Address to listen on for peers [default: this member's peer URLs]
@@ -175,7 +179,7 @@ pub struct Config {
     ///
     /// If the server listens on all interfaces, the default prefers a host that other machines can
     /// reach.
-    #[arg(long, value_name = "URL,URL", value_parser = value(client_urls), help_heading = "Addresses")]
+    #[arg(long, list(","), value_name = "URL,URL", value_parser = value(client_urls), help_heading = "Addresses")]
     pub advertise_client: Option<ClientUrls>,
 
     /// Redis address that Sentinel replies name for this member [default: the listen address]
@@ -186,7 +190,7 @@ pub struct Config {
     pub advertise_redis: Option<String>,
 
     /// Web origins that may use the client port, including those of a reverse proxy
-    #[arg(long, value_name = "URL,URL", value_parser = value(origins), help_heading = "Addresses")]
+    #[arg(long, list(","), value_name = "URL,URL", value_parser = value(origins), help_heading = "Addresses")]
     pub allow_origin: Option<Origins>,
 
     /// Directory for the log, the snapshots and this member's identity [default: raftkv-ID]

@@ -1,25 +1,28 @@
-//! Combines the sources of the server settings: flags, environment variables and `--config`.
+//! Combines the sources of the settings: flags, environment variables and a server's `--config`.
 //!
-//! A flag overrides its variable, which overrides the file. clap parses and checks all three, so
-//! [`Config`](crate::config::Config) remains the only definition of each setting.
+//! A flag overrides its variable, which overrides the file. Variables and keys become arguments, so
+//! clap parses all three alike, and a flag remains the only definition of its setting.
 
-use std::env;
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt::{self, Display};
-use std::path::PathBuf;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command, value_parser};
 use raftkv_tls::SECRET_VARIABLE;
 
 use super::file::{self, FileSetting};
+use super::kind::{Kind, reject_empty};
 
 /// The commands that take the server's flags.
 const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];
 
 /// The name and the ID of the flag that only the command line can set.
 const TEMPORARY: &str = "temporary";
+
+/// The environment, by name.
+pub type Variables = HashMap<OsString, OsString>;
 
 /// One setting as the operator wrote it.
 #[derive(Debug, Clone)]
@@ -53,47 +56,120 @@ impl Display for Source {
     }
 }
 
-/// Parses `args`, which start with the program name and the command. For a server command, also
-/// returns all settings.
-pub fn parse(definition: Command, mut args: Vec<OsString>) -> Result<(ArgMatches, Vec<Setting>), clap::Error> {
-    let reads_variables = reads_variables(&args);
-    let mut definition = with_variables(definition, reads_variables);
-    let server = definition.find_subcommand(&args[1]).filter(|command| is_server(command)).cloned();
-    let Some(server) = server else { return Ok((definition.try_get_matches_from(args)?, Vec::new())) };
-
-    // The first pass finds the file. Flags may be incomplete without it, so errors wait for the second.
-    let command_line = server.clone().ignore_errors(true).args_override_self(true).try_get_matches_from(&args[1..]);
-    let command_line = command_line.unwrap_or_default();
-    let mut entries = read_file(&server, &command_line)?;
-    // `RAFTKV_SECRET` has no flag, but overrides the file like any other variable.
-    if reads_variables && env::var_os(SECRET_VARIABLE).is_some() {
-        entries.retain(|entry| entry.name != "secret-file");
+impl Source {
+    /// Names the place of a flag's value in an error.
+    fn place(&self, flag: &str) -> String {
+        match self {
+            Source::Flag | Source::Default => format!("--{flag}"),
+            Source::Variable(variable) => variable.clone(),
+            Source::File(line) => format!("{flag} in {line}"),
+        }
     }
-    reject_implicit_temporary(&command_line, &entries)?;
-    let flags = || server.get_arguments().filter(|arg| ![Some(file::FLAG), Some(TEMPORARY)].contains(&arg.get_long()));
-    let mut settings = Vec::new();
-    for flag in flags() {
-        let name = flag.get_long().expect("a server has only flags").to_owned();
-        let source = if is_on(&command_line, flag) {
-            Source::Flag
-        } else if let Some(variable) = flag.get_env() {
-            Source::Variable(variable.to_string_lossy().into_owned())
-        } else if let Some(entry) = entries.iter().find(|entry| entry.name == name) {
-            args.splice(2..2, entry.argument.iter().map(OsString::from));
-            Source::File(entry.line.clone())
-        } else {
-            Source::Default
-        };
-        settings.push(Setting { name, value: None, is_boolean: file::is_boolean(flag), source });
-    }
+}
 
-    let matches = definition.try_get_matches_from_mut(args).map_err(|error| name_source(error, &settings))?;
+/// Parses `args`, which start with the program name and the command. Also returns the settings of
+/// that command.
+pub fn parse(
+    declared: Command,
+    mut args: Vec<OsString>,
+    variables: &Variables,
+) -> Result<(ArgMatches, Vec<Setting>), clap::Error> {
+    let command = declared.find_subcommand(&args[1]).cloned();
+    let definition = declared.mut_subcommands(without_variables);
+    let sources = command.as_ref().and_then(|command| Sources::new(command, &args, variables));
+    let Some(mut sources) = sources else { return Ok((definition.try_get_matches_from(args)?, Vec::new())) };
+
+    let invalid = |message| clap::Error::raw(ErrorKind::InvalidValue, format!("{message}\n"));
+    sources.read_file().map_err(invalid)?;
+    let mut found = Vec::new();
+    for flag in sources.command.get_arguments() {
+        let Some(name) = flag.get_long() else { continue };
+        let (source, value) = sources.find(flag, name).map_err(invalid)?;
+        if let Some(value) = value.filter(|_| source != Source::Flag) {
+            let mut argument = OsString::from(format!("--{name}="));
+            argument.push(value);
+            args.insert(2, argument);
+        }
+        if ![file::FLAG, TEMPORARY].contains(&name) {
+            let is_boolean = Kind::of(flag).is_boolean;
+            found.push((flag, Setting { name: name.to_owned(), value: None, is_boolean, source }));
+        }
+    }
+    let (flags, mut settings): (Vec<_>, Vec<_>) = found.into_iter().unzip();
+
+    let matches = definition.try_get_matches_from(args).map_err(|error| name_source(error, &settings))?;
     let (_, parsed) = matches.subcommand().expect("the command was found above");
-    for (arg, setting) in flags().zip(&mut settings) {
-        let value = parsed.get_raw(arg.get_id().as_str()).and_then(Iterator::last);
-        setting.value = value.map(|value| value.to_string_lossy().into_owned());
+    for (flag, setting) in flags.into_iter().zip(&mut settings) {
+        setting.value = raw_value(parsed, flag).map(|value| value.to_string_lossy().into_owned());
     }
     Ok((matches, settings))
+}
+
+/// The unchecked values for the flags of one command.
+struct Sources<'a> {
+    command: &'a Command,
+    command_line: ArgMatches,
+    /// `None` if the command ignores the environment.
+    variables: Option<&'a Variables>,
+    file: Vec<FileSetting>,
+}
+
+impl<'a> Sources<'a> {
+    /// Returns `None` if the arguments ask for help, which must work despite an invalid variable.
+    fn new(command: &'a Command, args: &[OsString], variables: &'a Variables) -> Option<Self> {
+        // The flags may be incomplete without the other sources, so errors wait for the second pass.
+        let lenient = without_variables(command.clone()).ignore_errors(true).args_override_self(true).mut_args(|arg| {
+            if arg.get_action().takes_values() { arg.value_parser(value_parser!(OsString)) } else { arg }
+        });
+        let command_line = lenient.try_get_matches_from(&args[1..]).ok()?;
+        let variables = (!is_server(command) || reads_variables(args)).then_some(variables);
+        Some(Sources { command, command_line, variables, file: Vec::new() })
+    }
+
+    /// Reads the file in `--config`, if there is one.
+    fn read_file(&mut self) -> Result<(), String> {
+        let Some(flag) = self.command.get_arguments().find(|arg| arg.get_id() == file::FLAG) else { return Ok(()) };
+        let (_, Some(path)) = self.find(flag, file::FLAG)? else { return Ok(()) };
+        self.file = file::read(path.as_ref(), self.command)?;
+        // `RAFTKV_SECRET` has no flag, but overrides the file like any other variable.
+        if self.variables.is_some_and(|variables| variables.contains_key(OsStr::new(SECRET_VARIABLE))) {
+            self.file.retain(|entry| entry.name != "secret-file");
+        }
+        Ok(())
+    }
+
+    /// Returns the source that decides a flag, and its value. Fails if a protective flag is empty.
+    fn find(&self, flag: &Arg, name: &str) -> Result<(Source, Option<&OsStr>), String> {
+        let is_typed = self.command_line.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
+        let (source, value) = if is_typed {
+            (Source::Flag, raw_value(&self.command_line, flag))
+        } else if let Some((variable, value)) = self.variable(flag, name) {
+            if !flag.get_action().takes_values() {
+                return Err(format!("{variable}: {}", file::command_line_only(name)));
+            }
+            (Source::Variable(variable), Some(value))
+        } else if let Some(entry) = self.file.iter().find(|entry| entry.name == name) {
+            (Source::File(entry.line.clone()), entry.value.as_deref().map(OsStr::new))
+        } else {
+            (Source::Default, None)
+        };
+        if let Some(value) = value
+            && Kind::of(flag).is_protective
+        {
+            reject_empty(&source.place(name), value)?;
+        }
+        Ok((source, value))
+    }
+
+    /// Returns the name and the value of a flag's variable, if it is set. Each flag of a server has
+    /// a variable. Other flags name theirs with `env`.
+    fn variable(&self, flag: &Arg, name: &str) -> Option<(String, &OsStr)> {
+        let variable = if is_server(self.command) { variable_for(name) } else { flag.get_env()?.to_str()?.to_owned() };
+        let value = self.variables?.get(OsStr::new(&variable))?;
+        // As in etcd. A container has no other way to unset a variable of its image.
+        let is_unset = value.is_empty() && !Kind::of(flag).is_protective;
+        if is_unset || is_service_link(&variable, value) { None } else { Some((variable, value)) }
+    }
 }
 
 /// Returns whether a server with these arguments takes settings from the environment.
@@ -102,19 +178,6 @@ pub fn parse(definition: Command, mut args: Vec<OsString>) -> Result<(ArgMatches
 /// secret or the backups of a real deployment.
 pub fn reads_variables(args: &[OsString]) -> bool {
     !args.iter().any(|arg| arg == "--temporary")
-}
-
-/// A leftover variable or key must not make a real member delete its data.
-fn reject_implicit_temporary(command_line: &ArgMatches, entries: &[FileSetting]) -> Result<(), clap::Error> {
-    let is_variable = command_line.ids().any(|id| id == TEMPORARY)
-        && command_line.value_source(TEMPORARY) == Some(ValueSource::EnvVariable);
-    let place = match entries.iter().find(|entry| entry.name == TEMPORARY) {
-        Some(entry) => entry.line.clone(),
-        None if is_variable => variable_for(TEMPORARY),
-        None => return Ok(()),
-    };
-    let message = format!("{place}: only the flag --temporary starts a temporary member; remove this setting\n");
-    Err(clap::Error::raw(ErrorKind::InvalidValue, message))
 }
 
 /// Returns the environment variable for a flag: `RAFTKV_DATA_DIR` for `data-dir`.
@@ -126,52 +189,21 @@ fn is_server(command: &Command) -> bool {
     SERVER_COMMANDS.contains(&command.get_name())
 }
 
-fn is_on(command_line: &ArgMatches, flag: &Arg) -> bool {
-    let id = flag.get_id();
-    command_line.ids().any(|present| present == id)
-        && command_line.value_source(id.as_str()) == Some(ValueSource::CommandLine)
+fn raw_value<'a>(matches: &'a ArgMatches, flag: &Arg) -> Option<&'a OsStr> {
+    matches.get_raw(flag.get_id().as_str())?.next_back()
 }
 
-/// Returns the entries of the file in `--config`, if there is one.
-fn read_file(server: &Command, command_line: &ArgMatches) -> Result<Vec<FileSetting>, clap::Error> {
-    let Ok(Some(path)) = command_line.try_get_one::<PathBuf>(file::FLAG) else { return Ok(Vec::new()) };
-    file::read(path, server).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n")))
-}
-
-/// Gives each server flag its environment variable if `server_reads_variables`. Ignores empty
-/// variables and Kubernetes service links.
-fn with_variables(definition: Command, server_reads_variables: bool) -> Command {
-    definition.mut_subcommands(|command| {
-        let is_server = is_server(&command);
-        command.mut_args(|arg| {
-            let variable = match arg.get_long() {
-                Some(flag) if is_server && server_reads_variables => variable_for(flag).into(),
-                _ => arg.get_env().unwrap_or_default().to_owned(),
-            };
-            // The help explains the variable names once, not at each flag.
-            match env::var_os(&variable) {
-                Some(value) if is_set(&variable, &value) && !is_service_link(&variable, &value) => {
-                    arg.env(variable).hide_env(true)
-                }
-                _ => arg.env(None),
-            }
-        })
-    })
-}
-
-/// An empty variable counts as unset, as in etcd. One that may configure TLS is the exception, so
-/// that a failed substitution is an error and never turns TLS off.
-fn is_set(variable: &OsStr, value: &OsStr) -> bool {
-    let name = variable.to_string_lossy();
-    !value.is_empty() || name.ends_with("_SECRET_FILE") || name.contains("_TLS_") || name == "RAFTKV_CONFIG"
+/// Keeps clap from reading the variables itself, and from showing their values in the help.
+fn without_variables(command: Command) -> Command {
+    command.mut_args(|arg| arg.env(None))
 }
 
 /// Whether Kubernetes injected this variable for a Service, like `RAFTKV_PORT=tcp://10.0.0.5:9121`.
 /// Its other variables, such as `RAFTKV_SERVICE_HOST`, match no flag.
-fn is_service_link(variable: &OsStr, value: &OsStr) -> bool {
+fn is_service_link(variable: &str, value: &OsStr) -> bool {
     let value = value.to_string_lossy();
     let has_scheme = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
-    variable.to_string_lossy().ends_with("_PORT") && has_scheme
+    variable.ends_with("_PORT") && has_scheme
 }
 
 /// Makes an error name the variable or the line that holds the invalid value. clap would name a
@@ -180,13 +212,9 @@ fn name_source(mut error: clap::Error, settings: &[Setting]) -> clap::Error {
     if let Some(ContextValue::String(arg)) = error.get(ContextKind::InvalidArg)
         && let Some(name) = arg.trim_start_matches('-').split([' ', '[']).next()
         && let Some(setting) = settings.iter().find(|setting| setting.name == name)
+        && matches!(setting.source, Source::Variable(_) | Source::File(_))
     {
-        let place = match &setting.source {
-            Source::Variable(variable) => variable.clone(),
-            Source::File(line) => format!("{name} in {line}"),
-            Source::Flag | Source::Default => return error,
-        };
-        error.insert(ContextKind::InvalidArg, ContextValue::String(place));
+        error.insert(ContextKind::InvalidArg, ContextValue::String(setting.source.place(&setting.name)));
     }
     error
 }

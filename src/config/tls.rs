@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use raftkv_tls::{KeyFiles, NamePattern, PeerFiles, SecretSource, Sources};
 
+use super::kind::Declare;
 use super::values::{hosts, patterns, value};
 
 // clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
@@ -20,48 +21,48 @@ pub struct TlsFlags {
     /// Use the same secret on all members. The variable RAFTKV_SECRET can hold it instead. If the
     /// file has several lines, the first signs and all are trusted. The server reloads this file
     /// and all certificate files when they change.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, protective(), value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
 
     /// More host names or IP addresses for the certificate from the secret, such as a load balancer's
-    #[arg(long, value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
+    #[arg(long, list(","), value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
     pub tls_name: Option<Hosts>,
 
     /// Also accept plain connections, and connect to plain members. Use it to secure a running cluster
     ///
     /// The cluster stays open to unauthenticated clients until all members run without this flag.
-    #[arg(long)]
+    #[arg(long, switch())]
     pub allow_plain: bool,
 
     /// Certificate chain for the client and Redis ports, as PEM [default: from the secret]
-    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    #[arg(long, protective(), value_name = "FILE", requires = "tls_key")]
     pub tls_cert: Option<PathBuf>,
 
     /// Private key of --tls-cert, as PEM
-    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    #[arg(long, protective(), value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
 
     /// CAs whose certificates identify clients, as PEM, in addition to the CA from the secret
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, protective(), value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
 
     /// Certificate chain for connections between members, as PEM [default: from the secret]
-    #[arg(long, value_name = "FILE", requires_all = ["peer_tls_key", "peer_tls_ca"])]
+    #[arg(long, protective(), value_name = "FILE", requires_all = ["peer_tls_key", "peer_tls_ca"])]
     pub peer_tls_cert: Option<PathBuf>,
 
     /// Private key of --peer-tls-cert, as PEM
-    #[arg(long, value_name = "FILE", requires = "peer_tls_cert")]
+    #[arg(long, protective(), value_name = "FILE", requires = "peer_tls_cert")]
     pub peer_tls_key: Option<PathBuf>,
 
     /// CAs of the members' certificates, as PEM
     ///
     /// A member's certificate must also allow server and client authentication, and name the host
     /// of a member, of --cluster or of --peer-tls-name. So clients can have the same CA.
-    #[arg(long, value_name = "FILE", requires = "peer_tls_cert")]
+    #[arg(long, protective(), value_name = "FILE", requires = "peer_tls_cert")]
     pub peer_tls_ca: Option<PathBuf>,
 
     /// More hosts whose certificates count as members, such as kv-*.example.com or 10.0.0.*
-    #[arg(long, value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
+    #[arg(long, list(","), value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
     pub peer_tls_name: Option<Patterns>,
 
     /// Whether the variable `RAFTKV_SECRET` holds the secret if there is no `secret_file`. This is not

@@ -19,6 +19,7 @@ use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
+use crate::config::kind::Declare;
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
@@ -43,7 +44,7 @@ pub struct Backup {
     force: bool,
 
     /// Encrypt the backup for these public keys from `age-keygen`
-    #[arg(long, value_name = "KEY,KEY", env = "RAFTKV_BACKUP_RECIPIENTS")]
+    #[arg(long, protective(), value_name = "KEY,KEY", env = "RAFTKV_BACKUP_RECIPIENTS")]
     recipients: Option<String>,
 }
 

@@ -13,6 +13,7 @@ use tempfile::NamedTempFile;
 use super::{CommandError, Printer, Result};
 use crate::cli::client::Local;
 use crate::cli::security::read_secrets;
+use crate::config::kind::Declare;
 use crate::config::values::value;
 
 const EXAMPLES: &str = "\
@@ -35,7 +36,7 @@ pub struct Cert {
     command: Command,
 
     /// The cluster secret [default: RAFTKV_SECRET_FILE, or the secret in RAFTKV_SECRET]
-    #[arg(long, global = true, env = "RAFTKV_SECRET_FILE", value_name = "FILE")]
+    #[arg(long, protective(), global = true, env = "RAFTKV_SECRET_FILE", value_name = "FILE")]
     secret_file: Option<PathBuf>,
 
     #[command(flatten)]

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::restore::{NEXT_STEPS, NewCluster};
 use crate::cli::confirm::Confirmation;
 use crate::cli::error::{CommandError, Result, succeed};
+use crate::config::kind::Declare;
 
 const EXAMPLES: &str = "\
 Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines
@@ -53,19 +54,20 @@ pub struct Recover {
 #[derive(Debug, Args)]
 struct PeerSecurity {
     /// File with the cluster secret, or set RAFTKV_SECRET [env: RAFTKV_SECRET_FILE]
-    #[arg(long, value_name = "FILE", env = "RAFTKV_SECRET_FILE")]
+    #[arg(long, protective(), value_name = "FILE", env = "RAFTKV_SECRET_FILE")]
     secret_file: Option<PathBuf>,
 
     /// The member's certificate chain for its peers [env: RAFTKV_PEER_TLS_CERT]
-    #[arg(long, value_name = "FILE", env = "RAFTKV_PEER_TLS_CERT", requires_all = ["peer_tls_key", "peer_tls_ca"])]
+    #[arg(long, protective(), value_name = "FILE", env = "RAFTKV_PEER_TLS_CERT")]
+    #[arg(requires_all = ["peer_tls_key", "peer_tls_ca"])]
     peer_tls_cert: Option<PathBuf>,
 
     /// Private key of --peer-tls-cert [env: RAFTKV_PEER_TLS_KEY]
-    #[arg(long, value_name = "FILE", env = "RAFTKV_PEER_TLS_KEY", requires = "peer_tls_cert")]
+    #[arg(long, protective(), value_name = "FILE", env = "RAFTKV_PEER_TLS_KEY", requires = "peer_tls_cert")]
     peer_tls_key: Option<PathBuf>,
 
     /// CAs of the members' certificates [env: RAFTKV_PEER_TLS_CA]
-    #[arg(long, value_name = "FILE", env = "RAFTKV_PEER_TLS_CA", requires = "peer_tls_cert")]
+    #[arg(long, protective(), value_name = "FILE", env = "RAFTKV_PEER_TLS_CA", requires = "peer_tls_cert")]
     peer_tls_ca: Option<PathBuf>,
 }
 

@@ -21,6 +21,7 @@ use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 pub use self::etcd::EtcdSource;
 use super::error::{CommandError, Result, warn};
 use super::keys;
+use crate::config::kind::Declare;
 
 /// The keys of a source within some ranges.
 #[derive(Debug, Default)]
@@ -59,7 +60,7 @@ impl MomentArg {
 #[derive(Debug, Args)]
 pub struct BackupAccess {
     /// Decrypt backups with the private keys in this file from `age-keygen`
-    #[arg(long, value_name = "FILE", env = "RAFTKV_IDENTITY")]
+    #[arg(long, protective(), value_name = "FILE", env = "RAFTKV_IDENTITY")]
     pub identity: Option<PathBuf>,
 
     /// Accept files that are not encrypted, although --identity is set

@@ -35,10 +35,26 @@ fn password_for_other_machine_defaults_to_tls() {
 }
 
 #[test]
-fn empty_tls_variable_is_a_usage_error() {
+fn empty_protective_variable_is_a_usage_error() {
     let cluster = Cluster::new(1);
-    for variable in ["RAFTKV_SECRET_FILE", "RAFTKV_TLS_CLIENT_CA", "RAFTKV_PEER_TLS_CERT"] {
-        Shell::new(&cluster).with(variable, "").must_fail("serve", 2, &[variable]);
+    for (command, variable) in [
+        ("serve", "RAFTKV_SECRET"),
+        ("serve", "RAFTKV_SECRET_FILE"),
+        ("serve", "RAFTKV_TLS_CLIENT_CA"),
+        ("serve", "RAFTKV_PEER_TLS_CERT"),
+        ("serve", "RAFTKV_BACKUP_TO"),
+        ("serve --backup-to backups", "RAFTKV_BACKUP_RECIPIENTS"),
+        ("backup file", "RAFTKV_BACKUP_RECIPIENTS"),
+        ("get k", "RAFTKV_SECRET"),
+        ("get k", "RAFTKV_TOKEN"),
+        ("get k --user ann", "RAFTKV_PASSWORD"),
+        ("user list", "RAFTKV_CACERT"),
+        ("user add ann", "RAFTKV_NEW_PASSWORD"),
+        ("import a:1", "RAFTKV_FROM_TOKEN"),
+    ] {
+        for empty in ["", " \n"] {
+            Shell::new(&cluster).with(variable, empty).must_fail(command, 2, &[variable]);
+        }
     }
 }
 

@@ -1,0 +1,69 @@
+//! Lets a flag declare what it is, beyond what clap knows: `#[arg(long, protective(), list(","))]`.
+
+use std::ffi::OsStr;
+
+use clap::builder::ArgExt;
+use clap::{Arg, ArgAction};
+
+/// What a flag has declared. [`Declare`] explains each field.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Kind {
+    pub is_protective: bool,
+    pub is_boolean: bool,
+    pub list_separator: Option<&'static str>,
+}
+
+impl ArgExt for Kind {}
+
+impl Kind {
+    pub fn of(flag: &Arg) -> Self {
+        flag.get().copied().unwrap_or_default()
+    }
+}
+
+/// The declarations, as builder methods that `#[arg(…)]` can call.
+pub trait Declare {
+    /// The flag protects data or restricts access, so an empty value is an error. Otherwise, a
+    /// failed substitution such as `$(cat missing)` would turn the protection off.
+    fn protective(self) -> Self;
+
+    /// The flag takes a list, which the configuration file can write as an array.
+    fn list(self, separator: &'static str) -> Self;
+
+    /// The flag takes `true` or `false`, which the configuration file can write without quotes.
+    fn boolean(self) -> Self;
+
+    /// The flag is a boolean that is off by default. `--flag` means `--flag=true`.
+    fn switch(self) -> Self;
+}
+
+impl Declare for Arg {
+    fn protective(self) -> Self {
+        let kind = Kind { is_protective: true, ..Kind::of(&self) };
+        self.add(kind)
+    }
+
+    fn list(self, separator: &'static str) -> Self {
+        let kind = Kind { list_separator: Some(separator), ..Kind::of(&self) };
+        self.add(kind)
+    }
+
+    fn boolean(self) -> Self {
+        let kind = Kind { is_boolean: true, ..Kind::of(&self) };
+        self.add(kind).action(ArgAction::Set)
+    }
+
+    fn switch(self) -> Self {
+        // The value needs its `=`, because `--allow-plain $UNSET` would turn the switch on.
+        let flag = self.boolean().value_name("BOOL").num_args(0..=1).require_equals(true);
+        flag.default_value("false").default_missing_value("true").hide_default_value(true).hide_possible_values(true)
+    }
+}
+
+/// Fails if the value of a protective setting is empty or only whitespace. `place` names the setting.
+pub fn reject_empty(place: &str, value: &OsStr) -> Result<(), String> {
+    if value.to_string_lossy().trim().is_empty() {
+        return Err(format!("{place} is empty; give it a value, or remove it if you do not need it"));
+    }
+    Ok(())
+}
