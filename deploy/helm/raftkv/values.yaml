@@ -1,4 +1,7 @@
 # docs/kubernetes.md has the procedures that use these values.
+#
+# To do without a value that is commented out here, omit it. An empty one is an error, so that a
+# failed substitution never turns a protection off.
 
 # The number of members: 1, 3, 5 or 7. To grow the cluster, raise it. To shrink the cluster, remove
 # the members first.
@@ -32,8 +35,8 @@ networkPolicy:
   # Admits only members to the peer port.
   enabled: true
   # The sources that may reach the client and Redis ports, as in a NetworkPolicy's `from`. Include
-  # Prometheus. An empty list admits all sources, even in a namespace with a default-deny policy.
-  clients: []
+  # Prometheus. The default admits all sources, even in a namespace with a default-deny policy.
+  # clients: [{podSelector: {matchLabels: {app: web}}}]
 
 redis:
   # Serves Redis clients on port 6379.
@@ -61,13 +64,14 @@ resources:
 backup:
   # Turns on scheduled backups: s3://bucket/prefix, or a directory in extraVolumeMounts that all
   # pods share.
-  to: ""
-  interval: 1h
-  retention: 7d
+  # to: s3://backups/raftkv
+  # The time between full backups, and how far back a moment can be restored. These are the defaults.
+  # interval: 1h
+  # retention: 7d
   # Limits the number of full backups, even if that shortens the retention.
   keep: null
   # Encrypts the backups for these public keys from age-keygen.
-  recipients: []
+  # recipients: [age1...]
   # A Secret with variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
   credentialsSecret: ""
 
@@ -89,7 +93,7 @@ monitoring:
   labels: {}
   # A Secret whose key `ca.crt` has the output of `raftkv cert ca`. Without it, Prometheus does not
   # verify the members. It sends no credentials in either case.
-  caSecret: ""
+  # caSecret: raftkv-ca
 
 serviceAccount:
   # For example, the IAM role that may write the backups.

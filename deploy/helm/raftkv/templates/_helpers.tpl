@@ -59,3 +59,19 @@ resources:
   requests:
     storage: {{ .Values.persistence.size }}
 {{- end }}
+
+{{/*
+The item of `args` for a flag and its value. Null and an empty list leave the flag unset, so
+values.schema.json rejects them for a protective flag.
+*/}}
+{{- define "raftkv.argument" -}}
+{{- $prefix := print "--" (first .) "=" }}
+{{- $value := last . }}
+{{- if kindIs "slice" $value }}
+{{- if $value }}- {{ print $prefix (join "," $value) | quote }}{{ end }}
+{{- else if kindIs "string" $value -}}
+- {{ print $prefix $value | quote }}
+{{- else if not (kindIs "invalid" $value) -}}
+- {{ print $prefix (toJson $value) | quote }}
+{{- end }}
+{{- end }}

@@ -6,7 +6,7 @@
 {{- fail (printf "the name %s is too long for a StatefulSet; use a release name of at most 45 characters" $name) }}
 {{- end }}
 
-{{- range list "id" "cluster" "join" "advertise-peer" "listen-peer" "port" "listen" "data-dir" }}
+{{- range list "id" "cluster" "join" "advertise-peer" "listen-peer" "port" "listen" "data-dir" "temporary" }}
 {{- if hasKey $.Values.settings . }}
 {{- fail (printf "settings.%s is not allowed: the chart sets the membership, the ports and the data directory" .) }}
 {{- end }}

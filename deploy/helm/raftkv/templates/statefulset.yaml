@@ -57,25 +57,11 @@ spec:
             {{- if .Values.redis.enabled }}
             - --listen-redis={{ .Values.redis.listenAddress }}:6379
             {{- end }}
-            {{- if .Values.backup.to }}
-            - {{ print "--backup-to=" .Values.backup.to | quote }}
-            - --backup-interval={{ .Values.backup.interval }}
-            - --backup-retention={{ .Values.backup.retention }}
-            {{- with .Values.backup.keep }}
-            - --backup-keep={{ int . }}
-            {{- end }}
-            {{- with .Values.backup.recipients }}
-            - --backup-recipients={{ join "," . }}
-            {{- end }}
+            {{- range $key, $value := omit .Values.backup "credentialsSecret" }}
+            {{- include "raftkv.argument" (list (print "backup-" $key) $value) | nindent 12 }}
             {{- end }}
             {{- range $flag, $value := .Values.settings }}
-            {{- if kindIs "string" $value }}
-            - {{ print "--" $flag "=" $value | quote }}
-            {{- else if not (kindIs "bool" $value) }}
-            - --{{ $flag }}={{ toJson $value }}
-            {{- else if $value }}
-            - --{{ $flag }}
-            {{- end }}
+            {{- include "raftkv.argument" (list $flag $value) | nindent 12 }}
             {{- end }}
           ports:
             - {name: client, containerPort: 9121}
