@@ -3,5 +3,5 @@
 
 export RAFTKV_TOOLS=${RAFTKV_TOOLS:-$HOME/.cache/raftkv-tools}
 export PATH=$RAFTKV_TOOLS/linters/bin:$RAFTKV_TOOLS/python/bin:$RAFTKV_TOOLS/prometheus/usr/bin:$PATH:/usr/sbin
-export PATH=$RAFTKV_TOOLS/s3/bin:$PATH:$RAFTKV_TOOLS/etcd/bin
+export PATH=$RAFTKV_TOOLS/s3/bin:$PATH:$RAFTKV_TOOLS/etcd/bin:$RAFTKV_TOOLS/helm/bin
 export NODE_PATH=$RAFTKV_TOOLS/node/lib/node_modules

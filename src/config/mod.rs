@@ -440,3 +440,6 @@ impl Config {
         self.data_dir.clone().unwrap_or_else(|| format!("raftkv-{}", self.id.unwrap_or(1)).into())
     }
 }
+
+#[cfg(test)]
+mod tests;
