@@ -201,16 +201,18 @@ impl Client {
         text.and_then(|text| text.parse().ok()).ok_or_else(|| Error::unexpected("no number"))
     }
 
-    /// Returns a page of keys, with their values unless `keys_only` is set. The next page starts
-    /// with the page's `cursor`. `at` is a moment as for [`Client::get_at`], or `None` for now.
+    /// Returns a page of up to `limit` keys, at most 10,000, with their values unless `keys_only`
+    /// is set. The next page starts with the page's `cursor`. `at` is a moment as for
+    /// [`Client::get_at`], or `None` for now.
     pub async fn list(
         &self,
         range: &Range,
         keys_only: bool,
         at: Option<&str>,
+        limit: usize,
         cursor: Option<&str>,
     ) -> Result<Page, Error> {
-        let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", "10000");
+        let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", &limit.to_string());
         let request = if keys_only { request.parameter("keys_only", "true") } else { request };
         self.send(request.optional("at", at).optional("cursor", cursor)).await?.json()
     }
@@ -245,9 +247,11 @@ impl Client {
         self.send(request).await.map(drop)
     }
 
-    /// Returns a page of one level under a prefix, like the entries of a directory.
-    pub async fn browse(&self, prefix: &[u8], cursor: Option<&str>) -> Result<Level, Error> {
-        let request = Request::new(Method::GET, "/v1/browse").parameter("prefix", prefix).parameter("limit", "1000");
+    /// Returns a page of one level under a prefix, like the entries of a directory. It has up to
+    /// `limit` names, at most 1,000.
+    pub async fn browse(&self, prefix: &[u8], limit: usize, cursor: Option<&str>) -> Result<Level, Error> {
+        let request =
+            Request::new(Method::GET, "/v1/browse").parameter("prefix", prefix).parameter("limit", &limit.to_string());
         self.send(request.optional("cursor", cursor)).await?.json()
     }
 

@@ -38,7 +38,7 @@ impl Request for Compact {
 /// Compacts the history, and returns the revision of the moment.
 async fn compact(client: &Client, moment: &MomentArg) -> Result<u64, Error> {
     // Any read returns the revision of the moment.
-    let page = client.list(&Range::Key(vec![0]), true, Some(&moment.text), None).await?;
+    let page = client.list(&Range::Key(vec![0]), true, Some(&moment.text), 1, None).await?;
     client.compact(page.revision).await?;
     Ok(page.revision)
 }

@@ -9,6 +9,7 @@ use raftkv_backup::Location;
 use raftkv_client::{Change, Client, Entry, Error, OldestMoment, Range};
 use raftkv_kv::PastChange;
 use raftkv_kv::moment::Time;
+use raftkv_net::rare_paths::Threshold;
 use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
@@ -30,7 +31,7 @@ Examples:
   raftkv history config/ --prefix --from s3://backups/prod
   raftkv history --limit 20";
 
-const PAGE_CHANGES: usize = 1000;
+const PAGE_CHANGES: Threshold = Threshold { normal: 1000, tiny: 2 };
 
 const EARLIER_CHANGES: &str = "for earlier changes, add --from with the URL of the backups";
 
@@ -95,7 +96,7 @@ async fn print_history(
 ) -> Result<()> {
     let mut cursor: Option<String> = None;
     while left > 0 {
-        let page = client.history(range, since.as_deref(), left.min(PAGE_CHANGES), cursor.as_deref()).await;
+        let page = client.history(range, since.as_deref(), left.min(PAGE_CHANGES.get()), cursor.as_deref()).await;
         if matches!(page, Err(Error::Compacted(_))) && cursor.is_none() && since.is_some() {
             // The whole history is after that moment.
             since = None;

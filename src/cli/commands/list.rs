@@ -3,12 +3,15 @@
 use clap::Args;
 use indicatif::ProgressBar;
 use raftkv_client::{Client, Range};
+use raftkv_net::rare_paths::Threshold;
 use serde_json::json;
 
 use super::{Printer, Request, Result};
 use crate::cli::keys;
 use crate::cli::printer::{describe_name, escape_line};
-use crate::cli::source::MomentArg;
+use crate::cli::source::{MomentArg, PAGE_KEYS};
+
+const PAGE_NAMES: Threshold = Threshold { normal: 1000, tiny: 2 };
 
 /// Print all keys with a prefix
 #[derive(Debug, Args)]
@@ -61,7 +64,7 @@ impl Request for List {
             return out.result(&json!({ "count": count }), &count.to_string());
         }
         let at = self.at.as_ref().map(|at| at.text.as_str());
-        let mut page = client.list(&range, self.keys_only, at, None).await?;
+        let mut page = client.list(&range, self.keys_only, at, PAGE_KEYS.get(), None).await?;
         if page.count == 0 && !self.prefix.is_empty() {
             keys::warn_no_match(self.prefix.as_bytes(), false);
         }
@@ -82,7 +85,7 @@ impl Request for List {
             if left == 0 || page.cursor.is_none() {
                 break;
             }
-            page = client.list(&range, self.keys_only, None, page.cursor.as_deref()).await?;
+            page = client.list(&range, self.keys_only, None, PAGE_KEYS.get(), page.cursor.as_deref()).await?;
         }
         progress.finish_and_clear();
         Ok(())
@@ -92,7 +95,7 @@ impl Request for List {
 async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result<()> {
     let mut cursor: Option<String> = None;
     loop {
-        let level = client.browse(prefix, cursor.as_deref()).await?;
+        let level = client.browse(prefix, PAGE_NAMES.get(), cursor.as_deref()).await?;
         let mut names = Vec::from_iter(level.prefixes.iter().chain(&level.kvs).map(|entry| &entry.key));
         if names.is_empty() && cursor.is_none() && !prefix.is_empty() {
             keys::warn_no_match(prefix, false);

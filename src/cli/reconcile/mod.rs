@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_net::rare_paths::Threshold;
 use serde_json::{Value, json};
 
 use self::difference::{Difference, compare};
@@ -20,8 +21,8 @@ use super::error::{CommandError, Result, warn};
 use super::printer::{Printer, escape_line};
 
 /// The server's limits on a transaction. A single value may exceed the size.
-const TXN_KEYS_MAX: usize = 128;
-const TXN_BYTES_MAX: usize = 4_000_000;
+pub const TXN_KEYS_MAX: Threshold = Threshold { normal: 128, tiny: 3 };
+const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_000_000, tiny: 1000 };
 
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
 const NEEDS_DELETE: &str = "the source lacks it; add --delete";
@@ -325,7 +326,7 @@ fn batch_len(writes: &[Difference<'_>]) -> usize {
     let mut bytes = 0;
     for (count, write) in writes.iter().enumerate() {
         bytes += write.size_bytes();
-        if count == TXN_KEYS_MAX || bytes > TXN_BYTES_MAX {
+        if count == TXN_KEYS_MAX.get() || bytes > TXN_BYTES_MAX.get() {
             return count.max(1);
         }
     }
@@ -350,9 +351,9 @@ mod tests {
             let writes = Vec::from_iter((0..count).map(|_| Difference { wanted: Some(&entry), found: None }));
             Vec::from_iter(batches(&writes).iter().map(|batch| batch.len()))
         };
-        assert_eq!(lengths(TXN_KEYS_MAX + 1, 10), [TXN_KEYS_MAX, 1]);
-        assert_eq!(lengths(3, TXN_BYTES_MAX / 2), [2, 1]);
-        assert_eq!(lengths(2, TXN_BYTES_MAX / 2 + 1), [1, 1]);
-        assert_eq!(lengths(2, TXN_BYTES_MAX + 1), [1, 1]);
+        assert_eq!(lengths(TXN_KEYS_MAX.normal + 1, 10), [TXN_KEYS_MAX.normal, 1]);
+        assert_eq!(lengths(3, TXN_BYTES_MAX.normal / 2), [2, 1]);
+        assert_eq!(lengths(2, TXN_BYTES_MAX.normal / 2 + 1), [1, 1]);
+        assert_eq!(lengths(2, TXN_BYTES_MAX.normal + 1), [1, 1]);
     }
 }

@@ -6,14 +6,15 @@ use raftkv_client::{Entry, Error, Etcd};
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_kv::KeyRange;
+use raftkv_net::rare_paths::Threshold;
 
 use super::Contents;
 
 /// Target size of a page, in bytes. A single key may exceed it.
-const PAGE_BYTES: usize = 768 << 10;
+const PAGE_BYTES: Threshold = Threshold { normal: 768 << 10, tiny: 16 };
 
 /// The first page is small, because the size of the values is not known yet.
-const FIRST_PAGE_KEYS: usize = 16;
+const FIRST_PAGE_KEYS: Threshold = Threshold { normal: 16, tiny: 1 };
 const PAGE_KEYS_MAX: usize = 1000;
 
 /// The keys with a prefix in an etcd cluster.
@@ -47,13 +48,13 @@ impl EtcdSource {
         let progress = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
         let mut entries = Vec::new();
         let mut start = self.start.clone();
-        let mut limit = FIRST_PAGE_KEYS;
+        let mut limit = FIRST_PAGE_KEYS.get();
         loop {
             let page = self.read_page(start, limit, revision).await?;
             progress.set_length(progress.position() + page.count.unsigned_abs());
             progress.inc(page.kvs.len() as u64);
             let page_bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-            limit = (page.kvs.len() * PAGE_BYTES / page_bytes.max(1)).clamp(1, PAGE_KEYS_MAX);
+            limit = (page.kvs.len() * PAGE_BYTES.get() / page_bytes.max(1)).clamp(1, PAGE_KEYS_MAX);
             entries.extend(page.kvs.into_iter().map(entry));
             match entries.last() {
                 // This is the first possible key after the last one.

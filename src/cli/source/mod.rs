@@ -17,11 +17,15 @@ use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
 use raftkv_kv::{KeyValue, Moment, Revisions};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
+use raftkv_net::rare_paths::Threshold;
 
 pub use self::etcd::EtcdSource;
 use super::error::{CommandError, Result, warn};
 use super::keys;
 use crate::config::kind::Declare;
+
+/// The number of keys that one request lists.
+pub const PAGE_KEYS: Threshold = Threshold { normal: 10_000, tiny: 2 };
 
 /// The keys of a source within some ranges.
 #[derive(Debug, Default)]
@@ -221,7 +225,7 @@ pub async fn list<E: From<Error>>(
     for range in ranges {
         let mut cursor = None;
         loop {
-            let page = client.list(range, false, at.as_deref(), cursor.as_deref()).await?;
+            let page = client.list(range, false, at.as_deref(), PAGE_KEYS.get(), cursor.as_deref()).await?;
             revision = page.revision;
             at = Some(revision.to_string());
             on_page(page.kvs)?;

@@ -129,7 +129,7 @@ impl Load {
 async fn keys(client: &Client) -> BTreeSet<Vec<u8>> {
     let (mut keys, mut cursor) = (BTreeSet::new(), None);
     loop {
-        let page = client.list(&Range::Prefix(PREFIX.into()), false, None, cursor.as_deref()).await.unwrap();
+        let page = client.list(&Range::Prefix(PREFIX.into()), false, None, 10_000, cursor.as_deref()).await.unwrap();
         keys.extend(page.kvs.into_iter().map(|entry| entry.key));
         cursor = page.cursor;
         if cursor.is_none() {
