@@ -1,11 +1,8 @@
 //! `raftkv history`.
 
 use std::ffi::OsString;
-use std::pin::pin;
 
 use clap::Args;
-use futures_util::{StreamExt, TryStreamExt};
-use raftkv_backup::Location;
 use raftkv_client::{Change, Client, Entry, Error, OldestMoment, Range};
 use raftkv_kv::PastChange;
 use raftkv_kv::moment::Time;
@@ -67,16 +64,13 @@ impl Request for History {
         let Some(url) = self.from else {
             return print_history(client, out, &range, self.since.map(|since| since.text), limit).await;
         };
-        let location = Location::parse(&url).map_err(CommandError::Usage)?;
-        let directory = std::env::temp_dir();
-        let fetch = self.access.prepare(None, &directory)?;
-        let is_wanted = |key: &[u8]| range.contains(key);
-        let mut changes = pin!(fetch.changes(&location, self.since.map(|since| since.moment), &is_wanted).take(limit));
         let mut is_empty = true;
-        while let Some(change) = changes.try_next().await? {
+        let visit = |change| {
             is_empty = false;
-            print(out, &convert(&change))?;
-        }
+            print(out, &convert(&change))
+        };
+        let since = self.since.map(|since| since.moment);
+        self.access.visit_changes(&url, since, limit, &|key| range.contains(key), visit).await?;
         if is_empty {
             let hint =
                 if matches!(range, Range::Key(_)) { "; for the keys that start with it, add --prefix" } else { "" };

@@ -81,8 +81,7 @@ impl Request for Import {
         }
         let wanted = &source.entries;
         let (deletes, options) = (self.delete, &self.options);
-        let reconcile =
-            Reconcile { client, ranges: &ranges, wanted, deletes, history_revision: None, only: None, options };
+        let reconcile = Reconcile { client, ranges: &ranges, wanted, deletes, history_revision: None, options };
         let plan = reconcile.plan(out).await?;
         // Otherwise a revision that a client read from the source could match another version of
         // the key.

@@ -65,8 +65,7 @@ impl Request for Revert {
         }
         let history_revision = self.source.from.is_none().then_some(source.revision);
         let (wanted, options) = (&source.entries, &self.options);
-        let reconcile =
-            Reconcile { client, ranges: &ranges, wanted, deletes: true, history_revision, only: None, options };
+        let reconcile = Reconcile { client, ranges: &ranges, wanted, deletes: true, history_revision, options };
         reconcile.run(out).await
     }
 }

@@ -11,7 +11,7 @@ use crate::cli::source;
 const CHANGE_BYTES: usize = 128;
 
 /// A key that differs between the source and the cluster. At least one of them has it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Difference<'s> {
     pub wanted: Option<&'s Entry>,
     pub found: Option<Entry>,
@@ -99,13 +99,17 @@ impl Difference<'_> {
         json!({ "key_base64": BASE64_STANDARD.encode(self.key()), "mod_revision": self.found_revision() })
     }
 
-    /// Returns the operation that removes the difference, for `/v1/txn`.
-    pub fn operation(&self) -> Value {
+    /// Returns the operation that removes the difference, for `/v1/txn`. A put attaches the key to
+    /// `lease`, if there is one.
+    pub fn operation(&self, lease: Option<u64>) -> Value {
         let mut fields = json!({ "key_base64": BASE64_STANDARD.encode(self.key()) });
         let Some(wanted) = self.wanted else { return json!({ "delete": fields }) };
         // Unlike escapes, base64 always fits into a request.
         fields["value_base64"] = BASE64_STANDARD.encode(&wanted.value).into();
-        fields["keep_ttl"] = (wanted.lease != 0).into();
+        match lease {
+            Some(lease) => fields["lease"] = lease.into(),
+            None => fields["keep_ttl"] = (wanted.lease != 0).into(),
+        }
         json!({ "put": fields })
     }
 }

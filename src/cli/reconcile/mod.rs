@@ -1,4 +1,5 @@
-//! Makes key ranges of the cluster equal to a source. `revert`, `undo` and `import` use this.
+//! Makes key ranges of the cluster equal to a source. `revert` and `import` use this, and
+//! [`undo`] shares its preview and its batches.
 //!
 //! It compares both sides, writes only the differences, and then compares again. Each write has the
 //! condition that its key is unchanged since the comparison, so it never overwrites a value that
@@ -6,19 +7,20 @@
 
 mod difference;
 mod report;
+pub mod undo;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_client::{Client, Entry, Error, HistoryPage, Range};
 use raftkv_net::rare_paths::Threshold;
 use serde_json::{Value, json};
 
 use self::difference::{Difference, compare};
 use super::confirm::Confirmation;
 use super::error::{CommandError, Result, warn};
-use super::printer::{Printer, escape_line};
+use super::printer::{Printer, count_keys, escape_line};
 
 /// The server's limits on a transaction. A single value may exceed the size.
 pub const TXN_KEYS_MAX: Threshold = Threshold { normal: 128, tiny: 3 };
@@ -27,7 +29,6 @@ const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_000_000, tiny: 1000 };
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
 const NEEDS_DELETE: &str = "the source lacks it; add --delete";
 const CHANGED: &str = "another client has changed it meanwhile";
-const CHANGED_AGAIN: &str = "it has changed again since that revision";
 const TOO_LARGE: &str = "the cluster rejects the size of the key or the value; see --max-value-bytes";
 const ABORTED: &str = "another key of the same transaction has changed";
 
@@ -39,8 +40,8 @@ pub struct Options {
 
     /// Also change keys that have a lease or a TTL on either side. This can break locks
     ///
-    /// A key from the source keeps the lease that it has in the cluster. Without one, it never
-    /// expires.
+    /// With `revert` and `import`, a key from the source keeps the lease that it has in the
+    /// cluster. Without one, it never expires. `undo` attaches a key to its earlier lease.
     #[arg(long)]
     include_leased: bool,
 
@@ -52,9 +53,28 @@ pub struct Options {
     pub confirmation: Confirmation,
 }
 
-/// The keys that one revision has changed, each with the `mod_revision` that it left: 0 after a
-/// delete, or `None` if a later change is known.
-pub type ChangedKeys = BTreeMap<Vec<u8>, Option<u64>>;
+impl Options {
+    fn excludes(&self, key: &[u8]) -> bool {
+        self.exclude.contains(&escape_line(key))
+    }
+
+    /// Fails if an `--exclude` is not one of `keys`, and looks like a prefix of some.
+    fn check_excludes<'k>(&self, keys: impl Iterator<Item = &'k [u8]> + Clone) -> Result<()> {
+        for name in self.exclude.iter().filter(|name| name.ends_with(['/', '*'])) {
+            let is_key = keys.clone().any(|key| escape_line(key) == *name);
+            let is_prefix = keys.clone().any(|key| escape_line(key).starts_with(name.trim_end_matches('*')));
+            if is_prefix && !is_key {
+                return Err(CommandError::Usage(format!("--exclude {name} takes no prefix; name each key")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks the user to confirm these writes.
+    fn confirm(&self, Counts { created, updated, deleted }: Counts) -> Result<()> {
+        self.confirmation.ask(&format!("creating {created}, updating {updated} and deleting {}", count_keys(deleted)))
+    }
+}
 
 /// What a command wants the cluster to contain.
 pub struct Reconcile<'a> {
@@ -67,8 +87,6 @@ pub struct Reconcile<'a> {
     pub deletes: bool,
     /// The revision of the source, if that is the cluster's own history.
     pub history_revision: Option<u64>,
-    /// Restricts an undo to these keys.
-    pub only: Option<&'a ChangedKeys>,
     pub options: &'a Options,
 }
 
@@ -81,6 +99,7 @@ pub struct Plan<'a> {
     extra: Vec<Difference<'a>>,
     /// Keys that the cluster would reject, in key order.
     oversized: Vec<Difference<'a>>,
+    excluded: Vec<Difference<'a>>,
     pub revision: u64,
     /// Where the cluster's history begins.
     pub oldest_revision: u64,
@@ -103,46 +122,22 @@ impl<'a> Reconcile<'a> {
             warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision));
         }
         let counts = self.write(&plan).await?;
-        self.verify(out, &plan, counts).await?;
-        // An undo that skips a key of its revision has not done its work.
-        check_equal(self.only.map_or(0, |_| plan.leased.len()), "add --include-leased, or --exclude them")
+        self.verify(out, &plan, counts).await
     }
 
     /// Compares the cluster with the source, and shows the differences. Returns `None` after a dry
     /// run.
     pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>> {
         let mut plan = self.compare().await?;
-        let since = self.history_revision.unwrap_or(plan.revision).to_string();
-        let limits = match self.client.history(&self.ranges[0], Some(&since), 1, None).await {
-            // The source was compacted after it was read, so this process has its only copy.
-            Err(Error::Compacted(_)) => self.client.history(&self.ranges[0], None, 1, None).await?,
-            limits => limits?,
-        };
-        for prefix in self.options.exclude.iter().filter(|key| key.ends_with(['/', '*'])) {
-            if plan.writes.iter().any(|write| escape_line(write.key()).starts_with(prefix.trim_end_matches('*'))) {
-                return Err(CommandError::Usage(format!("--exclude {prefix} takes no prefix; name each key")));
-            }
-        }
+        let limits = read_limits(self.client, &self.ranges[0], self.history_revision.unwrap_or(plan.revision)).await?;
+        self.options.check_excludes(plan.writes.iter().chain(&plan.excluded).map(Difference::key))?;
         plan.oldest_revision = limits.oldest.revision;
-        let has_changed = |difference: &mut Difference<'_>| self.has_changed_again(difference);
-        let mut changed = Vec::from_iter(plan.writes.extract_if(.., has_changed));
-        changed.extend(plan.leased.extract_if(.., has_changed));
         plan.oversized = plan.writes.extract_if(.., |write| !write.fits(limits.value_bytes_max)).collect();
         let is_dry_run = self.options.dry_run;
         report::print(out, &plan.writes, None, is_dry_run)?;
         report::print(out, &plan.leased, Some(HAS_LEASE), is_dry_run)?;
         report::print(out, &plan.oversized, Some(TOO_LARGE), is_dry_run)?;
-        report::print(out, &changed, Some(CHANGED_AGAIN), is_dry_run)?;
-        if !changed.is_empty() {
-            return Err(CommandError::failed("nothing was written; --exclude the keys that have changed again"));
-        }
-        let added_bytes: u64 = plan.writes.iter().map(Difference::history_bytes).sum();
-        if let Some(revision) = self.history_revision.filter(|_| added_bytes > limits.room_bytes) {
-            warn(format_args!(
-                "warning: these writes may push revision {revision} out of the history, so an interrupted run could \
-                 not continue. First save it with `raftkv export --at {revision} > FILE`, for `revert --from FILE`"
-            ));
-        }
+        warn_if_source_is_displaced(self.history_revision, &plan.writes, &limits);
         let leased = plan.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
             warn(format_args!(
@@ -152,25 +147,19 @@ impl<'a> Reconcile<'a> {
         }
         if is_dry_run {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
-            summarize(out, "dry run: ", Counts::of(&plan.writes), &plan)?;
+            summarize(out, "dry run: ", Counts::of(&plan.writes), plan.leased.len(), plan.revision)?;
             return check_equal(plan.oversized.len(), "they cannot be written").map(|()| None);
         }
         Ok(Some(plan))
     }
 
-    fn has_changed_again(&self, difference: &Difference<'_>) -> bool {
-        self.only.is_some_and(|only| only[difference.key()] != Some(difference.found_revision()))
-    }
-
-    fn is_selected(&self, key: &[u8]) -> bool {
-        self.only.is_none_or(|only| only.contains_key(key)) && !self.options.exclude.contains(&escape_line(key))
-    }
-
     async fn compare(&self) -> Result<Plan<'a>, Error> {
         let (differences, revision) = compare(self.client, self.ranges, self.wanted).await?;
         let mut plan = Plan { revision, ..Plan::default() };
-        for difference in differences.into_iter().filter(|difference| self.is_selected(difference.key())) {
-            if difference.has_lease() && !self.options.include_leased {
+        for difference in differences {
+            if self.options.excludes(difference.key()) {
+                plan.excluded.push(difference);
+            } else if difference.has_lease() && !self.options.include_leased {
                 plan.leased.push(difference);
             } else if difference.is_deletion() && !self.deletes {
                 plan.extra.push(difference);
@@ -183,8 +172,7 @@ impl<'a> Reconcile<'a> {
 
     /// Asks the user to confirm the writes of a plan.
     pub fn confirm(&self, plan: &Plan<'_>) -> Result<()> {
-        let Counts { created, updated, deleted } = Counts::of(&plan.writes);
-        self.options.confirmation.ask(&format!("creating {created}, updating {updated} and deleting {deleted} keys"))
+        self.options.confirm(Counts::of(&plan.writes))
     }
 
     /// Writes the differences. If they fit into one transaction, it writes all or none. Otherwise
@@ -193,10 +181,7 @@ impl<'a> Reconcile<'a> {
         let mut batches = batches(&plan.writes);
         let is_atomic = batches.len() == 1;
         let mut counts = Counts::default();
-        let style =
-            ProgressStyle::with_template("writing {bar:40} {pos} of {len} keys").expect("the template is valid");
-        let progress =
-            ProgressBar::new(plan.writes.len() as u64).with_style(style).with_finish(ProgressFinish::AndClear);
+        let progress = write_progress(plan.writes.len());
         while let Some(batch) = batches.pop_front() {
             let is_written = self.write_batch(batch).await.map_err(|error| counts.interrupted(error))?;
             if is_written {
@@ -216,7 +201,7 @@ impl<'a> Reconcile<'a> {
     /// Sends one transaction. Returns `false` if one of its keys has changed, so it wrote nothing.
     async fn write_batch(&self, batch: &[Difference<'_>]) -> Result<bool, Error> {
         let conditions = Value::from_iter(batch.iter().map(Difference::condition));
-        let operations = Value::from_iter(batch.iter().map(Difference::operation));
+        let operations = Value::from_iter(batch.iter().map(|write| write.operation(None)));
         let txn = json!({ "if": conditions, "then": operations });
         let response = self.client.txn(&txn).await?;
         Ok(response["succeeded"] == true)
@@ -242,7 +227,7 @@ impl<'a> Reconcile<'a> {
         report::print(out, &changed, Some(CHANGED), false)?;
         report::print(out, &aborted, Some(ABORTED), false)?;
         report::print(out, &rest.extra, Some(NEEDS_DELETE), false)?;
-        summarize(out, "", counts, &rest)?;
+        summarize(out, "", counts, rest.leased.len(), rest.revision)?;
         let has_only_extra = differing == rest.extra.len();
         let advice =
             if has_only_extra { "add --delete to delete them" } else { "try again, or leave keys out with --exclude" };
@@ -281,9 +266,33 @@ impl Counts {
     pub fn interrupted(self, error: Error) -> CommandError {
         match self.total() {
             0 => error.into(),
-            keys => CommandError::Partial { done: format!("{keys} keys were written"), error },
+            keys => CommandError::Partial { done: format!("the command wrote {}", count_keys(keys)), error },
         }
     }
+}
+
+/// Returns a page with the cluster's limits, including the history's room after a revision.
+async fn read_limits(client: &Client, range: &Range, since: u64) -> Result<HistoryPage, Error> {
+    match client.history(range, Some(&since.to_string()), 1, None).await {
+        // The source was compacted after it was read, so this process has its only copy.
+        Err(Error::Compacted(_)) => client.history(range, None, 1, None).await,
+        limits => limits,
+    }
+}
+
+fn warn_if_source_is_displaced(source_revision: Option<u64>, writes: &[Difference<'_>], limits: &HistoryPage) {
+    let added_bytes: u64 = writes.iter().map(Difference::history_bytes).sum();
+    if let Some(revision) = source_revision.filter(|_| added_bytes > limits.room_bytes) {
+        warn(format_args!(
+            "warning: these writes may push revision {revision} out of the history, so an interrupted run could \
+             not continue. First save it with `raftkv export --at {revision} > FILE`, for `revert --from FILE`"
+        ));
+    }
+}
+
+fn write_progress(keys: usize) -> ProgressBar {
+    let style = ProgressStyle::with_template("writing {bar:40} {pos} of {len} keys").expect("the template is valid");
+    ProgressBar::new(keys as u64).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
 fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Difference<'s>> {
@@ -292,19 +301,18 @@ fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Differen
 }
 
 fn check_equal(differing: usize, advice: &str) -> Result<()> {
-    let why = format!("{differing} keys still differ from the source; {advice}");
+    let why = format!("the cluster and the source still differ in {}; {advice}", count_keys(differing));
     if differing == 0 { Ok(()) } else { Err(CommandError::Failed(why)) }
 }
 
-fn summarize(out: &mut Printer, label: &str, counts: Counts, plan: &Plan<'_>) -> Result<()> {
+fn summarize(out: &mut Printer, label: &str, counts: Counts, leased: usize, revision: u64) -> Result<()> {
     let Counts { created, updated, deleted } = counts;
-    let leased = plan.leased.len();
     let json = json!({
         "created": created,
         "updated": updated,
         "deleted": deleted,
         "leased": leased,
-        "revision": plan.revision,
+        "revision": revision,
     });
     let leased = if leased == 0 { String::new() } else { format!(", {leased} with a lease left alone") };
     out.result(&json, &format!("{label}{created} created, {updated} updated, {deleted} deleted{leased}"))
@@ -340,8 +348,8 @@ mod tests {
     #[test]
     fn interruption_says_how_many_keys_were_written() {
         let describe = |counts: Counts| counts.interrupted(Error::Rejected("full".to_owned())).to_string();
-        assert!(describe(Counts { created: 2, updated: 3, deleted: 4 }).contains("9 keys were written"));
-        assert!(!describe(Counts::default()).contains("written"));
+        assert!(describe(Counts { created: 2, updated: 3, deleted: 4 }).contains("wrote 9 keys"));
+        assert!(!describe(Counts::default()).contains("wrote"));
     }
 
     #[test]

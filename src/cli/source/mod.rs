@@ -3,19 +3,22 @@
 
 mod etcd;
 mod json_lines;
+pub mod revision;
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 
 use clap::Args;
+use futures_util::{StreamExt, TryStreamExt};
 use raftkv_backup::fetch::Fetch;
 use raftkv_backup::{Identities, LocalBackup, Location, etcd_snapshot, restore};
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
-use raftkv_kv::{KeyValue, Moment, Revisions};
+use raftkv_kv::{KeyValue, Moment, PastChange, Revisions};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 use raftkv_net::rare_paths::Threshold;
 
@@ -54,6 +57,10 @@ pub struct MomentArg {
 }
 
 impl MomentArg {
+    fn revision(revision: u64) -> Self {
+        MomentArg { text: revision.to_string(), moment: Moment::Revision(revision) }
+    }
+
     pub fn parse(text: &str) -> Result<Self, String> {
         let moment = moment::parse(text, Time::now()).ok_or_else(|| format!("use {}", moment::FORMS))?;
         Ok(MomentArg { text: text.to_owned(), moment })
@@ -89,6 +96,25 @@ impl BackupAccess {
     pub fn prepare<'a>(&self, until: Option<&MomentArg>, directory: &'a Path) -> Result<Fetch<'a>> {
         let until = until.map(|until| until.moment);
         Ok(Fetch { until, cluster_id: self.cluster_id, identities: self.identities()?, directory, notify: warn })
+    }
+
+    /// Visits up to `limit` archived changes of the wanted keys after a moment, the newest first.
+    pub async fn visit_changes(
+        &self,
+        url: &OsStr,
+        since: Option<Moment>,
+        limit: usize,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        mut visit: impl FnMut(PastChange) -> Result<()>,
+    ) -> Result<()> {
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        let directory = std::env::temp_dir();
+        let fetch = self.prepare(None, &directory)?;
+        let mut changes = pin!(fetch.changes(&location, since, is_wanted).take(limit));
+        while let Some(change) = changes.try_next().await? {
+            visit(change)?;
+        }
+        Ok(())
     }
 
     fn identities(&self) -> Result<Identities> {

@@ -109,7 +109,7 @@ fn small_revert_is_atomic_and_can_be_reverted() {
          skip\ta/lock\tnot created: it has a lease or a TTL; see --include-leased\n\
          dry run: 1 created, 1 updated, 1 deleted, 1 with a lease left alone\n"
     );
-    shell.must_fail(revert, 2, &["deleting 1 keys requires confirmation"]);
+    shell.must_fail(revert, 2, &["deleting 1 key requires confirmation"]);
     shell.must_fail("revert  --prefix --to 6 --yes", 2, &["is empty"]);
     shell.must_fail("revert --to 6 --yes", 2, &["--all"]);
     assert_eq!(revision(node), 11);
@@ -203,7 +203,7 @@ fn undo_reverts_only_the_keys_of_its_revision() {
     shell.must_fail("undo 3 --yes", 1, &["changed again", "--exclude"]);
     let preview = shell.must_run("undo 3 --exclude k/0001 --dry-run");
 
-    wait_archived(3);
+    wait_archived(5);
     shell.must_run("compact 5");
     shell.must_fail("undo 3 --yes", 3, &["--from"]);
     let undo = format!("undo 3 --yes --from {backups}");
@@ -216,6 +216,7 @@ fn undo_reverts_only_the_keys_of_its_revision() {
     // The key is missing again, as after revision 3. Only the archive shows that it was back.
     shell.must_run("del k/0003");
     wait_archived(7);
+    shell.must_run("compact 7");
     shell.must_fail(&format!("{undo} --prefix k/0003"), 1, &["changed again"]);
 }
 
@@ -230,7 +231,25 @@ fn large_undo_notices_a_key_that_came_and_went() {
     shell.must_fail("undo 4 --yes", 1, &["changed again"]);
     let undo = "undo 4 --yes --exclude k/0007";
     assert!(shell.must_run(undo).ends_with("199 created, 0 updated, 0 deleted\n"));
-    assert_eq!(shell.must_run(undo), "0 created, 0 updated, 0 deleted\n");
+    shell.must_fail(undo, 1, &["199 keys", "--resume"]);
+    assert_eq!(shell.must_run(&format!("{undo} --resume")), "0 created, 0 updated, 0 deleted\n");
+}
+
+#[test]
+fn large_undo_checks_permissions_before_it_writes() {
+    let cluster = Cluster::start_secured(1, &[]);
+    let root = Shell::root(&cluster);
+    root.add_user("ann", "k/a");
+    root.must_run("role grant ann read k/ --prefix");
+    let names = (0..200).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
+    root.write("keys", &String::from_iter(names.map(|key| format!("{}\n", json!({ "key": key, "value": "" })))));
+    root.must_run("import keys");
+    root.must_run("del k/ --prefix");
+    let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
+    let (code, printed, why) = ann.run("undo 4 --prefix k/ --yes");
+    assert!(code == Some(1) && printed.contains("skip\tk/b\t") && why.contains("1 key: the user lacks"), "{why}");
+    assert_eq!(root.must_run("list --count"), "0\n");
+    assert!(ann.must_run("undo 4 --prefix k/ --yes --exclude k/b").ends_with("200 created, 0 updated, 0 deleted\n"));
 }
 
 #[test]

@@ -1,0 +1,251 @@
+//! Takes back the changes of one revision.
+//!
+//! The keys of a revision belong together. Suppose that a transaction takes 10 from an account and
+//! creates a voucher, which a client later redeems and deletes. The voucher is then back in its
+//! earlier state, but a refund would pay twice. So any later change of a key is a conflict, and
+//! nothing is written while any key cannot be undone.
+//!
+//! A large undo writes its transactions in key order, and stops at the first one that fails. An
+//! interruption therefore leaves the first keys restored, with one change each. `--resume` accepts
+//! only that pattern.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::Args;
+use raftkv_client::{Client, Entry, Error};
+use serde_json::{Value, json};
+
+use super::difference::Difference;
+use super::{
+    Counts, Options, TOO_LARGE, batches, read_limits, report, summarize, warn_if_source_is_displaced, write_progress,
+};
+use crate::cli::error::{CommandError, Result, warn};
+use crate::cli::printer::{Printer, count_keys};
+use crate::cli::source::revision::{ChangedKey, Revision};
+
+const CHANGED_AGAIN: &str = "it has changed again since that revision";
+const RESTORED: &str = "it has changed again, to its earlier state; if an interrupted undo did that, add --resume";
+const UNKNOWN: &str = "it may have changed again in revisions that the archive lacks; see `raftkv revert`";
+const FORBIDDEN: &str = "the user lacks the permission to write it";
+const HAS_LEASE: &str = "it has a lease or a TTL; add --include-leased or --exclude-leased";
+const LEASE_ENDED: &str = "its earlier lease or TTL has ended; see --exclude-leased, and `revert --include-leased`";
+
+#[derive(Debug, Args)]
+pub struct UndoOptions {
+    /// Continue an interrupted undo of several transactions, and skip the keys that it has restored
+    #[arg(long)]
+    resume: bool,
+
+    /// Leave out all keys that had a lease or a TTL just before or after the revision
+    #[arg(long, conflicts_with = "include_leased")]
+    exclude_leased: bool,
+
+    #[command(flatten)]
+    common: Options,
+}
+
+/// The keys of a revision, by what happens to them.
+#[derive(Default)]
+struct Plan<'r> {
+    /// In key order. A key that the revision rewrote without a difference gets only a condition.
+    pending: Vec<Difference<'r>>,
+    /// The keys that cannot be undone, by the reason.
+    blocked: BTreeMap<&'static str, Vec<Difference<'r>>>,
+    /// The number of keys that `--exclude-leased` leaves out.
+    leased: usize,
+}
+
+/// Checks all keys, shows the differences, asks, and writes them.
+pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, options: &UndoOptions) -> Result<()> {
+    let is_dry_run = options.common.dry_run;
+    options.common.check_excludes(revision.keys.keys().map(Vec::as_slice))?;
+    revision.refresh(client).await?;
+    let limits = read_limits(client, &revision.range, revision.number - 1).await?;
+    let mut plan = Plan::new(client, &revision, options, limits.value_bytes_max).await?;
+    let writes = writes_of(&plan.pending);
+    report::print(out, &writes, None, is_dry_run)?;
+    plan.check(out, is_dry_run)?;
+    warn_if_source_is_displaced(revision.is_from_history.then_some(revision.number - 1), &writes, &limits);
+    if writes.iter().any(Difference::has_lease) {
+        warn("warning: this changes keys with a lease or a TTL. If one is a lock, two clients may hold it");
+    }
+    if is_dry_run || writes.is_empty() {
+        let label = if is_dry_run { "dry run: " } else { "" };
+        return summarize(out, label, Counts::of(&writes), plan.leased, revision.read_until);
+    }
+    options.common.confirm(Counts::of(&writes))?;
+    plan.block_forbidden(client).await?;
+    plan.check(out, is_dry_run)?;
+    drop(plan);
+
+    // The user may have taken minutes, and each transaction checks only its own keys.
+    revision.refresh(client).await?;
+    let plan = Plan::new(client, &revision, options, limits.value_bytes_max).await?;
+    plan.check(out, is_dry_run)?;
+    warn(format_args!("to undo this, revert the same keys with --to {}", revision.read_until));
+    plan.write(client, out, revision.read_until).await
+}
+
+impl<'r> Plan<'r> {
+    async fn new(
+        client: &Client,
+        revision: &'r Revision,
+        options: &UndoOptions,
+        value_bytes_max: usize,
+    ) -> Result<Self> {
+        let inverse =
+            |changed: &'r ChangedKey| Difference { wanted: changed.before.as_ref(), found: changed.after.clone() };
+        let differences = Vec::from_iter(revision.keys.values().map(inverse));
+        let ended_leases =
+            if options.common.include_leased { ended_leases(client, &differences).await? } else { BTreeSet::new() };
+        let is_left_out = |difference: &Difference<'_>| {
+            options.common.excludes(difference.key()) || options.exclude_leased && difference.has_lease()
+        };
+        // A single transaction is never half done, but its response may have been lost.
+        let is_done = |(changed, difference)| is_left_out(difference) || !is_write(difference) || is_restored(changed);
+        let mut may_be_written =
+            batches(&differences).len() > 1 || revision.keys.values().zip(&differences).all(is_done);
+
+        let mut plan = Plan::default();
+        for (changed, difference) in revision.keys.values().zip(differences) {
+            if is_left_out(&difference) {
+                plan.leased += usize::from(options.exclude_leased && difference.has_lease());
+                continue;
+            }
+            let reason = if may_be_written && is_write(&difference) && is_restored(changed) {
+                if options.resume {
+                    continue;
+                }
+                RESTORED
+            } else if has_changed_again(changed) {
+                CHANGED_AGAIN
+            } else if revision.has_gap && changed.after.is_none() {
+                UNKNOWN
+            } else if !is_write(&difference) {
+                plan.pending.push(difference);
+                continue;
+            } else if difference.has_lease() && !options.common.include_leased {
+                HAS_LEASE
+            } else if lease_to_attach(&difference).is_some_and(|lease| ended_leases.contains(&lease)) {
+                LEASE_ENDED
+            } else if !difference.fits(value_bytes_max) {
+                TOO_LARGE
+            } else {
+                // An earlier run has not reached this key, so it has not written any later one.
+                may_be_written = false;
+                plan.pending.push(difference);
+                continue;
+            };
+            plan.blocked.entry(reason).or_default().push(difference);
+        }
+        Ok(plan)
+    }
+
+    /// Blocks the keys that the user may not write. The server checks the permissions and the
+    /// limits even for a branch that never runs.
+    async fn block_forbidden(&mut self, client: &Client) -> Result<(), Error> {
+        let writes = writes_of(&self.pending);
+        let mut batches = batches(&writes);
+        while let Some(batch) = batches.pop_front() {
+            match client.txn(&json!({ "else": operations(batch) })).await {
+                Ok(_) => {}
+                Err(Error::Forbidden(_)) if batch.len() > 1 => batches.extend(batch.chunks(1)),
+                Err(Error::Forbidden(_)) => self.blocked.entry(FORBIDDEN).or_default().extend_from_slice(batch),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the keys that cannot be undone, and fails if there are any.
+    fn check(&self, out: &mut Printer, is_dry_run: bool) -> Result<()> {
+        for (reason, differences) in &self.blocked {
+            report::print(out, differences, Some(reason), is_dry_run)?;
+        }
+        if self.blocked.is_empty() {
+            return Ok(());
+        }
+        let mut why = "nothing was written; --exclude the keys that cannot be undone".to_owned();
+        for (reason, differences) in &self.blocked {
+            why += &format!("\n  {}: {reason}", count_keys(differences.len()));
+        }
+        Err(CommandError::Failed(why))
+    }
+
+    /// Writes the pending keys, and prints the result. The cluster is at `revision`.
+    async fn write(&self, client: &Client, out: &mut Printer, mut revision: u64) -> Result<()> {
+        let batches = batches(&self.pending);
+        if batches.len() > 1 {
+            warn("this takes several transactions; if it is interrupted, run it again with --resume");
+        }
+        let mut counts = Counts::default();
+        let progress = write_progress(self.pending.len());
+        for batch in batches {
+            let writes = writes_of(batch);
+            let conditions = Value::from_iter(batch.iter().map(Difference::condition));
+            let txn = json!({ "if": conditions, "then": operations(&writes) });
+            let response = client.txn(&txn).await.map_err(|error| counts.interrupted(error))?;
+            if response["succeeded"] != true {
+                return Err(CommandError::Failed(format!(
+                    "the undo stopped after {}, because another client has changed a key; to see which, run it \
+                     again with --resume",
+                    count_keys(counts.total())
+                )));
+            }
+            revision = response["revision"].as_u64().unwrap_or(revision);
+            counts.add(&writes);
+            progress.inc(batch.len() as u64);
+        }
+        drop(progress);
+        summarize(out, "", counts, self.leased, revision)
+    }
+}
+
+/// Returns what an undo restores of a key. Each TTL has a lease ID of its own.
+fn state(entry: Option<&Entry>) -> Option<(&[u8], u64)> {
+    entry.map(|entry| (&entry.value[..], entry.lease))
+}
+
+fn is_write(difference: &Difference<'_>) -> bool {
+    state(difference.wanted) != state(difference.found.as_ref())
+}
+
+fn writes_of<'r>(differences: &[Difference<'r>]) -> Vec<Difference<'r>> {
+    differences.iter().filter(|difference| is_write(difference)).cloned().collect()
+}
+
+fn has_changed_again(changed: &ChangedKey) -> bool {
+    let mod_revision = |entry: &Entry| entry.mod_revision;
+    !changed.later_revisions.is_empty()
+        || changed.current.as_ref().map(mod_revision) != changed.after.as_ref().map(mod_revision)
+}
+
+/// Whether a key is back in its earlier state, and no other change of it is known.
+fn is_restored(changed: &ChangedKey) -> bool {
+    changed.later_revisions.len() <= 1 && state(changed.current.as_ref()) == state(changed.before.as_ref())
+}
+
+/// Returns the lease that the revision has taken from a key.
+fn lease_to_attach(difference: &Difference<'_>) -> Option<u64> {
+    let lease = difference.wanted?.lease;
+    let is_attached = difference.found.as_ref().is_some_and(|found| found.lease == lease);
+    (lease != 0 && !is_attached).then_some(lease)
+}
+
+/// Returns the leases that the keys need, but that no longer exist. A TTL ends with the write that
+/// replaces it.
+async fn ended_leases(client: &Client, differences: &[Difference<'_>]) -> Result<BTreeSet<u64>, Error> {
+    let mut ended = BTreeSet::new();
+    for lease in BTreeSet::from_iter(differences.iter().filter_map(lease_to_attach)) {
+        match client.time_left(lease).await {
+            Ok(_) => continue,
+            Err(Error::NotFound(_)) => ended.insert(lease),
+            Err(error) => return Err(error),
+        };
+    }
+    Ok(ended)
+}
+
+fn operations(writes: &[Difference<'_>]) -> Value {
+    writes.iter().map(|write| write.operation(lease_to_attach(write))).collect()
+}
