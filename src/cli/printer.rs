@@ -80,7 +80,7 @@ impl Printer {
 
     /// Prints JSON as one line. On a terminal, also escapes the control characters that JSON
     /// allows.
-    pub fn json(&mut self, json: &Value) -> io::Result<()> {
+    pub fn json(&mut self, json: &impl ToString) -> io::Result<()> {
         let line = json.to_string();
         let escaped = |c: char| format!("\\u{:04x}", u32::from(c));
         let control = line.chars().filter(|c| self.is_terminal && c.is_control()).collect::<BTreeSet<_>>();

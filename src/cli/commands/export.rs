@@ -1,15 +1,17 @@
 //! `raftkv export`.
 
 use clap::Args;
-use raftkv_client::{Client, Entry};
+use raftkv_client::{Client, Entry, Range};
 
 use super::{CommandError, Output, Printer, Request, Result};
 use crate::cli::keys::KeySelection;
+use crate::cli::source::json_lines::Encoder;
 use crate::cli::source::{self, MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
 All keys are from one revision. Bytes that are not UTF-8 are in the fields key_base64 and value_base64. `raftkv import`
-and `raftkv revert --from` read the output.
+and `raftkv revert --from` read the output. The fields export_start and export_end in the first and the last line show
+them that it is complete.
 
 Examples:
   raftkv export > all.jsonl
@@ -40,15 +42,51 @@ impl Request for Export {
         let ranges = self.keys.ranges()?;
         let at = self.at.as_ref();
         let mut empty = ranges.clone();
-        let mut print = |page: Vec<Entry>| {
+        let mut encoder = Encoder::default();
+        let mut print = |page: Vec<Entry>| -> Result<()> {
             empty.retain(|range| !page.iter().any(|entry| range.contains(&entry.key)));
-            page.iter().try_for_each(|entry| out.entry(entry, false))
+            for entry in &page {
+                if out.output() != Output::Json {
+                    out.entry(entry, false)?;
+                } else if let Some(line) = encoder.push(entry) {
+                    out.json(&line)?;
+                }
+            }
+            Ok(())
         };
-        if self.source.from.is_some() {
-            print(self.source.read(client, at, &ranges).await?.entries)?;
+        let complete = if self.source.from.is_some() {
+            let source = self.source.read(client, at, &ranges).await?.reject_truncated()?;
+            print(source.entries)?;
+            intersect(&ranges, &source.complete)
         } else {
             source::list(client, at, &ranges, print).await.map_err(CommandError::suggest_backups)?;
+            ranges.clone()
+        };
+        if let Some(line) = encoder.finish(complete) {
+            out.json(&line)?;
         }
         self.source.check_empty(client, at, &empty, ranges.len()).await
+    }
+}
+
+/// Returns the keys and the prefixes that both lists cover.
+fn intersect(ones: &[Range], others: &[Range]) -> Vec<Range> {
+    let mut common = Vec::new();
+    for one in ones {
+        for other in others {
+            if includes(other, one) {
+                common.push(one.clone());
+            } else if includes(one, other) {
+                common.push(other.clone());
+            }
+        }
+    }
+    common
+}
+
+fn includes(outer: &Range, inner: &Range) -> bool {
+    match (outer, inner) {
+        (_, Range::Key(key)) | (Range::Prefix(_), Range::Prefix(key)) => outer.contains(key),
+        _ => false,
     }
 }

@@ -35,7 +35,7 @@ impl Request for Get {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.prefix {
             let ranges = [Range::Prefix(self.key.clone().into())];
-            let contents = self.source.read(client, self.at.as_ref(), &ranges).await?;
+            let contents = self.source.read(client, self.at.as_ref(), &ranges).await?.reject_truncated()?;
             if contents.entries.is_empty() {
                 keys::warn_no_match(self.key.as_bytes(), false);
             }
@@ -43,7 +43,7 @@ impl Request for Get {
         }
         let found = if self.source.from.is_some() {
             let range = Range::Key(self.key.clone().into());
-            let mut contents = self.source.read(client, self.at.as_ref(), &[range]).await?;
+            let mut contents = self.source.read(client, self.at.as_ref(), &[range]).await?.reject_truncated()?;
             contents.entries.pop().map(|entry| Found { value: entry.value.into(), revision: entry.mod_revision })
         } else if let Some(at) = &self.at {
             client.get_at(&self.key, &at.text).await.map_err(CommandError::suggest_backups)?

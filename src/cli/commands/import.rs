@@ -11,7 +11,7 @@ use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
 use crate::cli::reconcile::{Options, Reconcile};
 use crate::cli::security::SourceSecurity;
-use crate::cli::source::{BackupAccess, EtcdSource};
+use crate::cli::source::{BackupAccess, Completeness, EtcdSource};
 
 const EXAMPLES: &str = "\
 The cluster at --endpoints receives the keys that differ from the source. Keys with a lease are listed and left alone,
@@ -58,6 +58,9 @@ pub struct Import {
     #[command(flatten)]
     options: Options,
 
+    #[command(flatten)]
+    completeness: Completeness,
+
     #[command(flatten, next_help_heading = "Backups")]
     access: BackupAccess,
 
@@ -74,14 +77,14 @@ impl Request for Import {
             Some(etcd) => etcd.read().await.map_err(CommandError::Source)?,
             None => self.access.read(&self.source, None, &ranges).await?,
         };
+        let source = &self.completeness.apply(source);
         if source.entries.is_empty() && !self.delete {
             return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
         } else if source.entries.is_empty() {
-            warn("warning: no key matches in the source, so --delete deletes all selected keys");
+            warn("warning: no key matches in the source, so --delete applies to all selected keys");
         }
-        let wanted = &source.entries;
         let (deletes, options) = (self.delete, &self.options);
-        let reconcile = Reconcile { client, ranges: &ranges, wanted, deletes, history_revision: None, options };
+        let reconcile = Reconcile { client, ranges: &ranges, source, deletes, history_revision: None, options };
         let plan = reconcile.plan(out).await?;
         // Otherwise a revision that a client read from the source could match another version of
         // the key.

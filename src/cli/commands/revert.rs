@@ -7,7 +7,7 @@ use super::{Printer, Request, Result};
 use crate::cli::error::warn;
 use crate::cli::keys::KeySelection;
 use crate::cli::reconcile::{Options, Reconcile};
-use crate::cli::source::{MomentArg, SourceArgs};
+use crate::cli::source::{Completeness, MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
 It shows the differences, asks, and then writes only the keys that differ. It also deletes the keys that were created
@@ -43,6 +43,9 @@ pub struct Revert {
     options: Options,
 
     #[command(flatten)]
+    completeness: Completeness,
+
+    #[command(flatten)]
     source: SourceArgs,
 }
 
@@ -64,8 +67,9 @@ impl Request for Revert {
             warn(format_args!("reverting to revision {}", source.revision));
         }
         let history_revision = self.source.from.is_none().then_some(source.revision);
-        let (wanted, options) = (&source.entries, &self.options);
-        let reconcile = Reconcile { client, ranges: &ranges, wanted, deletes: true, history_revision, options };
+        let source = &self.completeness.apply(source);
+        let options = &self.options;
+        let reconcile = Reconcile { client, ranges: &ranges, source, deletes: true, history_revision, options };
         reconcile.run(out).await
     }
 }

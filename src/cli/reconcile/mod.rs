@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use raftkv_client::{Client, Entry, Error, HistoryPage, Range};
+use raftkv_client::{Client, Error, HistoryPage, Range};
 use raftkv_net::rare_paths::Threshold;
 use serde_json::{Value, json};
 
@@ -21,6 +21,7 @@ use self::difference::{Difference, compare};
 use super::confirm::Confirmation;
 use super::error::{CommandError, Result, warn};
 use super::printer::{Printer, count_keys, escape_line};
+use super::source::{Contents, TRUNCATED};
 
 /// The server's limits on a transaction. A single value may exceed the size.
 pub const TXN_KEYS_MAX: Threshold = Threshold { normal: 128, tiny: 3 };
@@ -28,6 +29,7 @@ const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_000_000, tiny: 1000 };
 
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
 const NEEDS_DELETE: &str = "the source lacks it; add --delete";
+const UNPROVEN: &str = "the source lacks it, but may be incomplete; see --assume-complete";
 const CHANGED: &str = "another client has changed it meanwhile";
 const TOO_LARGE: &str = "the cluster rejects the size of the key or the value; see --max-value-bytes";
 const ABORTED: &str = "another key of the same transaction has changed";
@@ -81,9 +83,9 @@ pub struct Reconcile<'a> {
     pub client: &'a Client,
     /// Disjoint, and in key order.
     pub ranges: &'a [Range],
-    /// The keys of the source within the ranges, in order.
-    pub wanted: &'a [Entry],
-    /// Whether keys that the source lacks are deleted.
+    /// The keys of the source within the ranges.
+    pub source: &'a Contents,
+    /// Whether keys that the source lacks are deleted, where it is complete.
     pub deletes: bool,
     /// The revision of the source, if that is the cluster's own history.
     pub history_revision: Option<u64>,
@@ -97,6 +99,8 @@ pub struct Plan<'a> {
     leased: Vec<Difference<'a>>,
     /// Keys that only the cluster has, if they are not deleted.
     extra: Vec<Difference<'a>>,
+    /// Keys that would be deleted if the source were known to be complete.
+    unproven: Vec<Difference<'a>>,
     /// Keys that the cluster would reject, in key order.
     oversized: Vec<Difference<'a>>,
     excluded: Vec<Difference<'a>>,
@@ -137,6 +141,10 @@ impl<'a> Reconcile<'a> {
         report::print(out, &plan.writes, None, is_dry_run)?;
         report::print(out, &plan.leased, Some(HAS_LEASE), is_dry_run)?;
         report::print(out, &plan.oversized, Some(TOO_LARGE), is_dry_run)?;
+        report::print(out, &plan.unproven, Some(UNPROVEN), is_dry_run)?;
+        if self.source.is_truncated {
+            warn(format_args!("warning: {TRUNCATED}"));
+        }
         warn_if_source_is_displaced(self.history_revision, &plan.writes, &limits);
         let leased = plan.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
@@ -148,13 +156,14 @@ impl<'a> Reconcile<'a> {
         if is_dry_run {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
             summarize(out, "dry run: ", Counts::of(&plan.writes), plan.leased.len(), plan.revision)?;
+            self.check_complete(&plan)?;
             return check_equal(plan.oversized.len(), "they cannot be written").map(|()| None);
         }
         Ok(Some(plan))
     }
 
     async fn compare(&self) -> Result<Plan<'a>, Error> {
-        let (differences, revision) = compare(self.client, self.ranges, self.wanted).await?;
+        let (differences, revision) = compare(self.client, self.ranges, &self.source.entries).await?;
         let mut plan = Plan { revision, ..Plan::default() };
         for difference in differences {
             if self.options.excludes(difference.key()) {
@@ -163,11 +172,25 @@ impl<'a> Reconcile<'a> {
                 plan.leased.push(difference);
             } else if difference.is_deletion() && !self.deletes {
                 plan.extra.push(difference);
+            } else if difference.is_deletion()
+                && !self.source.complete.iter().any(|range| range.contains(difference.key()))
+            {
+                plan.unproven.push(difference);
             } else {
                 plan.writes.push(difference);
             }
         }
         Ok(plan)
+    }
+
+    /// Fails if an incomplete source keeps the command from doing all of its work.
+    fn check_complete(&self, plan: &Plan<'_>) -> Result<()> {
+        if self.source.is_truncated {
+            let advice = "export the keys again, or add --assume-complete if the file has all keys that you want";
+            return Err(CommandError::Failed(format!("the source is truncated, so keys may be missing; {advice}")));
+        }
+        let advice = "only a complete export of a range deletes keys in it, unless you add --assume-complete";
+        check_equal(plan.unproven.len(), advice)
     }
 
     /// Asks the user to confirm the writes of a plan.
@@ -228,6 +251,7 @@ impl<'a> Reconcile<'a> {
         report::print(out, &aborted, Some(ABORTED), false)?;
         report::print(out, &rest.extra, Some(NEEDS_DELETE), false)?;
         summarize(out, "", counts, rest.leased.len(), rest.revision)?;
+        self.check_complete(&rest)?;
         let has_only_extra = differing == rest.extra.len();
         let advice =
             if has_only_extra { "add --delete to delete them" } else { "try again, or leave keys out with --exclude" };
@@ -343,6 +367,8 @@ fn batch_len(writes: &[Difference<'_>]) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_client::Entry;
+
     use super::*;
 
     #[test]

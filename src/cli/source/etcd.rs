@@ -51,6 +51,9 @@ impl EtcdSource {
         let mut limit = FIRST_PAGE_KEYS.get();
         loop {
             let page = self.read_page(start, limit, revision).await?;
+            if page.more && page.kvs.is_empty() {
+                return Err(Error::Rejected("etcd sent an empty page before the end of its keys".to_owned()));
+            }
             progress.set_length(progress.position() + page.count.unsigned_abs());
             progress.inc(page.kvs.len() as u64);
             let page_bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
@@ -59,7 +62,7 @@ impl EtcdSource {
             match entries.last() {
                 // This is the first possible key after the last one.
                 Some(last) if page.more => start = [&last.key[..], &[0]].concat().into(),
-                _ => return Ok(Contents { entries, revision, is_etcd: true }),
+                _ => return Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) }),
             }
         }
     }

@@ -2,7 +2,7 @@
 //! of JSON lines.
 
 mod etcd;
-mod json_lines;
+pub mod json_lines;
 pub mod revision;
 
 use std::ffi::{OsStr, OsString};
@@ -30,6 +30,8 @@ use crate::config::kind::Declare;
 /// The number of keys that one request lists.
 pub const PAGE_KEYS: Threshold = Threshold { normal: 10_000, tiny: 2 };
 
+pub const TRUNCATED: &str = "the source is an incomplete export: it was truncated, or its last line was removed";
+
 /// The keys of a source within some ranges.
 #[derive(Debug, Default)]
 pub struct Contents {
@@ -39,12 +41,31 @@ pub struct Contents {
     pub revision: u64,
     /// Whether the source is a running etcd or its snapshot.
     pub is_etcd: bool,
+    /// The ranges of which the source provably has all keys. Elsewhere, a key that it lacks may have
+    /// existed.
+    pub complete: Vec<Range>,
+    /// Whether the source is an export that lacks its last line.
+    pub is_truncated: bool,
 }
 
 impl Contents {
+    /// Returns the contents of a source that is a whole store.
+    fn whole(entries: Vec<Entry>, revision: u64) -> Self {
+        Contents { entries, revision, complete: vec![Range::Prefix(Vec::new())], ..Contents::default() }
+    }
+
+    /// Fails if the source is a truncated export.
+    pub fn reject_truncated(self) -> Result<Self> {
+        if self.is_truncated {
+            Err(CommandError::File(format!("{TRUNCATED}; export the keys again")))
+        } else {
+            Ok(self)
+        }
+    }
+
     fn of(state: &State, is_wanted: impl Fn(&[u8]) -> bool) -> Self {
         let entries = state.iter().filter(|(key, _)| is_wanted(key)).map(|(key, found)| entry(key, &found));
-        Contents { entries: entries.collect(), revision: state.revision(), is_etcd: false }
+        Contents::whole(entries.collect(), state.revision())
     }
 }
 
@@ -64,6 +85,26 @@ impl MomentArg {
     pub fn parse(text: &str) -> Result<Self, String> {
         let moment = moment::parse(text, Time::now()).ok_or_else(|| format!("use {}", moment::FORMS))?;
         Ok(MomentArg { text: text.to_owned(), moment })
+    }
+}
+
+// The flag of the commands that delete the keys that a source lacks.
+#[derive(Debug, Args)]
+pub struct Completeness {
+    /// Let a file of JSON lines delete keys, although it cannot prove that it is complete
+    ///
+    /// Only an unfiltered export can prove that, and only for the keys that were selected for it.
+    #[arg(long)]
+    assume_complete: bool,
+}
+
+impl Completeness {
+    /// Marks a source as complete if the flag is set.
+    pub fn apply(&self, source: Contents) -> Contents {
+        if !self.assume_complete {
+            return source;
+        }
+        Contents { is_etcd: source.is_etcd, ..Contents::whole(source.entries, source.revision) }
     }
 }
 
@@ -149,7 +190,8 @@ impl BackupAccess {
             Ok(Contents::of(&state, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
             let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
-            Ok(Contents { entries: keys.into_iter().map(etcd::entry).collect(), revision, is_etcd: true })
+            let entries = keys.into_iter().map(etcd::entry).collect();
+            Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) })
         } else {
             json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
         }
@@ -236,7 +278,7 @@ pub async fn collect(client: &Client, at: Option<&MomentArg>, ranges: &[Range]) 
         Ok::<_, Error>(())
     };
     let revision = list(client, at, ranges, add).await?;
-    Ok(Contents { entries, revision, is_etcd: false })
+    Ok(Contents::whole(entries, revision))
 }
 
 /// Lists the keys of the cluster page by page, all at one revision, which it returns.

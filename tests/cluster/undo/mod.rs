@@ -167,6 +167,20 @@ fn import_deletes_only_when_asked() {
 }
 
 #[test]
+fn truncated_export_deletes_nothing_and_exits_1() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    fill(&cluster.nodes[0], "k/", 3);
+    shell.write("cut", &String::from_iter(shell.must_run("export").split_inclusive('\n').take(2)));
+    shell.must_run("put k/0000 wrong");
+    for line in ["revert --all --from cut --yes", "import cut --delete --yes"] {
+        shell.must_fail(line, 1, &["warning: the source is an incomplete export", "--assume-complete"]);
+        assert_eq!(shell.must_run("list"), "k/0000\told\nk/0001\told\nk/0002\told\n");
+    }
+    assert!(shell.must_run("revert --all --from cut --yes --assume-complete").starts_with("delete\tk/0002\n"));
+}
+
+#[test]
 fn import_keeps_the_history_unless_confirmed() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
