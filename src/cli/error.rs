@@ -146,6 +146,10 @@ pub fn succeed(result: impl Display) -> Result<()> {
 
 /// Prints a message to stderr, after the program name.
 pub fn warn(message: impl Display) {
+    // The test harness captures only this macro.
+    if cfg!(test) {
+        return eprintln!("raftkv: {message}");
+    }
     // If stderr is closed, there is nowhere to report that. `eprintln!` would panic.
     writeln!(io::stderr(), "raftkv: {message}").ok();
 }

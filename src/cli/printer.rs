@@ -31,7 +31,7 @@ pub enum Output {
 pub struct Printer {
     output: Output,
     is_terminal: bool,
-    out: io::StdoutLock<'static>,
+    out: Box<dyn Write>,
     /// The rows since the last flush. Column widths depend on all of them.
     table: Option<Table>,
 }
@@ -67,7 +67,12 @@ pub fn count_keys(count: usize) -> String {
 
 impl Printer {
     pub fn new(output: Output) -> Self {
-        Printer { output, is_terminal: io::stdout().is_terminal(), out: io::stdout().lock(), table: None }
+        Printer { output, is_terminal: io::stdout().is_terminal(), out: Box::new(io::stdout().lock()), table: None }
+    }
+
+    #[cfg(test)]
+    pub fn with_writer(output: Output, out: impl Write + 'static) -> Self {
+        Printer { output, is_terminal: false, out: Box::new(out), table: None }
     }
 
     pub fn output(&self) -> Output {

@@ -31,6 +31,8 @@ mod role;
 mod secret;
 mod serve;
 mod status;
+#[cfg(test)]
+mod tests;
 mod ttl;
 mod txn;
 mod undo;
