@@ -1,5 +1,7 @@
 //! Compares the store with the reference model on random commands.
 
+mod restore;
+
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
@@ -74,6 +76,20 @@ enum Step {
     Backup,
     /// Take a snapshot and continue from the restored state.
     Restore,
+}
+
+impl Step {
+    /// Sets the term and the time of this step's entry.
+    fn advance(&self, term: &mut u64, time: &mut Timestamp) {
+        match *self {
+            Step::Election { terms, .. } => *term += terms,
+            Step::Tick { clock_millis, unix_millis } => {
+                time.clock_millis = time.clock_millis.saturating_add_signed(clock_millis);
+                time.unix_millis = time.unix_millis.saturating_add_signed(unix_millis);
+            }
+            _ => {}
+        }
+    }
 }
 
 fn key() -> impl Strategy<Value = &'static [u8]> {
@@ -371,14 +387,7 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
     // The model does not know how many changes fit into a short history.
     let first = [Step::Settings { history_bytes_max: u64::MAX }];
     for (counter, step) in (1..).zip(first.iter().chain(steps)) {
-        match *step {
-            Step::Election { terms, .. } => term += terms,
-            Step::Tick { clock_millis, unix_millis } => {
-                time.clock_millis = time.clock_millis.saturating_add_signed(clock_millis);
-                time.unix_millis = time.unix_millis.saturating_add_signed(unix_millis);
-            }
-            _ => {}
-        }
+        step.advance(&mut term, &mut time);
         let Some(envelope) = envelope(step, &state) else {
             let mut snapshot = Vec::new();
             write_snapshot(&state, &mut snapshot).unwrap();
