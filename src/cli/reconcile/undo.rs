@@ -249,3 +249,31 @@ async fn ended_leases(client: &Client, differences: &[Difference<'_>]) -> Result
 fn operations(writes: &[Difference<'_>]) -> Value {
     writes.iter().map(|write| write.operation(lease_to_attach(write))).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use raftkv_client::Range;
+
+    use super::*;
+    use crate::cli::printer::Output;
+    use crate::{Config, Server};
+
+    #[tokio::test]
+    async fn change_after_the_check_stops_the_writes() {
+        let server = Server::start(Config::temporary()).await.unwrap();
+        let client = Client::new(&server.addresses().client_url).unwrap();
+        let entries = Vec::from_iter((100..400).map(|n| Entry { key: n.to_string().into(), ..Entry::default() }));
+        let mut pending = Vec::from_iter(entries.iter().map(|entry| Difference { wanted: Some(entry), found: None }));
+        // Even a key that needs no write must be unchanged.
+        let mod_revision = client.put("300", "").await.unwrap();
+        pending[200].found = Some(Entry { mod_revision, ..entries[200].clone() });
+        let revision = client.put("300", "").await.unwrap();
+
+        let mut out = Printer::with_writer(Output::Plain, io::sink());
+        let error = Plan { pending, ..Plan::default() }.write(&client, &mut out, revision).await.unwrap_err();
+        assert!(error.to_string().contains("stopped after 128 keys"), "{error}");
+        assert_eq!(client.count(&Range::Prefix(Vec::new())).await.unwrap(), 129);
+    }
+}
