@@ -236,6 +236,15 @@ pub fn verify_snapshot(file: &Path) -> Result<(), wal::Error> {
     data.verify()
 }
 
+/// Like [`verify_snapshot`], for a file of `file_bytes` that arrives as a stream.
+///
+/// # Errors
+///
+/// Fails if the stream fails, or the file is corrupt.
+pub fn verify_snapshot_stream(file: impl io::Read + Send + 'static, file_bytes: u64) -> Result<(), wal::Error> {
+    SnapshotReader::verify_stream(file, file_bytes)
+}
+
 fn open(file: &Path) -> Result<(Meta, SnapshotReader), wal::Error> {
     SnapshotReader::open(RealDisk.open(file)?, file)
 }

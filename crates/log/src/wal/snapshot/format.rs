@@ -177,12 +177,15 @@ fn block_crc(salt: u64, number: u64, len: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
 }
 
+/// Fills a buffer with the bytes at an offset.
+type ReadAt = Box<dyn FnMut(u64, &mut [u8]) -> Result<(), Error> + Send>;
+
 /// Reads the data of a snapshot file.
 ///
 /// Each block is verified before its data is returned. Reading reaches the end only if the file is
 /// complete. Otherwise it returns an error.
 pub struct SnapshotReader {
-    file: Box<dyn DiskFile>,
+    read_at: ReadAt,
     path: PathBuf,
     file_bytes: u64,
     /// Offset of the next block.
@@ -206,8 +209,19 @@ impl SnapshotReader {
     /// Opens a file and reads its metadata.
     pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
         let file_bytes = file.size()?;
+        SnapshotReader::begin(Box::new(move |offset, buffer| Ok(file.read_at(offset, buffer)?)), file_bytes, path)
+    }
+
+    /// Verifies a file that can only be read in order.
+    pub fn verify_stream(mut file: impl Read + Send + 'static, file_bytes: u64) -> Result<(), Error> {
+        let read_next: ReadAt = Box::new(move |_, buffer| file.read_exact(buffer).map_err(Error::SnapshotData));
+        let (_, reader) = SnapshotReader::begin(read_next, file_bytes, Path::new("the snapshot"))?;
+        reader.verify()
+    }
+
+    fn begin(read_at: ReadAt, file_bytes: u64, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
         let mut reader = SnapshotReader {
-            file,
+            read_at,
             path: path.to_owned(),
             file_bytes,
             offset: 0,
@@ -298,7 +312,7 @@ impl SnapshotReader {
             return Err(self.corrupt(self.file_bytes, "the file is truncated"));
         }
         let mut bytes = vec![0; len];
-        self.file.read_at(self.offset, &mut bytes)?;
+        (self.read_at)(self.offset, &mut bytes)?;
         self.offset += len as u64;
         Ok(bytes)
     }
