@@ -360,6 +360,12 @@ impl Client {
         self.field(Request::new(Method::GET, "/status"), "cluster_id").await
     }
 
+    /// Returns how many bytes the store can grow before it reaches its quota, or `None` if the server
+    /// runs 0.1.
+    pub async fn quota_room_bytes(&self) -> Result<Option<u64>, Error> {
+        self.field(Request::new(Method::GET, "/status"), "quota_room_bytes").await
+    }
+
     /// Checks that one member is ready to serve requests, as `GET /readyz` does.
     pub async fn ready(&self, endpoint: usize) -> Result<(), Error> {
         self.send_to(endpoint, Request::new(Method::GET, "/readyz")).await.map(drop)

@@ -3,6 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_kv::KEY_BYTES_MAX;
+use raftkv_kv::store::KEY_OVERHEAD_BYTES;
 use serde_json::{Value, json};
 
 use crate::cli::source;
@@ -86,6 +87,12 @@ impl Difference<'_> {
     /// Returns about how much the write adds to the history, which keeps both values.
     pub fn history_bytes(&self) -> u64 {
         (CHANGE_BYTES + self.size_bytes() + self.found.as_ref().map_or(0, |found| found.value.len())) as u64
+    }
+
+    /// Returns by how much the write makes the keys and values of the store grow.
+    pub fn growth_bytes(&self) -> i64 {
+        let size = |entry: &Entry| (entry.key.len() + entry.value.len()) as i64 + KEY_OVERHEAD_BYTES.cast_signed();
+        self.wanted.map_or(0, size) - self.found.as_ref().map_or(0, size)
     }
 
     /// Whether the cluster accepts the sizes of the key and the value.

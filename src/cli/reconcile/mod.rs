@@ -253,8 +253,11 @@ impl<'a> Reconcile<'a> {
         summarize(out, "", counts, rest.leased.len(), rest.revision)?;
         self.check_complete(&rest)?;
         let has_only_extra = differing == rest.extra.len();
-        let advice =
-            if has_only_extra { "add --delete to delete them" } else { "try again, or leave keys out with --exclude" };
+        let advice = match (has_only_extra, self.source.complete.is_empty()) {
+            (true, false) => "add --delete to delete them",
+            (true, true) => "add --delete and --assume-complete to delete them",
+            (false, _) => "try again, or leave keys out with --exclude",
+        };
         check_equal(differing, advice)
     }
 }

@@ -6,11 +6,12 @@
 //! nothing is written while any key cannot be undone.
 //!
 //! A large undo writes its transactions in key order, and stops at the first one that fails. An
-//! interruption therefore leaves the first keys restored, with one change each. `--resume` accepts
+//! interruption therefore leaves the first keys restored, by full transactions. `--resume` accepts
 //! only that pattern.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytesize::ByteSize;
 use clap::Args;
 use raftkv_client::{Client, Entry, Error};
 use serde_json::{Value, json};
@@ -65,6 +66,7 @@ pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, opt
     let writes = writes_of(&plan.pending);
     report::print(out, &writes, None, is_dry_run)?;
     plan.check(out, is_dry_run)?;
+    check_quota(client, &writes).await?;
     warn_if_source_is_displaced(revision.is_from_history.then_some(revision.number - 1), &writes, &limits);
     if writes.iter().any(Difference::has_lease) {
         warn("warning: this changes keys with a lease or a TTL. If one is a lock, two clients may hold it");
@@ -101,18 +103,15 @@ impl<'r> Plan<'r> {
         let is_left_out = |difference: &Difference<'_>| {
             options.common.excludes(difference.key()) || options.exclude_leased && difference.has_lease()
         };
-        // A single transaction is never half done, but its response may have been lost.
-        let is_done = |(changed, difference)| is_left_out(difference) || !is_write(difference) || is_restored(changed);
-        let mut may_be_written =
-            batches(&differences).len() > 1 || revision.keys.values().zip(&differences).all(is_done);
+        let written = written_by_earlier_run(&Vec::from_iter(revision.keys.values()), &differences, is_left_out);
 
         let mut plan = Plan::default();
-        for (changed, difference) in revision.keys.values().zip(differences) {
+        for (position, (changed, difference)) in revision.keys.values().zip(differences).enumerate() {
             if is_left_out(&difference) {
                 plan.leased += usize::from(options.exclude_leased && difference.has_lease());
                 continue;
             }
-            let reason = if may_be_written && is_write(&difference) && is_restored(changed) {
+            let reason = if position < written && is_write(&difference) && is_restored(changed) {
                 if options.resume {
                     continue;
                 }
@@ -131,8 +130,6 @@ impl<'r> Plan<'r> {
             } else if !difference.fits(value_bytes_max) {
                 TOO_LARGE
             } else {
-                // An earlier run has not reached this key, so it has not written any later one.
-                may_be_written = false;
                 plan.pending.push(difference);
                 continue;
             };
@@ -199,6 +196,42 @@ impl<'r> Plan<'r> {
         drop(progress);
         summarize(out, "", counts, self.leased, revision)
     }
+}
+
+/// Fails if the store would reach its quota before the last transaction.
+async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
+    let growth_bytes = writes.iter().map(Difference::growth_bytes).sum::<i64>().max(0).unsigned_abs();
+    match client.quota_room_bytes().await? {
+        Some(room_bytes) if growth_bytes > room_bytes => Err(CommandError::Failed(format!(
+            "nothing was written; the keys need {}, but the store has room for {}. Delete other keys, or raise \
+             --quota-bytes",
+            ByteSize(growth_bytes),
+            ByteSize(room_bytes)
+        ))),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Returns how many of the first keys an interrupted undo can have written. Each of its transactions
+/// has changed consecutive keys in one revision, and had no room for the next key.
+fn written_by_earlier_run(
+    keys: &[&ChangedKey],
+    differences: &[Difference<'_>],
+    is_left_out: impl Fn(&Difference<'_>) -> bool,
+) -> usize {
+    let needs_write = |position: &usize| is_write(&differences[*position]) && !is_left_out(&differences[*position]);
+    let writes = Vec::from_iter((0..keys.len()).filter(needs_write));
+    let next_change = |position: usize| (has_changed_again(keys[position]), keys[position].later_revisions.first());
+    let mut transactions = writes.chunk_by(|one, other| next_change(*one) == next_change(*other)).peekable();
+    let mut written = 0;
+    while let Some(transaction) = transactions.next() {
+        let was_full = transactions.peek().is_none_or(|next| batches(&differences[written..=next[0]]).len() > 1);
+        if !was_full || !has_changed_again(keys[transaction[0]]) {
+            break;
+        }
+        written = transaction[transaction.len() - 1] + 1;
+    }
+    written
 }
 
 /// Returns what an undo restores of a key. Each TTL has a lease ID of its own.

@@ -122,6 +122,8 @@ pub struct ServiceStatus {
     pub leases: usize,
     /// Whether the store exceeds its quota, or an operator has raised the `NOSPACE` alarm.
     pub is_full: bool,
+    /// How much the store can grow before it reaches its quota.
+    pub quota_room_bytes: u64,
     /// The shared settings in effect.
     pub settings: Vec<SettingStatus>,
 }
@@ -328,8 +330,10 @@ impl Service {
         let node = self.node_status().await?;
         let settings = self.log.read_settings(SettingStatus::list);
         let is_full = self.is_full();
+        let quota_bytes = Quota::bytes_max(&self.log);
         Ok(self.log.read_stale(|state| ServiceStatus {
             is_full,
+            quota_room_bytes: quota_bytes.saturating_sub(state.size_bytes()),
             node,
             settings,
             applied: state.applied(),

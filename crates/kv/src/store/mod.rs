@@ -59,6 +59,6 @@ pub use self::result::{
     ApplyError, AuthError, CommandResult, Denial, KeyCount, KeyEntry, OpResult, Output, Page, Results, TxnResult,
 };
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
-pub use self::state::{HISTORY_BYTES_MIN, State, added_bytes};
+pub use self::state::{HISTORY_BYTES_MIN, KEY_OVERHEAD_BYTES, State, added_bytes};
 pub use self::stored_results::KEPT_MILLIS;
 pub use self::value::{KeyValue, Revisions};

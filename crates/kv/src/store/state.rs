@@ -30,7 +30,7 @@ pub const HISTORY_BYTES_MIN: Threshold<u64> = Threshold { normal: 32 << 20, tiny
 const HISTORY_DIVISOR: u64 = 8;
 
 /// Memory for each key besides its name and its value.
-const KEY_OVERHEAD_BYTES: u64 = 88;
+pub const KEY_OVERHEAD_BYTES: u64 = 88;
 /// The part of that which is in the tree.
 const KEY_SLOT_BYTES: u64 = 48;
 

@@ -109,6 +109,35 @@ fn resume_accepts_only_what_an_interruption_leaves() {
 }
 
 #[test]
+fn resume_does_not_take_a_client_for_an_undo() {
+    let member = Member::start();
+    member.for_seeds(8, |_| {
+        let resume = format!("{} --yes --resume", member.write(NAMES.map(|name| put(name, "v"))));
+        member.write(NAMES[..2].iter().map(|name| delete(name)));
+        assert_eq!(member.run::<Undo>(&resume).expect(1, "changed again since").skipped(), NAMES[..2]);
+    });
+}
+
+#[test]
+fn undo_that_exceeds_the_quota_writes_nothing() {
+    let member = Member::with_config(Config { quota_bytes: Some(16 << 20), ..Config::temporary() });
+    let fill = |count: usize| {
+        for nth in 0..count {
+            member
+                .runtime
+                .block_on(member.client.put(format!("{count}/{nth}"), vec![0; 1 << 20]).into_future())
+                .unwrap();
+        }
+    };
+    fill(5);
+    let undo = format!("{} --yes", member.write((0..5).map(|nth| delete(&format!("5/{nth}")))));
+    fill(11);
+    member.run::<Undo>(&undo).expect(1, "nothing was written; the keys need 5.0 MiB");
+    member.write([delete("11/0")]);
+    member.run::<Undo>(&format!("{undo} --dry-run")).expect(0, "5 created");
+}
+
+#[test]
 fn change_during_the_preview_prevents_all_writes() {
     let member = Member::start();
     member.for_seeds(8, |_| {
