@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_backup::{Location, Policy, Recipients, Schedule};
+use raftkv_backup::{Location, Policy, Recipients, Schedule, VerifyInterval};
 use raftkv_kv::settings::MemberSettings;
 
 use super::kind::Declare;
@@ -43,6 +43,13 @@ pub struct BackupFlags {
     #[arg(long, value_name = "BACKUPS", value_parser = number(ranges::BACKUP_KEEP))]
     pub backup_keep: Option<usize>,
 
+    /// Time in which the leader reads all retained files again, or 0 for never [default: the retention]
+    ///
+    /// This finds corrupt files, and needs no private key. On S3, it downloads each file once per
+    /// interval. The leader checks the presence and the size of the files in any case.
+    #[arg(long, value_name = "TIME", value_parser = duration(ranges::BACKUP_VERIFY_INTERVAL))]
+    pub backup_verify_interval: Option<Duration>,
+
     /// Encrypt backups for these public keys from `age-keygen` [default: none]
     ///
     /// Each of their private keys can decrypt the backups. Keep those away from the members.
@@ -71,7 +78,12 @@ impl BackupFlags {
         if self.backup_interval.subsec_nanos() != 0 {
             return Err(format!("--backup-interval {:?}: use whole seconds", self.backup_interval));
         }
-        Ok(Some(Schedule { location, recipients }))
+        let verify_interval = match self.backup_verify_interval {
+            None => VerifyInterval::Retention,
+            Some(Duration::ZERO) => VerifyInterval::Never,
+            Some(interval) => VerifyInterval::Every(interval),
+        };
+        Ok(Some(Schedule { location, recipients, verify_interval }))
     }
 
     /// Returns this member's values for the flags that all voters share.

@@ -172,7 +172,7 @@ pub struct Config {
     pub advertise_peer: Option<PeerUrls>,
 
     /// Address to listen on for peers [default: this member's peer URLs]
-    #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
+    #[arg(long, protective(), value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
     pub listen_peer: Option<String>,
 
     /// Client URLs to advertise in the member list [default: the listen address]

@@ -32,6 +32,7 @@ pub const CLIENT_MEMORY_BYTES: RangeInclusive<u64> = 16 << 20..=1 << 40;
 pub const WORKER_THREADS: RangeInclusive<usize> = 1..=1024;
 pub const BACKUP_INTERVAL: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * DAY_SECONDS);
 pub const BACKUP_RETENTION: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3660 * DAY_SECONDS);
+pub const BACKUP_VERIFY_INTERVAL: RangeInclusive<Duration> = Duration::ZERO..=*BACKUP_RETENTION.end();
 pub const BACKUP_KEEP: RangeInclusive<usize> = 1..=100_000;
 
 /// Checks each numeric setting. The error names the first one that is out of its range.
@@ -54,6 +55,7 @@ pub fn check(config: &Config) -> Result<(), String> {
     within("worker-threads", config.worker_threads, WORKER_THREADS)?;
     within("backup-interval", config.backups.backup_interval, BACKUP_INTERVAL)?;
     within("backup-retention", config.backups.backup_retention, BACKUP_RETENTION)?;
+    within("backup-verify-interval", config.backups.backup_verify_interval, BACKUP_VERIFY_INTERVAL)?;
     within("backup-keep", config.backups.backup_keep, BACKUP_KEEP)
 }
 

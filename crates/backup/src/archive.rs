@@ -7,10 +7,13 @@
 //! checksum   XXH3-128 of all bytes before it, little-endian
 //! ```
 
+use std::io::{self, BufRead, Read};
+
 use bytes::Bytes;
 use raftkv_kv::backup::{Journal, JournalPosition};
 use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
+use raftkv_net::blocking::WriteFn;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
@@ -18,6 +21,10 @@ use super::name::{Hash, Kind, Name};
 
 const MAGIC: &[u8] = b"raftkvA\n";
 const FORMAT: u32 = 1;
+const CHECKSUM_BYTES: usize = 16;
+
+/// A header takes less than 1 KiB.
+const HEADER_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Header {
@@ -31,8 +38,7 @@ pub struct Header {
 /// Returns the name of the file that has the journal between two positions, if it is not encrypted.
 pub fn name(cluster_id: ClusterId, start: JournalPosition, end: JournalPosition) -> Name {
     let kind = Kind::Archive { previous: Hash::of(start), hash: Hash::of(end) };
-    let time = Time(end.unix_millis);
-    Name { cluster_id, time, index: end.index, revision: end.revision, kind, is_encrypted: false }
+    Name::new(cluster_id, Time(end.unix_millis), end.index, end.revision, kind)
 }
 
 /// Returns the file for a journal, in parts that share the journal's memory.
@@ -50,15 +56,41 @@ pub fn encode(journal: &Journal, previous: Option<Name>) -> Vec<Bytes> {
 
 /// Verifies a decrypted file, and returns its header and its records. The error says what is wrong.
 pub fn decode<'a>(file_name: &Name, file: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
-    let verified = file.split_last_chunk::<16>().filter(|(content, sum)| xxh3_128(content).to_le_bytes() == **sum);
-    let (content, _) = verified.ok_or("it is truncated or corrupt: its checksum does not match")?;
+    let Some((content, checksum)) = file.split_last_chunk::<CHECKSUM_BYTES>() else {
+        return Err("it is truncated".to_owned());
+    };
+    if xxh3_128(content).to_le_bytes() != *checksum {
+        return Err("it is truncated or corrupt: its checksum does not match".to_owned());
+    }
+    split_header(file_name, content)
+}
+
+/// Like [`decode`], for a file of `size_bytes` that may not fit into memory.
+pub fn is_intact(file_name: &Name, mut file: impl BufRead, size_bytes: u64) -> bool {
+    let mut content = file.by_ref().take(size_bytes.saturating_sub(CHECKSUM_BYTES as u64));
+    let mut start = Vec::new();
+    if content.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut start).is_err() {
+        return false;
+    }
+    let mut hash = Xxh3Default::new();
+    let mut add = WriteFn(|bytes| {
+        hash.update(bytes);
+        Ok(bytes.len())
+    });
+    let mut checksum = [0; CHECKSUM_BYTES];
+    let is_read = io::copy(&mut start.chain(content), &mut add).is_ok() && file.read_exact(&mut checksum).is_ok();
+    is_read && hash.digest128().to_le_bytes() == checksum && split_header(file_name, &start).is_ok()
+}
+
+/// Returns the header at the start of a file, and the bytes after it.
+fn split_header<'a>(file_name: &Name, content: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
     let content = content.strip_prefix(MAGIC).ok_or("it is not an archive file")?;
     let newline = content.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
     let header = serde_json::from_slice::<Header>(&content[..newline]).ok().filter(|header| header.format == FORMAT);
     let header = header.ok_or("it has another format; use the version of raftkv that wrote it")?;
-    let mut own = name(file_name.cluster_id, header.start, header.end);
-    own.is_encrypted = file_name.is_encrypted;
-    if own != *file_name {
+    let own = name(file_name.cluster_id, header.start, header.end);
+    let Name { cluster_id, time, index, revision, kind, .. } = *file_name;
+    if own != Name::new(cluster_id, time, index, revision, kind) {
         return Err(format!("it was renamed or replaced, and has the content of {own}"));
     }
     Ok((header, &content[newline + 1..]))

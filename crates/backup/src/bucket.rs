@@ -4,19 +4,22 @@
 //! from before the upload until after the verification. It holds the ID of the multipart upload,
 //! with which another member can abort it.
 
-use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt};
 use object_store::aws::AmazonS3;
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::multipart::MultipartStore;
 use object_store::path::{Path as Key, PathPart};
-use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{ObjectStoreExt, PutPayload};
 use raftkv_net::blocking;
 
+use super::checksum::Digest;
 use super::location::S3Url;
-use super::{Checksum, Digest, Error, PARTIAL, Parts, connect};
+use super::target::{Content, Entries};
+use super::{Checksum, Error, PARTIAL, Parts, S3Error, connect};
 
 /// The smallest part that S3 accepts, except for the last. One part is in memory at a time.
 pub const PART_BYTES_MIN: u64 = 5 << 20;
@@ -42,7 +45,7 @@ impl Bucket {
     /// The URL is a prefix if it ends with a slash, or if there are objects under it.
     pub async fn resolve(url: &S3Url) -> Result<(Self, Option<String>), Error> {
         let mut bucket = Bucket::open(url).await?;
-        if !bucket.list().await?.is_empty() || url.is_prefix {
+        if bucket.has_objects().await? || url.is_prefix {
             return Ok((bucket, None));
         }
         bucket.prefix.key = url.key.parent().unwrap_or_default();
@@ -53,23 +56,63 @@ impl Bucket {
         format!("{}/{name}", self.prefix)
     }
 
-    /// Returns the size of each object directly under the prefix.
-    pub(super) async fn list(&self) -> Result<BTreeMap<String, u64>, Error> {
-        let listed = self.client.list_with_delimiter(Some(&self.prefix.key)).await;
-        let objects = listed.map_err(self.failed("list", ""))?.objects;
-        Ok(objects.iter().filter_map(|object| Some((object.location.filename()?.to_owned(), object.size))).collect())
+    /// Whether there are objects under the prefix.
+    async fn has_objects(&self) -> Result<bool, Error> {
+        let options = PaginatedListOptions { delimiter: Some("/".into()), ..PaginatedListOptions::default() };
+        let page =
+            self.client.list_paginated(Some(&self.directory()), options).await.map_err(self.failed("list", ""))?;
+        Ok(!page.result.objects.is_empty() || page.page_token.is_some())
     }
 
-    pub async fn exists(&self, name: &str) -> Result<bool, Error> {
+    /// Requests one page of up to 1,000 objects at a time.
+    pub(super) fn list(&self, paths: Range<String>) -> Entries<'_> {
+        Box::pin(async_stream::try_stream! {
+            let directory = self.directory();
+            let prefix = format!("{directory}raftkv-");
+            let offset = Some(format!("{directory}{}", paths.start));
+            let mut options = PaginatedListOptions { offset, ..PaginatedListOptions::default() };
+            loop {
+                let page = self.client.list_paginated(Some(&prefix), options).await.map_err(self.failed("list", ""))?;
+                let mut is_past_end = false;
+                for object in page.result.objects {
+                    let path = object.location.as_ref().strip_prefix(&directory).unwrap_or_default().to_owned();
+                    is_past_end |= path >= paths.end;
+                    if paths.contains(&path) {
+                        yield (path, object.size);
+                    }
+                }
+                if is_past_end || page.page_token.is_none() {
+                    break;
+                }
+                options = PaginatedListOptions { page_token: page.page_token, ..PaginatedListOptions::default() };
+            }
+        })
+    }
+
+    /// Returns the size of an object, or `None` if it does not exist.
+    pub async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
         let head = self.client.head(&self.key(name)).await;
         let object = if_exists(head).map_err(self.failed("read", name))?;
-        Ok(object.is_some())
+        Ok(object.map(|object| object.size))
     }
 
-    /// Returns the size and the content of an object.
-    pub async fn get(&self, name: &str) -> Result<(u64, impl Stream<Item = Result<Bytes, Error>> + Unpin), Error> {
+    /// Returns the size and the content of an object, or `None` if it does not exist.
+    pub(super) async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+        match self.read(name).await {
+            // A missing bucket has the same status, and so may a proxy that has lost its route.
+            Err(Error::S3 { source: S3Error::Rejected { code }, .. }) if code == "NoSuchKey" => Ok(None),
+            other => other.map(Some),
+        }
+    }
+
+    /// Like [`Bucket::get`], for an object that must exist.
+    pub(super) async fn read(&self, name: &str) -> Result<(u64, Content<'static>), Error> {
         let object = self.client.get(&self.key(name)).await.map_err(self.failed("read", name))?;
-        Ok((object.meta.size, object.into_stream().map_err(self.failed("read", name))))
+        Ok((object.meta.size, object.into_stream().map_err(self.failed("read", name)).boxed()))
+    }
+
+    pub(super) async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {
+        self.client.put(&self.key(name), content.into()).await.map(drop).map_err(self.failed("write", name))
     }
 
     /// Writes an object, reads it back and returns its checksum. After an error, call
@@ -101,8 +144,8 @@ impl Bucket {
         }
         self.client.complete_multipart(&key, &upload, part_ids).await.map_err(&failed)?;
 
-        let read = self.digest(name).await?;
-        let checksum = written.verify(&read, self.url(name))?;
+        let (_, content) = self.read(name).await?;
+        let checksum = written.checksum().read_back(content, self.url(name)).await?;
         self.delete(&marker).await?;
         Ok(checksum)
     }
@@ -112,27 +155,19 @@ impl Bucket {
     pub(super) async fn put_small(&self, name: &str, parts: impl Parts) -> Result<Checksum, Error> {
         let parts: Vec<Bytes> =
             parts.try_collect().await.map_err(|source| Error::Content { url: self.url(name), source })?;
-        let mut written = Digest::default();
-        parts.iter().for_each(|part| written.add(part));
+        let written = Checksum::of(&parts);
         let key = self.key(name);
         let put = self.client.put(&key, PutPayload::from_iter(parts)).await.map_err(self.failed("write", name))?;
-        let read = self.digest(name).await?;
-        let verified = written.verify(&read, self.url(name));
+        let (_, content) = self.read(name).await?;
+        let verified = written.read_back(content, self.url(name)).await;
         // Another member may have replaced the object with its own encryption of the same changes. If
         // that was the leader, it has released them from the journal, and this is their only copy.
-        if verified.is_err() && self.client.head(&key).await.map_err(self.failed("read", name))?.e_tag == put.e_tag {
+        if matches!(verified, Err(Error::Mismatch { .. }))
+            && self.client.head(&key).await.map_err(self.failed("read", name))?.e_tag == put.e_tag
+        {
             self.delete(name).await?;
         }
         verified
-    }
-
-    pub(super) async fn digest(&self, name: &str) -> Result<Digest, Error> {
-        let (_, mut content) = self.get(name).await?;
-        let mut read = Digest::default();
-        while let Some(part) = content.try_next().await? {
-            read.add(&part);
-        }
-        Ok(read)
     }
 
     /// Aborts the upload of `name` if it is unfinished, and deletes its unverified object.
@@ -160,7 +195,13 @@ impl Bucket {
     }
 
     fn key(&self, name: &str) -> Key {
-        self.prefix.key.clone().join(PathPart::parse(name).expect("a name is one valid segment"))
+        let parts = name.split('/').map(|part| PathPart::parse(part).expect("a name has valid segments"));
+        parts.fold(self.prefix.key.clone(), Key::join)
+    }
+
+    /// Returns what the keys of all objects under the prefix start with.
+    fn directory(&self) -> String {
+        if self.prefix.key.is_root() { String::new() } else { format!("{}/", self.prefix.key) }
     }
 
     fn failed(&self, operation: &'static str, name: &str) -> impl Fn(object_store::Error) -> Error + use<> {

@@ -1,9 +1,10 @@
 //! Backups in a directory, which may be on a network file system that hangs.
 
-use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File};
+use std::collections::BinaryHeap;
+use std::fs::{self, DirBuilder, File, ReadDir};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{self, Path, PathBuf};
 use std::time::Duration;
@@ -12,10 +13,15 @@ use futures_util::StreamExt;
 use raftkv_log::DiskUsage;
 use raftkv_net::blocking;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
+use super::checksum::Digest;
+use super::file::Marker;
+use super::name::is_hour_prefix;
 use super::partial_file::PartialFile;
-use super::{Checksum, Digest, Error, Name, PARTIAL, Parts, read_chunks};
+use super::room::Room;
+use super::target::{Content, Entries};
+use super::{Checksum, Error, Name, Parts, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,50 +29,103 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// An fsync of more than this could delay those of the WAL on the same disk.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 
-pub struct Directory(pub PathBuf);
+/// A file system lists names in no order. Each pass over a directory selects this many, about 6 MiB.
+const PAGE_NAMES: usize = if cfg!(test) { 5 } else { 32_768 };
+
+/// One step of a listing reads about this many names or sizes, so that uploads get their turn.
+const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
+
+/// A directory that has disappeared counts as unreachable for this long, and then as deleted.
+const ABSENCE_MAX: Duration = Duration::from_secs(20);
+
+pub struct Directory {
+    path: PathBuf,
+    /// The device of the directory, and when it was last there.
+    last_seen: parking_lot::Mutex<Option<(u64, Instant)>>,
+}
 
 impl Directory {
+    pub fn new(path: PathBuf) -> Self {
+        Directory { path, last_seen: parking_lot::Mutex::default() }
+    }
+
     pub fn url(&self, name: &str) -> String {
-        self.0.join(name).display().to_string()
+        self.path.join(name).display().to_string()
     }
 
-    /// Returns the size of each file. A missing directory is empty.
-    pub async fn list(&self) -> Result<BTreeMap<String, u64>, Error> {
-        let path = self.0.clone();
-        step("list", &self.0, move || {
-            let mut sizes = BTreeMap::new();
-            let Some(entries) = if_exists(fs::read_dir(path))? else { return Ok(sizes) };
-            for entry in entries {
-                let entry = entry?;
-                if let Some(file) = if_exists(entry.metadata())?
-                    && !file.is_dir()
-                {
-                    sizes.insert(entry.file_name().to_string_lossy().into_owned(), file.len());
-                }
+    /// Fails if the directory was here earlier, and has just disappeared or its file system is no
+    /// longer mounted. Its files are not lost then, and new ones would go to the wrong place.
+    async fn check_reachable(&self) -> Result<(), Error> {
+        let path = self.path.clone();
+        let look = move || {
+            let is_empty = if_exists(fs::read_dir(&path))?.map(|mut entries| entries.next().is_none());
+            Ok((fs::metadata(existing_ancestor(&path)?)?.dev(), is_empty))
+        };
+        let (device, is_empty) = step("open", &self.path, look).await?;
+        let mut last_seen = self.last_seen.lock();
+        let why = match (is_empty, *last_seen) {
+            (None | Some(true), Some((earlier, _))) if earlier != device => {
+                "its file system is no longer mounted; mount it, or restart this member to use the current one"
             }
-            Ok(sizes)
-        })
-        .await
+            (None, Some((_, time))) if time.elapsed() < ABSENCE_MAX => "it has disappeared",
+            (None, _) => return Ok(()),
+            (Some(_), _) => {
+                *last_seen = Some((device, Instant::now()));
+                return Ok(());
+            }
+        };
+        Err(Error::file("open", &self.path, io::Error::other(why)))
     }
 
-    /// Returns the free space, less what the `log` may still need if it is on the same disk. That
-    /// may be negative.
-    pub async fn room_bytes(&self, log: &DiskUsage, state_bytes: u64) -> Result<i64, Error> {
-        let path = self.0.clone();
+    /// Lists files, including those in the subdirectories of hours. A directory that does not exist yet is empty.
+    pub fn list(&self, paths: Range<String>) -> Entries<'_> {
+        Box::pin(async_stream::try_stream! {
+            let mut rest = paths.clone();
+            loop {
+                let names = self.first_names(rest.clone()).await?;
+                let next = names.get(PAGE_NAMES - 1).map(|last| format!("{last}\0"));
+                let mut names = names.into_iter();
+                while names.len() > 0 {
+                    let path = self.path.clone();
+                    let sizes;
+                    (sizes, names) = step("list", &self.path, move || Ok((next_sizes(&path, &mut names)?, names))).await?;
+                    for entry in sizes {
+                        yield entry;
+                    }
+                }
+                let Some(next) = next else { break };
+                rest.start = next;
+            }
+            self.check_reachable().await?;
+        })
+    }
+
+    /// Returns the first page of the names in a range.
+    async fn first_names(&self, range: Range<String>) -> Result<Vec<String>, Error> {
+        let path = self.path.clone();
+        let entries = step("list", &self.path, move || if_exists(fs::read_dir(path))).await?;
+        let mut page = Page { range, entries, names: BinaryHeap::new() };
+        while page.entries.is_some() {
+            page = step("list", &self.path, move || page.read_more().map(|()| page)).await?;
+        }
+        Ok(page.names.into_sorted_vec())
+    }
+
+    pub async fn room(&self, log: &DiskUsage, state_bytes: u64) -> Result<Room, Error> {
+        let path = self.path.clone();
         let log = log.clone();
-        step("find the free space in", &self.0, move || room_bytes(&path, &log, state_bytes)).await
+        step("find the free space in", &self.path, move || Room::measure(&path, &log, state_bytes)).await
     }
 
     /// Writes a file and returns its checksum. The file gets its name once it is durable and
     /// verified.
-    pub async fn put(&self, name: &str, mut parts: impl Parts) -> Result<Checksum, Error> {
-        let path = self.0.join(name);
+    pub async fn put(&self, name: Name, mut parts: impl Parts) -> Result<Checksum, Error> {
+        let path = self.path.join(name.to_string());
         // Members that stop may write the same archive file at once, so each needs its own copy.
-        let unfinished = match Name::parse(name).filter(Name::is_archive) {
-            Some(archive) => Name { index: RandomState::new().hash_one(name), ..archive }.to_string(),
-            None => name.to_owned(),
-        };
-        let mut file = self.create(&unfinished).await?;
+        let unfinished = if name.is_archive() { Name { index: RandomState::new().hash_one(0), ..name } } else { name };
+        let directory = self.create_parent(&path).await?;
+        let file_name = Name { is_nested: false, ..unfinished }.to_string();
+        let mut file = step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
         let mut written = Digest::default();
         while let Some(part) = parts.next().await {
             let part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
@@ -82,68 +141,141 @@ impl Directory {
         }
         let file = step("sync", &path, move || file.sync().map(|()| file)).await?;
 
-        let read = self.digest(&format!("{unfinished}{PARTIAL}")).await?;
-        let checksum = written.verify(&read, path.display())?;
+        let partial = Marker::Partial.path(unfinished);
+        let (_, content) = self.get(&partial).await?.ok_or_else(|| Error::Missing(self.path.join(&partial)))?;
+        let checksum = written.checksum().read_back(content, path.display().to_string()).await?;
         let published = path.clone();
         step("rename", &path, move || file.publish(&published)).await?;
         Ok(checksum)
     }
 
-    /// Creates an unfinished file, and the directory if it is missing.
-    async fn create(&self, name: &str) -> Result<PartialFile, Error> {
-        let path = self.0.join(name);
-        let directory = self.0.clone();
-        let name = name.to_owned();
+    pub async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {
+        let path = self.path.join(name);
+        let directory = self.create_parent(&path).await?;
+        let published = path.clone();
+        let write = move || {
+            let mut file = PartialFile::create_random(Some(&directory))?;
+            file.write_all(&content)?;
+            file.publish(&published)
+        };
+        step("write", &path, write).await
+    }
+
+    /// Creates the directory of a file if it is missing, and returns it.
+    async fn create_parent(&self, path: &Path) -> Result<PathBuf, Error> {
+        self.check_reachable().await?;
+        let directory = path.parent().expect("a file is in a directory").to_owned();
         let create = move || {
             if !directory.exists() {
                 DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
                 File::open(directory.join(".."))?.sync_all()?;
             }
-            PartialFile::create(&directory, &name)
+            Ok(directory)
         };
-        step("create", &path, create).await
+        step("create", path, create).await
     }
 
-    pub(super) async fn digest(&self, name: &str) -> Result<Digest, Error> {
-        let path = self.0.join(name);
+    pub async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+        self.check_reachable().await?;
+        let path = self.path.join(name);
         let opened = path.clone();
-        let mut chunks = step("read", &path, move || File::open(opened).map(read_chunks)).await?;
-        let mut digest = Digest::default();
-        loop {
-            // Each step runs on another thread, so it takes the reader and gives it back.
-            let read = move || {
-                let chunk = chunks.next().transpose()?;
-                Ok((chunk, chunks))
-            };
-            let (chunk, rest) = step("read", &path, read).await?;
-            let Some(chunk) = chunk else { return Ok(digest) };
-            digest.add(&chunk);
-            chunks = rest;
-        }
+        let open = move || {
+            let Some(file) = if_exists(File::open(opened))? else { return Ok(None) };
+            let size_bytes = file.metadata()?.len();
+            // A check must read the disk.
+            raftkv_log::evict_from_page_cache(&file, size_bytes)?;
+            Ok(Some((size_bytes, read_chunks(file))))
+        };
+        let Some((size_bytes, mut chunks)) = step("read", &path, open).await? else { return Ok(None) };
+        let content = async_stream::try_stream! {
+            loop {
+                // Each step runs on another thread, so it takes the reader and gives it back.
+                let chunk;
+                (chunk, chunks) = step("read", &path, move || Ok((chunks.next().transpose()?, chunks))).await?;
+                let Some(chunk) = chunk else { break };
+                yield chunk;
+            }
+        };
+        Ok(Some((size_bytes, Box::pin(content))))
     }
 
-    pub async fn exists(&self, name: &str) -> Result<bool, Error> {
-        let path = self.0.join(name);
-        step("read", &path.clone(), move || path.try_exists()).await
+    pub async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
+        let path = self.path.join(name);
+        let metadata = step("read", &path.clone(), move || if_exists(fs::metadata(path))).await?;
+        self.check_reachable().await?;
+        Ok(metadata.map(|metadata| metadata.len()))
     }
 
-    /// Deletes a file if it exists.
+    /// Deletes a file if it exists, and its subdirectory if that is then empty.
     pub async fn delete(&self, name: &str) -> Result<(), Error> {
-        let path = self.0.join(name);
-        step("delete", &path.clone(), move || if_exists(fs::remove_file(path)).map(drop)).await
+        let path = self.path.join(name);
+        let subdirectory = name.split_once('/').map(|(subdirectory, _)| self.path.join(subdirectory));
+        let deleted = path.clone();
+        let delete = move || {
+            if_exists(fs::remove_file(deleted))?;
+            match subdirectory.map(fs::remove_dir).transpose() {
+                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+                other => if_exists(other).map(drop),
+            }
+        };
+        step("delete", &path, delete).await
     }
 }
 
-/// Like [`Directory::room_bytes`], but it blocks, and does not queue behind the steps of a target.
-pub fn room_bytes(path: &Path, log: &DiskUsage, state_bytes: u64) -> io::Result<i64> {
-    // The first backup creates the directory.
+/// Selects the first [`PAGE_NAMES`] names in a range while it reads a directory.
+struct Page {
+    range: Range<String>,
+    /// `None` once all are read.
+    entries: Option<ReadDir>,
+    names: BinaryHeap<String>,
+}
+
+impl Page {
+    fn read_more(&mut self) -> io::Result<()> {
+        for _ in 0..STEP_NAMES {
+            let Some(entry) = self.entries.as_mut().and_then(Iterator::next) else {
+                self.entries = None;
+                break;
+            };
+            let Ok(name) = entry?.file_name().into_string() else { continue };
+            if !self.range.contains(&name) {
+                continue;
+            }
+            self.names.push(name);
+            if self.names.len() > PAGE_NAMES {
+                self.range.end = self.names.pop().expect("the page is full");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the sizes of the next few files in a directory. A subdirectory stands for its files.
+fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io::Result<Vec<(String, u64)>> {
+    let mut sizes = Vec::new();
+    while sizes.len() < STEP_NAMES
+        && let Some(name) = names.next()
+    {
+        let path = directory.join(&name);
+        let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
+        if !metadata.is_dir() {
+            sizes.push((name, metadata.len()));
+        } else if is_hour_prefix(&name) {
+            for entry in if_exists(fs::read_dir(&path))?.into_iter().flatten() {
+                let entry = entry?;
+                let nested = format!("{name}/{}", entry.file_name().to_string_lossy());
+                sizes.extend(if_exists(entry.metadata())?.map(|metadata| (nested, metadata.len())));
+            }
+        }
+    }
+    sizes.sort();
+    Ok(sizes)
+}
+
+/// Returns the longest part of a path that exists. The first backup creates the rest.
+pub fn existing_ancestor(path: &Path) -> io::Result<PathBuf> {
     let path = path::absolute(path)?;
-    let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
-    let stats = rustix::fs::statvfs(existing)?;
-    let free_bytes = stats.f_bavail * stats.f_frsize;
-    let is_shared = fs::metadata(existing)?.dev() == fs::metadata(log.data_dir())?.dev();
-    let reserved = if is_shared { log.growth_bytes_max(state_bytes).map_err(io::Error::other)? } else { 0 };
-    Ok(free_bytes.cast_signed() - reserved.cast_signed())
+    Ok(path.ancestors().find(|path| path.exists()).unwrap_or(&path).to_owned())
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -124,6 +124,10 @@ impl Identities {
         Ok(Identities { keys: Arc::new(keys), rejects_plaintext: !allows_plaintext })
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
     /// Fails if the operator expects encrypted files. Forging a plaintext file takes no key.
     pub fn accept_plaintext(&self, url: &Path) -> Result<(), Error> {
         if self.rejects_plaintext { Err(Error::Plaintext(url.to_owned())) } else { Ok(()) }
@@ -146,5 +150,14 @@ impl Identities {
             }
             Err(error) => Err(io::Error::other(format!("its header is corrupt: {error}"))),
         }
+    }
+}
+
+/// Whether an encrypted file is intact. Without its key, this can check only the header's syntax.
+pub fn is_intact(file: impl BufRead, identities: &Identities) -> bool {
+    let keys = identities.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);
+    match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
+        Ok(mut plaintext) => io::copy(&mut plaintext, &mut io::sink()).is_ok(),
+        Err(error) => matches!(error, DecryptError::NoMatchingKeys),
     }
 }

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use bytesize::ByteSize;
 use raftkv_kv::backup::ServiceError;
 use raftkv_log::ClusterId;
+use rustix::io::Errno;
 
-use super::location::Location;
 use super::s3_error::S3Error;
+use super::{Damage, Name, TimelineId};
 
 /// Why backups cannot be written, found or read. The message never contains credentials.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +30,15 @@ pub enum Error {
     #[error("cannot write to {url}: it needs {missing} more, after keeping the space for the log; free some space")]
     NoRoom { url: String, missing: ByteSize },
     #[error(
+        "cannot write to {url}: it has too few free inodes, after keeping those for the log; shorten \
+         --backup-retention, or use another disk"
+    )]
+    NoInodes { url: String },
+    #[error("cannot check {url}: the archive is broken in more than {breaks} places; run `raftkv inspect` on it")]
+    Fragmented { url: String, breaks: usize },
+    #[error("a file before {0} has disappeared since the target was listed; try again")]
+    Changed(String),
+    #[error(
         "the backups are encrypted, but member {0} has no --backup-recipients; set it, or give all voters \
          --backup-allow-plaintext"
     )]
@@ -38,6 +48,9 @@ pub enum Error {
 
     #[error("{} does not exist", .0.display())]
     Missing(PathBuf),
+    /// A restore tries to do without the file.
+    #[error("{name} {damage}")]
+    Damaged { name: Box<Name>, damage: Damage },
     /// A file is unreadable, corrupt, renamed, or encrypted for another key.
     #[error("cannot use {}: {why}", url.display())]
     Unusable { url: PathBuf, why: String },
@@ -47,17 +60,25 @@ pub enum Error {
     Plaintext(PathBuf),
     #[error("the time is ambiguous: the clock stepped back in or before {0}, which is missing; give a revision")]
     AmbiguousTime(String),
-    #[error("{location} has no backups{}; check the URL and --cluster-id, or name one backup", of_cluster(*cluster_id))]
-    NoBackups { location: Location, cluster_id: Option<ClusterId> },
+    #[error("{url} has no backups{}; check the URL and --cluster-id, or name one backup", of_cluster(*cluster_id))]
+    NoBackups { url: String, cluster_id: Option<ClusterId> },
     #[error(
-        "{location} has backups of {clusters} clusters, and the latest cluster may lack your data. This is the last \
+        "{url} has backups of {clusters} clusters, and the latest cluster may lack your data. This is the last \
          moment of each. Run the command again with one of these flags:{flags}"
     )]
-    SeveralClusters { location: Location, clusters: usize, flags: String },
-    #[error("{location} does not cover {moment}: {why}")]
-    NotCovered { location: Location, moment: String, why: String },
-    #[error("{missing} is missing, so {next} cannot be applied. Put it back, or choose a moment up to {covered}")]
-    BrokenChain { missing: String, next: String, covered: String },
+    SeveralClusters { url: String, clusters: usize, flags: String },
+    #[error("{url} does not cover {moment}: {why}")]
+    NotCovered { url: String, moment: String, why: String },
+    #[error("{problem}. Put back an intact copy, or choose a moment up to {covered}, which starts from {base}")]
+    BrokenChain { problem: String, covered: String, base: String },
+    #[error(
+        "{url} has {timelines} histories of this cluster, because a clone has used the same target. This is the last \
+         moment of each, and `raftkv status` names the timeline of a running cluster. Run the command again with one \
+         of these flags:{flags}"
+    )]
+    SeveralTimelines { url: String, timelines: usize, flags: String },
+    #[error("{url} has no backups of timeline {timeline}; use one of these flags:{flags}")]
+    NoTimeline { url: String, timeline: TimelineId, flags: String },
 }
 
 /// Why the leader cannot take or record a scheduled backup.
@@ -65,6 +86,8 @@ pub enum Error {
 pub enum LeaderError {
     #[error("this member is no longer the leader")]
     Deposed,
+    #[error("the cluster has moved to a new timeline meanwhile")]
+    NewTimeline,
     #[error("a client is downloading a backup from the leader")]
     ClientDownloads,
     #[error("the unarchived changes exceeded --history-bytes, or a leader had no --backup-to")]
@@ -74,6 +97,15 @@ pub enum LeaderError {
 }
 
 impl Error {
+    /// Whether the storage has responded that it cannot return a file. A timeout proves nothing.
+    pub(super) fn is_refusal(&self) -> bool {
+        const CODES: [&str; 3] = ["AccessDenied", "InvalidObjectState", "KMS.DisabledException"];
+        if let Error::File { operation: "read", source, .. } = self {
+            return matches!(Errno::from_io_error(source), Some(Errno::ACCESS | Errno::IO));
+        }
+        matches!(self, Error::S3 { source: S3Error::Rejected { code }, .. } if CODES.contains(&code.as_str()))
+    }
+
     pub(super) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Error::File { operation, path: path.to_owned(), source }
     }

@@ -1,32 +1,27 @@
 //! Selects, downloads and decrypts the files that restore a given time or revision.
 
+mod audit;
+mod download;
 mod history;
 
-use std::fs::File;
-use std::io::{self, BufReader, Seek};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Arc;
 
-use bytesize::ByteSize;
-use futures_util::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_kv::moment::{self, Moment};
 use raftkv_log::ClusterId;
-use tempfile::NamedTempFile;
 
+pub use self::audit::Audit;
+pub use self::download::progress;
+pub use self::history::Archived;
 use super::bucket::Bucket;
+use super::catalog::{Catalog, Choice};
 use super::encryption::Identities;
-use super::listing::{End, ListedFile, Listing, compare};
+use super::listing::compare;
 use super::local::{LocalBackup, LocalFile};
 use super::location::Location;
 use super::name::{Kind, Name};
-use super::partial_file::unnamed_file;
+use super::segment::Segment;
 use super::target::Target;
-use super::{Error, archive};
-
-/// Concurrent downloads of archive files. An hour of changes has up to 720 small ones.
-const DOWNLOADS_MAX: usize = 16;
+use super::{Error, ListedFile, TimelineId, archive};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
@@ -34,6 +29,8 @@ pub struct Fetch<'a> {
     pub until: Option<Moment>,
     /// Chooses among the backups of several clusters.
     pub cluster_id: Option<ClusterId>,
+    /// Chooses among the histories of that cluster.
+    pub timeline: Option<TimelineId>,
     pub identities: Identities,
     /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
     pub directory: &'a Path,
@@ -41,64 +38,137 @@ pub struct Fetch<'a> {
     pub notify: fn(String),
 }
 
-/// The files of a target, and the cluster whose backups are wanted.
-struct Catalog {
-    target: Target,
-    listing: Listing,
-    cluster_id: ClusterId,
+/// What a location names.
+enum Source<'a> {
+    Target(Target),
+    File(&'a Path),
+    Object(Bucket, String),
+}
+
+impl<'a> Source<'a> {
+    async fn resolve(location: &'a Location) -> Result<Self, Error> {
+        Ok(match location {
+            Location::Path(path) if path.is_dir() => Source::Target(Target::open(location).await?),
+            Location::Path(path) => Source::File(path),
+            Location::S3(url) => match Bucket::resolve(url).await? {
+                (bucket, Some(key)) => Source::Object(bucket, key),
+                (bucket, None) => Source::Target(Target::Bucket(bucket)),
+            },
+        })
+    }
+}
+
+/// A backup, and the archive files that lead from it to a moment.
+struct Plan {
+    base: Name,
+    archives: Vec<ListedFile>,
 }
 
 impl Fetch<'_> {
     /// Returns the file at `location`. For a directory or a prefix, returns what is needed to
     /// restore the moment.
     pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
-        match location {
-            Location::Path(path) if path.is_dir() => self.listed_files(location, Target::open(location).await?).await,
-            Location::Path(path) => self.single_file(LocalFile { url: path.clone(), copy: None }),
-            Location::S3(url) => {
-                let (bucket, key) = Bucket::resolve(url).await?;
-                let target = Target::Bucket(bucket);
-                let Some(key) = key else { return self.listed_files(location, target).await };
-                let file = self.download(&target, &[key]).await?.remove(0);
+        match Source::resolve(location).await? {
+            Source::Target(target) => self.listed_files(&mut self.open_catalog(&target).await?).await,
+            Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
+            Source::Object(bucket, key) => {
+                let file = self.download_object(&bucket, &key).await?;
                 self.single_file(file)
             }
         }
     }
 
-    /// Returns a backup from the target, and the archive files that lead from it to the moment.
-    async fn listed_files(self, location: &Location, target: Target) -> Result<LocalBackup, Error> {
-        let listing = target.list().await?;
-        for &name in &listing.unfinished {
-            (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url_of(name)));
+    async fn open_catalog<'a>(&self, target: &'a Target) -> Result<Catalog<'a>, Error> {
+        let catalog = Catalog::choose_cluster(target, self.cluster_id).await?;
+        for segment in &catalog.listing.unfinished {
+            (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url_of(segment.first)));
         }
-        let catalog = &self.choose_cluster(location, target, listing)?;
-        let (base, archives) = self.choose(location, catalog).await?;
-        self.download_chain(catalog, base, archives).await
-    }
-
-    async fn download_chain(&self, catalog: &Catalog, base: Name, archives: Vec<Name>) -> Result<LocalBackup, Error> {
-        let Catalog { target, listing, .. } = catalog;
-        let file = self.decrypt(self.download(target, &[base]).await?.remove(0))?;
-        let files = self.download(target, &archives).await?;
-        let archives = archives.into_iter().zip(files).collect();
-        let previous = listing.backups_of(base.cluster_id).take_while(|name| *name != base).last();
-        let previous = previous.map(|name| target.url_of(name));
-        let identities = self.identities.clone();
-        Ok(LocalBackup { file, name: Some(base), previous, archives, until: self.until, identities })
-    }
-
-    /// Returns the archive files that lead from a backup to the revision, or to the newest state.
-    fn needed_archives(&self, listing: &Listing, base: Name) -> Vec<Name> {
-        let mut needed = Vec::new();
-        for file in listing.chain(&base, None) {
-            // A file is named after its last change, so the one that passes the moment is
-            // needed, too.
-            needed.push(file);
-            if matches!(self.until, Some(Moment::Revision(revision)) if file.revision >= revision) {
-                break;
+        let Choice { timeline, abandoned } = catalog.choose_timeline(self.timeline).await?;
+        if !abandoned.is_empty() {
+            (self.notify)(format!(
+                "the cluster was rolled back or cloned, and is now on timeline {timeline}. These flags select the \
+                 earlier timelines, which may have writes that it lacks:{abandoned}"
+            ));
+            // Only one timeline was written at any time, so a time selects it.
+            if matches!(self.until, Some(Moment::UnixMillis(_))) {
+                return Ok(catalog);
             }
         }
-        needed
+        catalog.select(timeline).await
+    }
+
+    /// Returns a backup from the target, and the archive files that lead from it to the moment. It
+    /// lists older files only if the newer ones do not suffice, and avoids damaged files if it can.
+    async fn listed_files(&self, catalog: &mut Catalog<'_>) -> Result<LocalBackup, Error> {
+        loop {
+            match self.try_listed_files(catalog).await {
+                Ok(Some(backup)) => return Ok(backup),
+                Ok(None) if catalog.is_complete() => {
+                    let moment = self.until.map_or_else(|| "any moment".to_owned(), moment::describe);
+                    let why = self.explain(catalog).await?;
+                    return Err(Error::NotCovered { url: catalog.scan.target.url(""), moment, why });
+                }
+                Ok(None) => catalog.extend().await?,
+                Err(Error::BrokenChain { .. } | Error::AmbiguousTime(_)) if !catalog.is_complete() => {
+                    catalog.extend().await?;
+                }
+                Err(error) => self.avoid_damage(catalog, error).await?,
+            }
+        }
+    }
+
+    /// Takes the file that an error names as damaged out of the chain. Returns any other error.
+    async fn avoid_damage(&self, catalog: &mut Catalog<'_>, error: Error) -> Result<(), Error> {
+        let Error::Damaged { name, damage } = error else { return Err(error) };
+        (self.notify)(format!("{} {damage}; trying without it", catalog.scan.target.url_of(*name)));
+        catalog.add_damage(*name, damage);
+        catalog.list().await
+    }
+
+    /// Returns `None` if the files that are listed so far do not cover the moment.
+    async fn try_listed_files(&self, catalog: &Catalog<'_>) -> Result<Option<LocalBackup>, Error> {
+        let Catalog { scan, listing, .. } = catalog;
+        let plan = match self.until {
+            Some(Moment::UnixMillis(millis)) => self.plan_to_time(catalog, millis).await?,
+            Some(Moment::Revision(_)) | None => self.plan_to_revision(catalog).await?,
+        };
+        let Some(plan) = plan else { return Ok(None) };
+        let base = plan.base;
+        // A file that is missing after the moment does no harm.
+        if self.until.is_none() {
+            self.check_nothing_missing(catalog, base).await?;
+        }
+
+        let end = listing.end(&base);
+        (self.notify)(format!("starting from {}; the last covered moment is {end}", scan.target.url_of(base)));
+        let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
+        if let Some(abandoned) = listing.backup_names().rfind(is_abandoned) {
+            let url = scan.target.url_of(abandoned);
+            (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this backup lacks"));
+        }
+        self.download_plan(catalog, plan).await.map(Some)
+    }
+
+    /// Plans the restore of a revision, or of the newest state.
+    async fn plan_to_revision(&self, catalog: &Catalog<'_>) -> Result<Option<Plan>, Error> {
+        let Some(base) = catalog.listing.base(self.until) else { return Ok(None) };
+        let reaches = |name: Name| matches!(self.until, Some(Moment::Revision(revision)) if name.revision >= revision);
+        if reaches(base) {
+            // An earlier backup with its archive is more exact, if there is one.
+            return Ok(catalog.is_complete().then_some(Plan { base, archives: Vec::new() }));
+        }
+        // A file is named after its last change, so the one that passes the moment is needed, too.
+        let segments = take_through(catalog.listing.chain(&base), |segment| reaches(segment.last.name));
+        let archives = take_through(catalog.scan.files_of(&segments).await?, |file| reaches(file.name));
+        Ok(Some(Plan { base, archives }))
+    }
+
+    async fn download_plan(&self, catalog: &Catalog<'_>, Plan { base, archives }: Plan) -> Result<LocalBackup, Error> {
+        let target = catalog.scan.target;
+        let file = self.decrypt(self.download(target, &[catalog.listing.backup(base)]).await?.remove(0))?;
+        let files = self.download(target, &archives).await?;
+        let archives = archives.iter().map(|file| file.name).zip(files).collect();
+        Ok(LocalBackup { file, name: Some(base), archives, until: self.until, identities: self.identities.clone() })
     }
 
     fn single_file(self, file: LocalFile) -> Result<LocalBackup, Error> {
@@ -111,54 +181,41 @@ impl Fetch<'_> {
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
         let Fetch { until, identities, .. } = self;
-        Ok(LocalBackup { file, name: None, previous: None, archives: Vec::new(), until, identities })
+        Ok(LocalBackup { file, name: None, archives: Vec::new(), until, identities })
     }
 
-    /// Returns the backup to start from, and the archive files. Fails if the moment is not covered.
-    async fn choose(&self, location: &Location, catalog: &Catalog) -> Result<(Name, Vec<Name>), Error> {
-        let Catalog { target, listing, .. } = catalog;
-        let chain = match self.until {
-            Some(Moment::UnixMillis(millis)) => self.chain_to_time(catalog, millis).await?,
-            _ => listing.base(catalog.cluster_id, self.until).map(|base| (base, self.needed_archives(listing, base))),
+    /// Fails if a file after the chain of `base` is damaged, or lacks its predecessor.
+    async fn check_nothing_missing(&self, catalog: &Catalog<'_>, base: Name) -> Result<(), Error> {
+        let Catalog { scan, listing, .. } = catalog;
+        let Some(&next) = listing.next_unusable(base) else { return Ok(()) };
+        let url = scan.target.url_of(next.first);
+        let problem = match next.last.damage() {
+            Some(damage) => format!("{url} {damage}"),
+            None => {
+                let missing = self.find_predecessor(catalog, next).await?;
+                let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
+                format!("{missing} is missing, so {url} cannot be applied")
+            }
         };
-        let Some((base, archives)) = chain else {
-            let why = self.explain_not_covered(catalog).await?;
-            let moment = self.until.map(moment::describe).unwrap_or_default();
-            return Err(Error::NotCovered { location: location.clone(), moment, why });
-        };
-        let end = listing.end(&base);
-        // A file that is missing after the moment does no harm.
-        if self.until.is_none() {
-            self.check_nothing_missing(catalog, base).await?;
-        }
-
-        (self.notify)(format!("starting from {}; the last covered moment is {end}", target.url_of(base)));
-        let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
-        if let Some(abandoned) = listing.backups_of(catalog.cluster_id).rfind(is_abandoned) {
-            let url = target.url_of(abandoned);
-            (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this backup lacks"));
-        }
-        Ok((base, archives))
+        Err(Error::BrokenChain { problem, covered: listing.end(&base).to_string(), base: scan.target.url_of(base) })
     }
 
-    /// Fails if an archive file after the chain of `base` lacks its predecessor.
-    async fn check_nothing_missing(&self, catalog: &Catalog, base: Name) -> Result<(), Error> {
-        let Catalog { target, listing, .. } = catalog;
-        let Some(orphan) = next_orphan(listing, base) else { return Ok(()) };
-        let missing = self.find_predecessor(target, orphan).await?;
-        let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
-        Err(Error::BrokenChain { missing, next: target.url_of(orphan), covered: listing.end(&base).to_string() })
-    }
-
-    /// Explains why no backup leads to the moment. Fails instead if the reason is a missing file.
-    async fn explain_not_covered(&self, catalog: &Catalog) -> Result<String, Error> {
+    /// Explains why no backup leads to the moment. Fails instead if the reason is a broken chain.
+    async fn explain(&self, catalog: &Catalog<'_>) -> Result<String, Error> {
         let listing = &catalog.listing;
         let starts_before =
             |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
-        let (earlier, later): (Vec<_>, Vec<_>) = listing.backups_of(catalog.cluster_id).partition(starts_before);
+        let (earlier, later): (Vec<_>, Vec<_>) = listing.backup_names().partition(starts_before);
         let Some(base) = earlier.into_iter().max_by_key(|name| listing.end(name).index.max(name.index)) else {
-            let oldest = later.first().expect("the cluster has a backup");
-            return Ok(format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision));
+            let mut damaged =
+                listing.damaged.iter().filter_map(|segment| Some((segment.first, segment.last.damage()?)));
+            return Ok(match (damaged.rfind(|(name, _)| !name.is_archive() && starts_before(name)), later.first()) {
+                (Some((name, damage)), _) => format!("{} {damage}", catalog.scan.target.url_of(name)),
+                (None, Some(oldest)) => {
+                    format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision)
+                }
+                (None, None) => "it has no usable full backup".to_owned(),
+            });
         };
         self.check_nothing_missing(catalog, base).await?;
         let why = match later.iter().find(|name| name.kind != Kind::Manual) {
@@ -169,116 +226,34 @@ impl Fetch<'_> {
     }
 
     /// Explains why no archive file leads to a backup.
-    async fn explain_gap(&self, catalog: &Catalog, backup: Name) -> Result<String, Error> {
-        let Catalog { target, listing, .. } = catalog;
-        if let Some(next) = listing.chain(&backup, None).next()
-            && let Some(missing) = self.find_predecessor(target, next).await?
+    async fn explain_gap(&self, catalog: &Catalog<'_>, backup: Name) -> Result<String, Error> {
+        if let Some(next) = catalog.listing.chain(&backup).next()
+            && let Some(missing) = self.find_predecessor(catalog, next).await?
         {
             return Ok(format!("{missing} is missing"));
         }
-        Ok(format!("the archive has a gap or lacks a file before {}", target.url_of(backup)))
+        Ok(format!("the archive has a gap or lacks a file before {}", catalog.scan.target.url_of(backup)))
     }
 
-    /// Returns the URL of the archive file before another, or `None` if that one began its chain.
-    async fn find_predecessor(&self, target: &Target, name: Name) -> Result<Option<String>, Error> {
-        let file = self.download(target, &[name]).await?.remove(0);
+    /// Returns the URL of the archive file before a segment, or `None` if the segment began its chain.
+    async fn find_predecessor(&self, catalog: &Catalog<'_>, segment: Segment) -> Result<Option<String>, Error> {
+        let first = catalog.scan.files_of(&[segment]).await?.remove(0);
+        let file = self.download(catalog.scan.target, &[first]).await?.remove(0);
         let content = file.read(&self.identities)?;
-        let (header, _) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
-        Ok(header.previous.map(|previous| target.url(&previous)))
+        let (header, _) = archive::decode(&first.name, &content).map_err(|why| file.unusable(why))?;
+        Ok(header.previous.map(|previous| catalog.scan.target.url(&previous)))
     }
+}
 
-    /// Fails if there are backups of several clusters, whatever the moment. The latest cluster may
-    /// be a rehearsal, or an empty one that bootstrapped after all disks were lost.
-    fn choose_cluster(&self, location: &Location, target: Target, listing: Listing) -> Result<Catalog, Error> {
-        let mut clusters = Vec::from_iter(listing.backups.iter().map(|backup| backup.name.cluster_id));
-        clusters.dedup();
-        if let Some(wanted) = self.cluster_id {
-            clusters.retain(|id| *id == wanted);
-        }
-        match &clusters[..] {
-            [] => Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id }),
-            [only] => Ok(Catalog { target, listing, cluster_id: *only }),
-            _ => {
-                let flags = cluster_flags(&listing, &clusters);
-                Err(Error::SeveralClusters { location: location.clone(), clusters: clusters.len(), flags })
-            }
+/// Returns the items up to and including the first for which `is_last` holds.
+fn take_through<T>(items: impl IntoIterator<Item = T>, is_last: impl Fn(&T) -> bool) -> Vec<T> {
+    let mut taken = Vec::new();
+    for item in items {
+        let is_done = is_last(&item);
+        taken.push(item);
+        if is_done {
+            break;
         }
     }
-
-    /// Downloads S3 objects into one temporary file, because a file for each could exceed the
-    /// descriptor limit. Files in a directory are used in place.
-    async fn download(&self, target: &Target, names: &[impl ToString]) -> Result<Vec<LocalFile>, Error> {
-        let names = Vec::from_iter(names.iter().map(ToString::to_string));
-        let Target::Bucket(bucket) = target else {
-            return Ok(names.iter().map(|name| LocalFile { url: target.url(name).into(), copy: None }).collect());
-        };
-        let (copy, progress) = (&self.temporary_file()?, &progress("downloading", 0));
-        let failed = |error: io::Error| Error::file("download to", self.directory, error);
-        let download = |name: String| async move {
-            let (bytes, mut parts) = bucket.get(&name).await?;
-            progress.inc_length(bytes);
-            let start = copy.as_file().metadata().map_err(failed)?.len();
-            copy.as_file().set_len(start + bytes).map_err(failed)?;
-            let mut end = start;
-            while let Some(part) = parts.try_next().await? {
-                copy.as_file().write_all_at(&part, end).map_err(failed)?;
-                end += part.len() as u64;
-                progress.inc(part.len() as u64);
-            }
-            Ok::<_, Error>(LocalFile { url: target.url(&name).into(), copy: Some((Arc::clone(copy), start..end)) })
-        };
-        stream::iter(names).map(download).buffered(DOWNLOADS_MAX).try_collect().await
-    }
-
-    /// Replaces an encrypted file with its plaintext.
-    fn decrypt(&self, file: LocalFile) -> Result<LocalFile, Error> {
-        let stored = File::open(file.path()).map_err(|why| file.unusable(why))?;
-        let failed = |why: io::Error| Error::file("decrypt", &file.url, why);
-        // Both cases rewind, because the readers of an unnamed file share its offset on macOS.
-        let Some(mut plaintext) = file.decrypt(BufReader::new(&stored), &self.identities)? else {
-            (&stored).rewind().map_err(failed)?;
-            return Ok(file);
-        };
-        let copy = self.temporary_file()?;
-        let bytes = io::copy(&mut plaintext, &mut copy.as_file()).map_err(failed)?;
-        copy.as_file().rewind().map_err(failed)?;
-        Ok(LocalFile { copy: Some((copy, 0..bytes)), ..file })
-    }
-
-    fn temporary_file(&self) -> Result<Arc<NamedTempFile>, Error> {
-        unnamed_file(self.directory).map(Arc::new).map_err(|error| Error::file("write to", self.directory, error))
-    }
-}
-
-/// Returns a line for each cluster, with the flag that selects it and with its last moment.
-fn cluster_flags(listing: &Listing, clusters: &[ClusterId]) -> String {
-    let bases = Vec::from_iter(clusters.iter().filter_map(|id| listing.base(*id, None)));
-    let mut backups = Vec::from_iter(listing.backups.iter().filter(|backup| bases.contains(&backup.name)));
-    backups.sort_by_key(|backup| backup.name.time);
-    let mut lines = String::new();
-    for ListedFile { name, size_bytes } in backups {
-        let End { time, revision, .. } = listing.end(name);
-        let size = ByteSize(*size_bytes);
-        lines += &format!("\n  --cluster-id {}   {time}, {size}, revision {revision}", name.cluster_id);
-    }
-    lines
-}
-
-/// Returns the first archive file after the chain of `base` whose predecessor is missing, unless a
-/// scheduled backup lies between them.
-fn next_orphan(listing: &Listing, base: Name) -> Option<Name> {
-    let (cluster_id, end) = (base.cluster_id, listing.end(&base));
-    // A rollback leaves files with high indexes, but none above that of the next backup.
-    let is_abandoned = |name: &Name| name.index <= base.index && name.time < end.time;
-    let is_later = |name: &Name| name.cluster_id == cluster_id && name.index > end.index && !is_abandoned(name);
-    let orphan = listing.orphans().find(is_later)?;
-    let next_backup = listing.backups_of(cluster_id).find(|name| is_later(name) && name.kind != Kind::Manual);
-    next_backup.is_none_or(|backup| backup.index >= orphan.index).then_some(orphan)
-}
-
-/// Returns a progress bar that shows on a terminal until it is dropped.
-pub fn progress(activity: &'static str, bytes: u64) -> ProgressBar {
-    let template = "{msg} {bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}";
-    let style = ProgressStyle::with_template(template).expect("the template is valid");
-    ProgressBar::new(bytes).with_style(style).with_message(activity).with_finish(ProgressFinish::AndClear)
+    taken
 }

@@ -5,66 +5,94 @@
 //! disaster recovery also queries the former peers.
 //!
 //! ```text
-//! schedule/      writes backups and the archive   target.rs         a directory or an S3 prefix
+//! Writing                                         Storage
+//! schedule/      what the leader does             target.rs         a directory or an S3 prefix
 //! status.rs      the outcome, on every member     directory.rs      reads and writes files
-//! retention.rs   selects old files                partial_file.rs   publishes a file durably
-//! name.rs        the names of the files           bucket.rs         reads and writes S3 objects
-//! listing.rs     the time spans that they cover   connect.rs        S3 settings
-//! archive.rs     the format of archive files      s3_error.rs       why a request to S3 failed
-//! encryption.rs  the age format                   location.rs       parses URLs
-//! fetch.rs       finds the files for a moment     restore.rs        restore and disaster recovery
-//! local.rs       replays them                     inspect.rs        checks a backup or a directory
-//! bolt.rs        etcd's database format           etcd_snapshot.rs  the keys in it
-//! error.rs       why an operation failed          policy.rs         the flags that all voters share
+//! metrics.rs     the same for Prometheus          partial_file.rs   publishes a file durably
+//! policy.rs      the flags that all voters share  room.rs           the space that the log needs
+//! retention.rs   selects old files                bucket.rs         reads and writes S3 objects
+//! timeline.rs    tells two writers apart          connect.rs        S3 settings
+//!                                                 s3_error.rs       why a request to S3 failed
+//! Listing                                         location.rs       parses URLs
+//! name.rs        the names of the files
+//! file.rs        a file and its markers           Formats
+//! scan.rs        lists them hour by hour          archive.rs        archive files
+//! segment.rs     summarizes archive files         encryption.rs     the age format
+//! listing.rs     the chain that they form         checksum.rs       the size and hash of a file
+//! coverage.rs    restorable spans, and gaps       verify.rs         checks the content of a file
+//!                                                 bolt.rs           etcd's database format
+//! Reading                                         etcd_snapshot.rs  the keys in it
+//! catalog.rs     chooses a cluster and a timeline
+//! fetch.rs       finds the files for a moment     error.rs          why an operation failed
+//! local.rs       replays them
+//! restore.rs     restore and disaster recovery
+//! inspect.rs     checks a backup or a data directory
 //! ```
 
 mod archive;
 mod bolt;
 mod bucket;
+mod catalog;
+mod checksum;
 mod connect;
+mod coverage;
 mod directory;
 mod encryption;
 mod error;
 pub mod etcd_snapshot;
 pub mod fetch;
+mod file;
 pub mod inspect;
 mod listing;
 mod local;
 mod location;
+mod metrics;
 mod name;
 mod partial_file;
 mod policy;
 pub mod restore;
 mod retention;
+mod room;
 mod s3_error;
+mod scan;
 mod schedule;
+mod segment;
 mod status;
 mod target;
 #[cfg(feature = "testing")]
 #[path = "../testing/target.rs"]
 pub mod testing;
+#[cfg(test)]
+mod tests;
+mod timeline;
+mod verify;
 
-use std::fmt::Display;
 use std::io::{self, Read};
 use std::iter;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use xxhash_rust::xxh3::Xxh3Default;
 
 pub use self::bucket::Bucket;
+pub use self::catalog::Catalog;
+pub use self::checksum::Checksum;
+pub use self::coverage::{Coverage, DamagedFiles, Gap, RestorePoint, Span};
 pub use self::encryption::{Identities, Recipients};
 pub use self::error::{Error, LeaderError};
-pub use self::listing::{ListedFile, Listing};
+pub use self::file::{Damage, ListedFile};
+pub use self::listing::Listing;
 pub use self::local::LocalBackup;
 pub use self::location::{Location, S3Url};
+pub use self::metrics::Metrics;
 pub use self::name::{Kind, Name};
 pub use self::partial_file::PartialFile;
 pub use self::policy::Policy;
 pub use self::s3_error::S3Error;
-pub use self::schedule::{Schedule, run_without_schedule};
-pub use self::status::{BackupStatus, Metrics};
+pub use self::scan::Scan;
+pub use self::schedule::{Schedule, VerifyInterval, run_without_schedule};
+pub use self::status::{BackupStatus, Record};
 pub use self::target::Target;
+pub use self::timeline::TimelineId;
 
 /// While a file or an object with this suffix exists, the backup of that name is unfinished.
 const PARTIAL: &str = ".partial";
@@ -90,37 +118,4 @@ fn read_chunks(mut file: impl Read) -> impl Iterator<Item = io::Result<Bytes>> {
             Err(error) => Some(Err(error)),
         }
     })
-}
-
-/// The size and the hash of a file in a target.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Checksum {
-    bytes: u64,
-    hash: u128,
-}
-
-/// Computes the checksum of what is written to a target, or read back from it.
-#[derive(Default)]
-struct Digest {
-    bytes: u64,
-    hash: Xxh3Default,
-}
-
-impl Digest {
-    fn add(&mut self, part: &[u8]) {
-        self.bytes += part.len() as u64;
-        self.hash.update(part);
-    }
-
-    fn checksum(&self) -> Checksum {
-        Checksum { bytes: self.bytes, hash: self.hash.digest128() }
-    }
-
-    /// Checks that the target has returned exactly what was written.
-    fn verify(&self, read: &Digest, url: impl Display) -> Result<Checksum, Error> {
-        if self.checksum() == read.checksum() {
-            return Ok(self.checksum());
-        }
-        Err(Error::Mismatch { url: url.to_string(), read_bytes: read.bytes, written_bytes: self.bytes })
-    }
 }

@@ -16,31 +16,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, iter};
 
 use raftkv_kv::moment::{Moment, Time};
-use raftkv_log::ClusterId;
 
-use super::PARTIAL;
+use super::RestorePoint;
+use super::file::{Condition, ListedFile};
 use super::name::{Hash, Kind, Name};
+use super::segment::Segment;
 
-/// The backups and archive files in a target. Files with other names are left out.
+/// The files of one cluster. Its memory grows with the backups and the hours, not with the files.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// The verified backups: by cluster, and then from old to new.
+    /// The usable backups, from old to new.
     pub backups: Vec<ListedFile>,
-    /// The verified archive files, in the same order.
-    pub archives: Vec<ListedFile>,
+    /// The usable archive files, by log index.
+    pub archives: Vec<Segment>,
+    /// Damaged backups and archive files, by revision. They are not part of the chain.
+    pub damaged: Vec<Segment>,
     /// Files that are being written, or were abandoned before they were verified.
-    pub unfinished: Vec<Name>,
-    /// By hash: the archive files that follow, by the end of their branch.
-    successors: BTreeMap<Hash, BTreeMap<End, Name>>,
+    pub unfinished: Vec<Segment>,
+    /// By hash: the end of the branch that ends last, and the position of its start in `archives`.
+    successors: BTreeMap<Hash, (End, usize)>,
     /// By hash: when the last backup with that hash was taken.
     taken: BTreeMap<Hash, Time>,
-}
-
-/// A verified backup or archive file.
-#[derive(Debug, Clone, Copy)]
-pub struct ListedFile {
-    pub name: Name,
-    pub size_bytes: u64,
 }
 
 /// The last moment that a backup covers. Ends are ordered by their log index.
@@ -51,6 +47,12 @@ pub struct End {
     pub revision: u64,
 }
 
+impl End {
+    pub(super) fn point(self) -> RestorePoint {
+        RestorePoint { revision: self.revision, time: self.time }
+    }
+}
+
 impl fmt::Display for End {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, at revision {}", self.time, self.revision)
@@ -58,38 +60,49 @@ impl fmt::Display for End {
 }
 
 impl Listing {
-    /// Sorts files, given their names and sizes.
-    pub(super) fn new(sizes: &BTreeMap<String, u64>) -> Self {
+    pub(super) fn new(mut segments: Vec<Segment>) -> Self {
         let mut listing = Listing::default();
-        let mut files = Vec::new();
-        for (file_name, &size_bytes) in sizes {
-            if let Some(unfinished) = file_name.strip_suffix(PARTIAL) {
-                listing.unfinished.extend(Name::parse(unfinished));
-            } else if let Some(name) = Name::parse(file_name) {
-                files.push(ListedFile { name, size_bytes });
+        segments.sort_unstable_by_key(|segment| (segment.last.name.index, segment.last.name.time));
+        for segment in &segments {
+            match segment.last.condition {
+                Condition::Usable if segment.first.is_archive() => {}
+                Condition::Usable => listing.backups.push(segment.last),
+                Condition::Unfinished => listing.unfinished.push(*segment),
+                Condition::Damaged(_) => listing.damaged.push(*segment),
             }
         }
-        files.retain(|file| !listing.unfinished.contains(&file.name));
-        files.sort_by_key(|file| (file.name.cluster_id.get(), file.name.index, file.name.time));
-        (listing.archives, listing.backups) = files.into_iter().partition(|file| file.name.is_archive());
+        segments.retain(|segment| segment.last.condition == Condition::Usable && segment.first.is_archive());
+        listing.archives = segments;
+        listing.damaged.sort_by_key(|segment| RestorePoint::end_of(segment.first));
 
         listing.taken = listing.backups.iter().filter_map(|file| Some((file.name.hash()?, file.name.time))).collect();
         // From new to old, because the end of a branch depends on the later files.
-        for ListedFile { name, .. } in listing.archives.iter().rev() {
-            let previous = name.previous().expect("it is an archive file");
-            let end = listing.end(name);
-            listing.successors.entry(previous).or_default().insert(end, *name);
+        for (position, segment) in listing.archives.iter().enumerate().rev() {
+            let branch = (listing.end(&segment.last.name), position);
+            let last = listing.successors.entry(segment.previous().expect("it is an archive file")).or_insert(branch);
+            *last = branch.max(*last);
         }
         listing
     }
 
-    fn names(&self) -> impl Iterator<Item = Name> {
-        self.backups.iter().chain(&self.archives).map(|file| file.name)
+    /// Returns the backups and the last file of each segment, whether usable or damaged.
+    pub(super) fn names(&self) -> impl Iterator<Item = Name> {
+        self.backup_names().chain(self.archives.iter().chain(&self.damaged).map(|segment| segment.last.name))
     }
 
-    /// Returns the backups of one cluster, from old to new.
-    pub(super) fn backups_of(&self, cluster_id: ClusterId) -> impl DoubleEndedIterator<Item = Name> {
-        self.backups.iter().map(|file| file.name).filter(move |name| name.cluster_id == cluster_id)
+    /// Returns the usable backups, from old to new.
+    pub(super) fn backup_names(&self) -> impl DoubleEndedIterator<Item = Name> {
+        self.backups.iter().map(|file| file.name)
+    }
+
+    /// Like [`Listing::backup_names`], without the manual backups.
+    pub fn scheduled_backups(&self) -> impl DoubleEndedIterator<Item = Name> {
+        self.backup_names().filter(|name| name.kind != Kind::Manual)
+    }
+
+    /// Returns the file of a backup from this listing.
+    pub(super) fn backup(&self, name: Name) -> ListedFile {
+        *self.backups.iter().rfind(|file| file.name == name).expect("the backup is from this listing")
     }
 
     /// Returns the index in the name of a new backup that has the log up to `log_index`.
@@ -97,82 +110,93 @@ impl Listing {
     /// It is at least `log_index` and the index of every archive file, and above that of every
     /// backup. So the new backup sorts last, even after a clock error or a rollback to VM
     /// snapshots.
-    pub fn next_index(&self, cluster_id: ClusterId, log_index: u64) -> u64 {
+    pub fn next_index(&self, log_index: u64) -> u64 {
         let mut index = log_index;
-        for name in self.names().filter(|name| name.cluster_id == cluster_id) {
+        for name in self.names() {
             let index_min = if name.is_archive() { name.index } else { name.index.saturating_add(1) };
             index = index.max(index_min);
         }
         index
     }
 
-    /// Returns the archive files that lead from a file toward a moment, or to the newest state.
-    pub fn chain(&self, file: &Name, moment: Option<Moment>) -> impl Iterator<Item = Name> {
-        let first = self.successor(file, moment);
+    /// Returns the archive files that follow a file, on the branch that ends last.
+    pub(super) fn chain(&self, file: &Name) -> impl Iterator<Item = Segment> {
+        let successor = |hash: Option<Hash>| self.successors.get(&hash?).map(|(_, position)| self.archives[*position]);
         // Only renamed files can form a cycle.
-        iter::successors(first, move |file| self.successor(file, moment)).take(self.archives.len())
+        iter::successors(successor(file.hash()), move |segment| successor(segment.hash())).take(self.archives.len())
     }
 
-    /// Returns the next file of the first branch that reaches the time, or else of the branch that
-    /// ends last.
-    fn successor(&self, file: &Name, moment: Option<Moment>) -> Option<Name> {
-        let branches = self.successors.get(&file.hash()?)?;
-        if let Some(Moment::UnixMillis(millis)) = moment
-            && let Some((_, next)) = branches.iter().find(|(end, _)| end.time.0 >= millis)
-        {
-            return Some(*next);
-        }
-        branches.values().next_back().copied()
+    /// Whether one of the backups, or one of their successors on any branch, ends at `hash`.
+    pub(super) fn leads_to(&self, backups: &[Name], hash: Hash) -> bool {
+        backups.iter().any(|backup| backup.hash() == Some(hash)) || self.archived_hashes(backups).contains(&Some(hash))
     }
 
-    /// Whether a backup or one of its successors, on any branch, ends at `hash`.
-    pub(super) fn leads_to(&self, backup: &Name, hash: Hash) -> bool {
-        self.reachable(iter::once(*backup)).contains_key(&hash)
+    /// Returns the hashes to which archive files lead from these backups.
+    pub(super) fn archived_hashes(&self, backups: &[Name]) -> BTreeSet<Option<Hash>> {
+        self.reachable(backups).map(Segment::hash).collect()
     }
 
-    /// Returns these backups and all archive files that they lead to, by hash.
-    fn reachable(&self, backups: impl Iterator<Item = Name>) -> BTreeMap<Hash, Name> {
-        let mut files = BTreeMap::from_iter(backups.filter_map(|name| Some((name.hash()?, name))));
-        for ListedFile { name, .. } in &self.archives {
-            if let Kind::Archive { previous, hash } = name.kind
-                && files.contains_key(&previous)
-            {
-                files.entry(hash).or_insert(*name);
+    /// Returns the archive files that these backups lead to, on all branches.
+    pub(super) fn reachable(&self, backups: &[Name]) -> impl Iterator<Item = &Segment> + use<'_> {
+        let mut hashes = BTreeSet::from_iter(backups.iter().map(Name::hash));
+        self.archives.iter().filter(move |segment| {
+            let is_reachable = hashes.contains(&segment.previous());
+            if is_reachable {
+                hashes.insert(segment.hash());
             }
+            is_reachable
+        })
+    }
+
+    /// Returns the nearest backup before a segment, and the segments from there through `last`.
+    pub(super) fn chain_to(&self, last: Segment) -> Option<(Name, Vec<Segment>)> {
+        let backups = Vec::from_iter(self.scheduled_backups());
+        let bases = BTreeMap::from_iter(backups.iter().map(|backup| (backup.hash(), *backup)));
+        let mut by_hash = BTreeMap::new();
+        for segment in self.reachable(&backups) {
+            by_hash.entry(segment.hash()).or_insert(segment);
         }
-        files
+        let mut segments = vec![last];
+        loop {
+            let previous = segments.last()?.previous();
+            if let Some(base) = bases.get(&previous) {
+                segments.reverse();
+                return Some((*base, segments));
+            }
+            segments.push(*by_hash.remove(&previous)?);
+        }
     }
 
-    /// Returns the nearest backup before an archive file, and the files from there through `last`.
-    pub(super) fn chain_to(&self, last: Name) -> Option<(Name, Vec<Name>)> {
-        let reachable = self.reachable(self.backups_of(last.cluster_id));
-        let mut files = Vec::from_iter(iter::successors(Some(last), |file| reachable.get(&file.previous()?).copied()));
-        let base = files.pop().filter(|first| !first.is_archive())?;
-        files.reverse();
-        Some((base, files))
-    }
-
-    /// Returns the archive files of a cluster, from old to new. A rollback repeats log indexes, so
-    /// each file also ranks above its predecessor, and thus above the backup that starts its chain.
-    pub(super) fn archives_in_order(&self, cluster_id: ClusterId) -> Vec<Name> {
-        let mut files =
-            Vec::from_iter(self.names().filter(|name| name.cluster_id == cluster_id && name.hash().is_some()));
+    /// Returns the archive files from old to new. A rollback repeats log indexes, so each segment
+    /// also ranks above its predecessor, and thus above the backup that starts its chain.
+    pub(super) fn archives_in_order(&self) -> Vec<Segment> {
         let mut ranks = BTreeMap::<Option<Hash>, u64>::new();
-        for file in &files {
-            let rank_min = ranks.get(&file.previous()).map_or(0, |rank| rank.saturating_add(1));
-            let rank = ranks.entry(file.hash()).or_insert(file.index);
+        for backup in self.scheduled_backups() {
+            ranks.entry(backup.hash()).or_insert(backup.index);
+        }
+        for segment in &self.archives {
+            let rank_min = ranks.get(&segment.previous()).map_or(0, |rank| rank.saturating_add(segment.files));
+            let rank = ranks.entry(segment.hash()).or_insert(segment.last.name.index);
             *rank = rank_min.max(*rank);
         }
-        files.retain(Name::is_archive);
-        files.sort_by_key(|file| ranks[&file.hash()]);
-        files
+        let mut segments = self.archives.clone();
+        segments.sort_by_key(|segment| ranks[&segment.hash()]);
+        segments
     }
 
-    /// Returns the highest revision in a backup and in the later archive files, on any branch.
-    pub(super) fn highest_revision_from(&self, backup: &Name) -> u64 {
-        let is_later = |name: &Name| name.cluster_id == backup.cluster_id && name.index >= backup.index;
-        let later_archives = self.archives.iter().filter(|file| is_later(&file.name));
-        later_archives.map(|file| file.name.revision).fold(backup.revision, u64::max)
+    /// Whether the files have changes that a cluster lacks. Its journal starts at `archived`, its
+    /// store is at `revision`, and its last backup has `backup_index`.
+    ///
+    /// The cluster itself may have uploaded a file that starts at `archived`. But it uploads a
+    /// successor of that file only after it has released the file from its journal.
+    pub(super) fn is_ahead_of(&self, archived: Hash, revision: u64, backup_index: u64) -> bool {
+        let mut unreleased = self.archives.iter().filter(|segment| segment.previous() == Some(archived));
+        let is_continued = |segment: &Segment| self.chain(&segment.last.name).next().is_some() || segment.files > 1;
+        unreleased.any(is_continued)
+            || self.names().any(|name| {
+                let is_later = name.index > backup_index || name.previous() == Some(archived);
+                is_later && name.revision > revision
+            })
     }
 
     /// Returns the last moment that a file and its successors cover.
@@ -183,21 +207,21 @@ impl Listing {
         if let Some(&taken) = self.taken.get(&hash) {
             end.time = end.time.max(taken);
         }
-        if let Some(branches) = self.successors.get(&hash)
-            && let Some((last, _)) = branches.last_key_value()
-        {
-            end = *last;
-        }
-        end
+        self.successors.get(&hash).map_or(end, |(last, _)| *last)
     }
 
-    /// Returns the backup of a cluster from which a moment can be restored. Without a moment,
+    /// Whether a backup proves that nothing has changed from the end of a file until a time.
+    pub(super) fn has_backup_after(&self, file: &Name, millis: u64) -> bool {
+        file.hash().and_then(|hash| self.taken.get(&hash)).is_some_and(|taken| taken.0 >= millis)
+    }
+
+    /// Returns the backup from which a moment can be restored. Without a moment,
     /// returns the one that leads to the newest state.
-    pub fn base(&self, cluster_id: ClusterId, moment: Option<Moment>) -> Option<Name> {
-        let Some(moment) = moment else { return self.newest_base(cluster_id) };
+    pub fn base(&self, moment: Option<Moment>) -> Option<Name> {
+        let Some(moment) = moment else { return self.newest_base() };
         // Prefer an earlier backup with its archive. Changes to users do not raise the revision, so
         // a backup at exactly this revision may include some from after the moment.
-        for backup in self.backups_of(cluster_id).rev() {
+        for backup in self.backup_names().rev() {
             let end = self.end(&backup);
             let starts_before = compare(backup.time, backup.revision, moment).is_lt();
             let reaches_moment = compare(end.time, end.revision, moment).is_ge();
@@ -205,14 +229,14 @@ impl Listing {
                 return Some(backup);
             }
         }
-        self.backups_of(cluster_id).rfind(|backup| compare(backup.time, backup.revision, moment).is_eq())
+        self.backup_names().rfind(|backup| compare(backup.time, backup.revision, moment).is_eq())
     }
 
-    fn newest_base(&self, cluster_id: ClusterId) -> Option<Name> {
-        let newest = self.backups_of(cluster_id).next_back()?;
+    fn newest_base(&self) -> Option<Name> {
+        let newest = self.backup_names().next_back()?;
         // A manual backup has no archive, so prefer the newest scheduled backup if its archive
         // ends later.
-        if let Some(scheduled) = self.backups_of(cluster_id).rfind(|name| name.kind != Kind::Manual) {
+        if let Some(scheduled) = self.scheduled_backups().next_back() {
             let end = self.end(&scheduled);
             let ends_later = (end.revision, end.index) > (newest.revision, newest.index);
             let was_rolled_back = scheduled.revision > newest.revision;
@@ -224,10 +248,33 @@ impl Listing {
     }
 
     /// Returns the archive files whose predecessor is missing.
-    pub fn orphans(&self) -> impl Iterator<Item = Name> {
-        let hashes = BTreeSet::from_iter(self.names().filter_map(|name| name.hash()));
-        let is_orphan = move |name: &Name| name.previous().is_some_and(|previous| !hashes.contains(&previous));
-        self.archives.iter().map(|file| file.name).filter(is_orphan)
+    pub fn orphans(&self) -> impl Iterator<Item = &Segment> {
+        let hashes = BTreeSet::from_iter(self.names().map(|name| name.hash()));
+        self.archives.iter().filter(move |segment| !hashes.contains(&segment.previous()))
+    }
+
+    /// Returns the files at which the chain is broken: the damaged ones, and the orphans.
+    pub(super) fn unusable(&self) -> impl Iterator<Item = &Segment> {
+        self.damaged.iter().chain(self.orphans())
+    }
+
+    /// Returns the first unusable file after the chain of `base`, unless a scheduled backup lies
+    /// between them.
+    pub(super) fn next_unusable(&self, base: Name) -> Option<&Segment> {
+        let end = self.end(&base);
+        let end_hash = self.chain(&base).last().map_or(base.hash(), |segment| segment.hash());
+        let is_later = |name: &Name| {
+            // A rollback leaves files with high indexes, but none above that of the next backup.
+            let is_abandoned = name.index <= base.index && name.time < end.time;
+            let has_same_state = end_hash.is_some() && name.hash() == end_hash;
+            let continues = end_hash.is_some() && name.previous() == end_hash;
+            let is_newer = name.revision > end.revision || name.revision == end.revision && name.index > end.index;
+            continues || is_newer && !is_abandoned && !has_same_state
+        };
+        let later = self.unusable().filter(|segment| is_later(&segment.last.name) || is_later(&segment.first));
+        let next = later.min_by_key(|segment| segment.first.index)?;
+        let next_backup = self.scheduled_backups().find(is_later);
+        next_backup.is_none_or(|backup| backup.index >= next.first.index).then_some(next)
     }
 }
 
@@ -236,61 +283,5 @@ pub fn compare(time: Time, revision: u64, moment: Moment) -> Ordering {
     match moment {
         Moment::Revision(other) => revision.cmp(&other),
         Moment::UnixMillis(other) => time.0.cmp(&other),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Each file is its minute, which is also its index and its revision, and its hashes.
-    fn listing(files: &[(u64, &str)]) -> Listing {
-        let name = |(minute, hashes): &(u64, &str)| {
-            let kind = [".manual.backup", ".backup", ".archive"][hashes.len()];
-            let hashes = String::from_iter(hashes.chars().map(|hash| format!("-{hash:0>16}")));
-            (format!("raftkv-00000000000000aa-19700101T00{minute:02}00.000Z-i{minute}-r{minute}{hashes}{kind}"), 0)
-        };
-        Listing::new(&files.iter().map(name).collect())
-    }
-
-    fn base(listing: &Listing, minute: Option<u64>) -> Option<u64> {
-        let moment = minute.map(|minute| Moment::UnixMillis(minute * 60_000));
-        Some(listing.base(ClusterId::new(0xaa)?, moment)?.index)
-    }
-
-    #[test]
-    fn moment_in_a_gap_has_no_backup() {
-        let listing = listing(&[(10, "a"), (12, "ab"), (20, "b"), (30, "c"), (31, ""), (32, "cd")]);
-        let bases = [9, 10, 15, 20, 25, 31, 32, 33].map(|minute| base(&listing, Some(minute)));
-        assert_eq!(bases, [None, Some(10), Some(10), Some(10), None, Some(30), Some(30), None]);
-        assert_eq!((base(&listing, None), listing.orphans().count()), (Some(30), 0));
-    }
-
-    /// The first leader has uploaded `ab`, and failed before it could record that.
-    #[test]
-    fn chain_follows_the_branch_that_ends_later() {
-        let listing = listing(&[(10, "a"), (11, "ab"), (12, "ac"), (13, "cd"), (15, "ef")]);
-        let chain = |moment| Vec::from_iter(listing.chain(&listing.backups[0].name, moment).map(|name| name.index));
-        assert_eq!((chain(None), chain(Some(Moment::UnixMillis(11 * 60_000)))), (vec![12, 13], vec![11]));
-        assert!(listing.orphans().map(|name| name.index).eq([15]));
-    }
-
-    /// Two members have uploaded overlapping files while they stopped.
-    #[test]
-    fn backup_leads_to_the_end_of_each_branch() {
-        let listing = listing(&[(10, "a"), (11, "ab"), (12, "ac"), (15, "ef")]);
-        let backup = listing.backups[0].name;
-        for ListedFile { name, .. } in &listing.archives {
-            let is_linked = name.index < 15;
-            assert_eq!(listing.leads_to(&backup, name.hash().unwrap()), is_linked);
-            assert_eq!(listing.chain_to(*name), is_linked.then(|| (backup, vec![*name])));
-        }
-    }
-
-    #[test]
-    fn files_after_a_rollback_sort_last() {
-        let listing = listing(&[(10, "a"), (30, "ab"), (30, "c"), (12, "cd"), (13, "de")]);
-        let files = listing.archives_in_order(ClusterId::new(0xaa).unwrap());
-        assert!(files.iter().map(|name| name.index).eq([30, 12, 13]));
     }
 }

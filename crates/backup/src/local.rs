@@ -22,8 +22,6 @@ pub struct LocalBackup {
     pub(super) file: LocalFile,
     /// Its name, if it was chosen from a listing.
     pub(super) name: Option<Name>,
-    /// The URL of the backup before it.
-    pub(super) previous: Option<String>,
     pub(super) archives: Vec<(Name, LocalFile)>,
     pub(super) until: Option<Moment>,
     pub(super) identities: Identities,
@@ -92,7 +90,7 @@ impl LocalBackup {
             return Err(self.file.unusable("it was renamed or replaced, and has the content of another backup"));
         }
         if self.archives.is_empty() && matches!(self.until, Some(Moment::UnixMillis(at)) if at < end.revision_millis) {
-            return Err(self.file.unusable("a wrong clock has named it, and it has later changes; give a revision"));
+            return Err(self.file.unusable("its timestamp is wrong, and it has later changes; give a revision"));
         }
         Ok(())
     }
@@ -121,19 +119,15 @@ impl LocalBackup {
         Ok(changes)
     }
 
-    /// Returns the message for an error about this backup, with its URL and an alternative.
+    /// Returns the message for an error about this backup, with its URL.
     pub fn explain(&self, error: &restore::Error) -> String {
         let url = self.url();
-        let message = error.to_string().replace(&*self.path().to_string_lossy(), &url.to_string());
-        match (error, &self.previous) {
-            (restore::Error::CorruptBackup { .. }, _) if etcd_snapshot::is_snapshot(self.path()) => {
-                format!("{url} is a snapshot of etcd; start a cluster, and copy the keys with: raftkv import {url}")
-            }
-            (restore::Error::CorruptBackup { .. }, Some(previous)) => {
-                format!("{message}; move it elsewhere, and the command starts from the backup before it: {previous}")
-            }
-            _ => message,
+        if matches!(error, restore::Error::CorruptBackup { .. }) && etcd_snapshot::is_snapshot(self.path()) {
+            return format!(
+                "{url} is a snapshot of etcd; start a cluster, and copy the keys with: raftkv import {url}"
+            );
         }
+        error.to_string().replace(&*self.path().to_string_lossy(), &url.to_string())
     }
 }
 

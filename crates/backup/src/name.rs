@@ -8,6 +8,8 @@ use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
 use sha2::{Digest, Sha256};
 
+use super::{Checksum, TimelineId};
+
 /// A name such as `raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711.manual.backup`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Name {
@@ -22,6 +24,12 @@ pub struct Name {
     pub kind: Kind,
     /// Adds `.age` to the name.
     pub is_encrypted: bool,
+    /// Adds `-tID` after the time, unless it is the first timeline.
+    pub timeline: TimelineId,
+    /// Follows the hashes of an archive file. Other files have it in a marker, or lack it.
+    pub checksum: Option<Checksum>,
+    /// Whether the file is in the subdirectory of its hour, such as `raftkv-ID-20260301T14/`.
+    pub is_nested: bool,
 }
 
 /// What a file contains. Retention leaves manual backups alone.
@@ -50,9 +58,35 @@ impl Hash {
 }
 
 impl Name {
-    /// Whether the schedule of this cluster wrote the file, and may delete it.
-    pub fn is_scheduled_by(&self, cluster_id: ClusterId) -> bool {
-        self.kind != Kind::Manual && self.cluster_id == cluster_id
+    /// Returns the name of an unencrypted file, as version 0.1 would write it.
+    pub fn new(cluster_id: ClusterId, time: Time, index: u64, revision: u64, kind: Kind) -> Self {
+        let timeline = TimelineId::default();
+        Name {
+            cluster_id,
+            time,
+            index,
+            revision,
+            kind,
+            is_encrypted: false,
+            timeline,
+            checksum: None,
+            is_nested: false,
+        }
+    }
+
+    /// Whether the schedule of this timeline wrote the file, and may delete it.
+    pub fn is_scheduled_on(&self, timeline: TimelineId) -> bool {
+        self.kind != Kind::Manual && self.timeline == timeline
+    }
+
+    /// Whether the file is from before a scheduled backup. The index of a backup may be above its
+    /// log index, so it does not compare with that of an archive file.
+    pub(crate) fn precedes(&self, backup: &Name) -> bool {
+        if self.is_archive() {
+            self.revision < backup.revision || self.hash() == backup.hash()
+        } else {
+            self.index < backup.index
+        }
     }
 
     pub fn is_archive(&self) -> bool {
@@ -72,35 +106,62 @@ impl Name {
         if let Kind::Archive { previous, .. } = self.kind { Some(previous) } else { None }
     }
 
-    /// Returns `None` unless raftkv would write exactly this name.
-    pub fn parse(text: &str) -> Option<Self> {
-        let fields = Vec::from_iter(text.split('-'));
-        let ["raftkv", cluster_id, time, index, revision, ref hashes @ ..] = fields[..] else { return None };
+    /// Returns `None` unless raftkv would write exactly this path.
+    pub fn parse(path: &str) -> Option<Self> {
+        let file_name = path.rsplit('/').next()?;
+        let (start, rest) = file_name.split_once("Z-")?;
+        let (cluster_id, time) = start.strip_prefix("raftkv-")?.split_once('-')?;
+        let (fields, extension) = rest.split_once('.')?;
+        let (timeline, fields) = match fields.strip_prefix('t') {
+            Some(rest) => rest.split_once('-')?,
+            None => ("0", fields),
+        };
+        let fields = Vec::from_iter(fields.splitn(5, '-'));
+        let [index, revision, ref hashes @ ..] = fields[..] else { return None };
         let kind = match hashes {
             [] => Kind::Manual,
             [hash] => Kind::Scheduled { hash: parse_hash(hash)? },
             [previous, hash, ..] => Kind::Archive { previous: parse_hash(previous)?, hash: parse_hash(hash)? },
         };
-        let cluster_id = ClusterId::parse(cluster_id)?;
-        let time = parse_time(time)?;
-        let index = parse_number(index.strip_prefix('i')?, 10)?;
-        let revision = parse_number(revision.strip_prefix('r')?, 10)?;
-        let name = Name { cluster_id, time, index, revision, kind, is_encrypted: text.ends_with(".age") };
-        (name.to_string() == text).then_some(name)
+        let name = Name {
+            cluster_id: ClusterId::parse(cluster_id)?,
+            time: parse_time(time)?,
+            index: index.strip_prefix('i')?.parse().ok()?,
+            revision: revision.strip_prefix('r')?.parse().ok()?,
+            kind,
+            is_encrypted: extension.ends_with(".age"),
+            timeline: timeline.parse().ok()?,
+            checksum: hashes.get(2).and_then(|field| Checksum::parse(field)),
+            is_nested: file_name != path,
+        };
+        (name.to_string() == path).then_some(name)
+    }
+
+    /// Parses the end of a file's URL.
+    pub fn from_url(url: &str) -> Option<Self> {
+        url.match_indices('/').find_map(|(slash, _)| Name::parse(&url[slash + 1..]))
     }
 }
 
-/// Parses a field. The last field of a name also has the extension, which this ignores.
-fn parse_number(field: &str, radix: u32) -> Option<u64> {
-    let digits = field.split('.').next()?;
-    u64::from_str_radix(digits, radix).ok()
+/// Returns what the paths of a cluster's files from one hour start with.
+pub fn hour_prefix(cluster_id: ClusterId, time: Time) -> String {
+    format!("raftkv-{cluster_id}-{}", &format_time(time)[.."20260301T14".len()])
+}
+
+/// Whether a name is the [`hour_prefix`] of any cluster and time.
+pub fn is_hour_prefix(name: &str) -> bool {
+    Name::parse(&format!("{name}0000.000Z-i0-r0.manual.backup")).is_some()
 }
 
 fn parse_hash(field: &str) -> Option<Hash> {
-    parse_number(field, 16).map(Hash)
+    u64::from_str_radix(field, 16).ok().map(Hash)
 }
 
-/// Parses a time like `20260301T140000.250Z`.
+fn format_time(time: Time) -> String {
+    time.to_string().replace(['-', ':'], "")
+}
+
+/// Parses a time like `20260301T140000.250`.
 fn parse_time(field: &str) -> Option<Time> {
     let date = format!("{}-{}-{}", field.get(0..4)?, field.get(4..6)?, field.get(6..8)?);
     let time = format!("{}:{}:{}", field.get(9..11)?, field.get(11..13)?, field.get(13..19)?);
@@ -109,13 +170,20 @@ fn parse_time(field: &str) -> Option<Time> {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Name { cluster_id, time, index, revision, kind, is_encrypted } = self;
-        let time = time.to_string().replace(['-', ':'], "");
-        write!(f, "raftkv-{cluster_id}-{time}-i{index}-r{revision}")?;
+        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, checksum, is_nested } = self;
+        if *is_nested {
+            write!(f, "{}/", hour_prefix(*cluster_id, *time))?;
+        }
+        write!(f, "raftkv-{cluster_id}-{}", format_time(*time))?;
+        if *timeline != TimelineId::default() {
+            write!(f, "-t{timeline}")?;
+        }
+        write!(f, "-i{index}-r{revision}")?;
+        let checksum = checksum.map(|checksum| format!("-{checksum}")).unwrap_or_default();
         match kind {
             Kind::Manual => write!(f, ".manual.backup"),
             Kind::Scheduled { hash } => write!(f, "-{:016x}.backup", hash.0),
-            Kind::Archive { previous, hash } => write!(f, "-{:016x}-{:016x}.archive", previous.0, hash.0),
+            Kind::Archive { previous, hash } => write!(f, "-{:016x}-{:016x}{checksum}.archive", previous.0, hash.0),
         }?;
         f.write_str(if *is_encrypted { ".age" } else { "" })
     }

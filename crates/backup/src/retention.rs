@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 
 use raftkv_kv::moment::Time;
-use raftkv_log::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use super::Policy;
-use super::listing::{ListedFile, Listing};
-use super::name::{Hash, Name};
+use super::room::{Room, Space};
+use super::segment::Segment;
+use super::{Listing, Name, TimelineId};
 
 /// The number of recent backups that all have a receipt.
 const RECENT_RECEIPTS: usize = 16;
@@ -35,7 +35,7 @@ pub struct Receipt {
 impl Receipt {
     /// Appends the receipt for a new backup, and thins out the older ones.
     pub fn append(receipts: &mut Vec<Receipt>, name: Name, clock_millis: u64, policy: &Policy) {
-        let has_changed = |last: &Receipt| Name::parse(&last.name).is_none_or(|last| last.hash() != name.hash());
+        let has_changed = |last: &Receipt| last.name().is_none_or(|last| last.hash() != name.hash());
         let number = receipts.last().map_or(0, |last| last.number + u64::from(has_changed(last)));
         receipts.push(Receipt { name: name.to_string(), clock_millis, number });
         if let [.., before, _, after] = &receipts[..receipts.len().saturating_sub(RECENT_RECEIPTS)]
@@ -48,35 +48,34 @@ impl Receipt {
         }
     }
 
+    pub fn name(&self) -> Option<Name> {
+        Name::parse(&self.name)
+    }
+
     /// Whether both clocks say that the backup is older than the retention.
     fn is_expired(&self, policy: &Policy, now: Time, clock_millis: u64) -> bool {
         let retention_millis = policy.retention.as_millis() as u64;
         self.clock_millis + retention_millis <= clock_millis
-            && Name::parse(&self.name).is_some_and(|name| name.time.0 + retention_millis <= now.0)
+            && self.name().is_some_and(|name| name.time.0 + retention_millis <= now.0)
     }
 }
 
-/// The scheduled backups and archive files in a target that have a cluster's ID.
-pub struct Retention {
-    /// From old to new.
-    backups: Vec<ListedFile>,
-    archives: Vec<ListedFile>,
+/// The files that the writer of a timeline may delete.
+pub struct Retention<'a> {
+    listing: &'a Listing,
+    timeline: TimelineId,
+    /// The usable scheduled backups, from old to new. Some may be from an ancestor of the timeline.
+    backups: Vec<Name>,
 }
 
-impl Retention {
-    pub fn new(listing: &Listing, cluster_id: ClusterId) -> Self {
-        let own =
-            |files: &[ListedFile]| files.iter().copied().filter(|file| file.name.is_scheduled_by(cluster_id)).collect();
-        Retention { backups: own(&listing.backups), archives: own(&listing.archives) }
-    }
-
-    pub fn newest(&self) -> Option<Name> {
-        self.backups.last().map(|backup| backup.name)
+impl<'a> Retention<'a> {
+    pub fn new(listing: &'a Listing, timeline: TimelineId) -> Self {
+        Retention { listing, timeline, backups: listing.scheduled_backups().collect() }
     }
 
     /// Returns the backup of a receipt, if the target has it.
-    pub fn find(&self, receipt: &Receipt) -> Option<Name> {
-        Name::parse(&receipt.name).filter(|name| self.backups.iter().any(|backup| backup.name == *name))
+    fn find(&self, receipt: &Receipt) -> Option<Name> {
+        receipt.name().filter(|name| self.backups.contains(name))
     }
 
     /// Returns the newest backup whose predecessors the policy no longer needs, and drops their
@@ -91,125 +90,61 @@ impl Retention {
         self.find(&receipts[0])
     }
 
-    /// Returns the oldest files that together free `bytes`, or `None` if that takes the newest
-    /// backup.
-    pub fn files_to_free(&self, bytes: u64, receipts: &[Receipt]) -> Option<Vec<ListedFile>> {
+    /// Returns the oldest files that must go to give the log its room, but never the newest backup.
+    ///
+    /// If all of them are not enough for the log's peak, something else fills the disk. Then only
+    /// those go without which the log would stop.
+    pub fn files_to_free(&self, room: &Room, receipts: &[Receipt]) -> Vec<Segment> {
         // A former leader's own directory may be older than all receipts. A newer file is foreign.
-        let last = Name::parse(&receipts.last()?.name)?;
-        let unrecorded = self.backups.iter().map(|backup| backup.name).rfind(|name| name.index < last.index);
-        let newest = receipts.iter().rev().find_map(|receipt| self.find(receipt)).or(unrecorded)?;
-        let freed_bytes = |kept: Name| self.files_before(kept).iter().map(|file| file.size_bytes).sum::<u64>();
-        if freed_bytes(newest) < bytes {
-            return None;
+        let Some(last) = receipts.last().and_then(Receipt::name) else { return Vec::new() };
+        let unrecorded = self.backups.iter().copied().rfind(|name| name.index < last.index);
+        let recorded = receipts.iter().rev().find_map(|receipt| self.find(receipt));
+        let Some(newest) = recorded.or(unrecorded) else { return Vec::new() };
+
+        let mut shortage = room.reserved.beyond(room.free);
+        if !self.frees(newest, shortage) {
+            shortage = room.urgent.beyond(room.free);
+        }
+        if shortage.is_zero() {
+            return Vec::new();
         }
         let older = &self.backups[..self.position(newest)];
-        let first_kept = older.partition_point(|backup| freed_bytes(backup.name) < bytes);
-        Some(self.files_before(self.backups[first_kept].name))
+        let first_kept = older.partition_point(|backup| !self.frees(*backup, shortage));
+        self.files_before(self.backups[first_kept])
+    }
+
+    /// Whether the files before a backup take at least this much space.
+    fn frees(&self, first_kept: Name, space: Space) -> bool {
+        let segments = self.files_before(first_kept);
+        let bytes = segments.iter().map(|segment| segment.disk_bytes).sum();
+        let files = segments.iter().map(|segment| segment.files).sum();
+        space.beyond(Space { bytes, files }).is_zero()
     }
 
     /// Returns the files that precede the backup `first_kept`, and that no later backup needs.
     ///
-    /// Each file comes before its predecessor, so an interrupted deletion leaves no orphans.
-    pub fn files_before(&self, first_kept: Name) -> Vec<ListedFile> {
+    /// Each file comes after its predecessor. So a deletion from the end leaves no orphans if it is
+    /// interrupted.
+    pub fn files_before(&self, first_kept: Name) -> Vec<Segment> {
+        let Listing { backups, archives, damaged, unfinished, .. } = self.listing;
         let (older, kept) = self.backups.split_at(self.position(first_kept));
-        let [obsolete, needed] = [older, kept].map(|backups| self.reachable(backups));
-        let archives = self.archives.iter().filter(|file| {
-            // The revision orders a file whose predecessor is lost, or on another machine.
-            let is_older = obsolete.contains(&file.name.previous()) || file.name.revision < first_kept.revision;
-            is_older && !needed.contains(&file.name.previous())
-        });
-        older.iter().chain(archives).rev().copied().collect()
-    }
+        let starts = |backups| BTreeSet::from_iter(self.listing.reachable(backups).map(Segment::previous));
+        let obsolete = starts(older);
+        let needed = starts(kept);
 
-    /// Returns the hashes of these backups and of the archive files after them, on all branches.
-    fn reachable(&self, backups: &[ListedFile]) -> BTreeSet<Option<Hash>> {
-        let mut hashes = BTreeSet::from_iter(backups.iter().map(|backup| backup.name.hash()));
-        for archive in &self.archives {
-            if hashes.contains(&archive.name.previous()) {
-                hashes.insert(archive.name.hash());
-            }
-        }
-        hashes
+        let older = backups.iter().take_while(|file| file.name != first_kept);
+        let mut segments = Vec::from_iter(older.map(|file| Segment::of(*file)));
+        segments.extend(damaged.iter().chain(unfinished).filter(|segment| segment.first.precedes(&first_kept)));
+        segments.extend(archives.iter().filter(|segment| {
+            // The revision orders a file whose predecessor is lost, or on another machine.
+            let is_older = obsolete.contains(&segment.previous()) || segment.first.precedes(&first_kept);
+            is_older && !needed.contains(&segment.previous())
+        }));
+        segments.retain(|segment| segment.first.is_scheduled_on(self.timeline));
+        segments
     }
 
     fn position(&self, name: Name) -> usize {
-        self.backups.iter().position(|backup| backup.name == name).expect("the backup is from this listing")
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    const MINUTE: u64 = 60_000;
-
-    /// Each file is its minute, which is also its index and its revision, and its hashes.
-    const FILES: [(u64, &str); 6] = [(10, "a"), (15, "ab"), (20, "b"), (25, "bc"), (30, "c"), (35, "cd")];
-
-    fn name((minute, hashes): (u64, &str)) -> Name {
-        let kind = if hashes.len() == 1 { "backup" } else { "archive" };
-        let hashes = String::from_iter(hashes.chars().map(|hash| format!("-{hash:0>16}")));
-        let text = format!("raftkv-00000000000000aa-19700101T00{minute:02}00.000Z-i{minute}-r{minute}{hashes}.{kind}");
-        Name::parse(&text).unwrap()
-    }
-
-    fn policy(keep: Option<usize>) -> Policy {
-        let interval = Duration::from_millis(100 * MINUTE);
-        Policy { interval, retention: interval, keep, allows_plaintext: false }
-    }
-
-    /// Returns a target with files of one byte, and the receipts for the backups in [`FILES`].
-    fn target(files: &[(u64, &str)]) -> (Retention, Vec<Receipt>) {
-        let listing = Listing::new(&files.iter().map(|file| (name(*file).to_string(), 1)).collect());
-        let mut receipts = Vec::new();
-        for backup in FILES.into_iter().step_by(2) {
-            Receipt::append(&mut receipts, name(backup), backup.0 * MINUTE, &policy(None));
-        }
-        (Retention::new(&listing, ClusterId::new(0xaa).unwrap()), receipts)
-    }
-
-    fn expired(files: &[(u64, &str)], keep: Option<usize>, unix_minute: u64, clock_minute: u64) -> Vec<u64> {
-        let (retention, mut receipts) = target(files);
-        let kept = retention.expire(&mut receipts, &policy(keep), Time(unix_minute * MINUTE), clock_minute * MINUTE);
-        kept.into_iter().flat_map(|kept| retention.files_before(kept)).map(|file| file.name.index).collect()
-    }
-
-    #[test]
-    fn file_expires_only_if_both_clocks_agree() {
-        assert!(expired(&FILES, None, 999, 119).is_empty());
-        assert!(expired(&FILES, None, 119, 999).is_empty());
-        assert_eq!(expired(&FILES, None, 120, 120), [15, 10]);
-        assert_eq!(expired(&FILES, None, 999, 999), [25, 15, 20, 10]);
-    }
-
-    #[test]
-    fn foreign_backup_causes_no_deletion() {
-        let files = [&FILES[..], &[(16, "e"), (59, "f")]].concat();
-        assert!(expired(&files, Some(3), 119, 119).is_empty());
-        assert_eq!(expired(&files, Some(2), 0, 0), [15, 16, 10]);
-    }
-
-    #[test]
-    fn lost_backup_keeps_its_predecessor() {
-        assert!(expired(&[&FILES[..2], &FILES[3..]].concat(), None, 125, 125).is_empty());
-    }
-
-    #[test]
-    fn early_deletion_frees_enough_or_nothing() {
-        let (retention, receipts) = target(&[&FILES[..], &[(59, "f")]].concat());
-        let counts = [2, 3, 4, 5].map(|bytes| retention.files_to_free(bytes, &receipts).map(|files| files.len()));
-        assert_eq!(counts, [Some(2), Some(4), Some(4), None]);
-    }
-
-    #[test]
-    fn receipts_stay_few_and_evenly_spaced() {
-        let mut receipts = Vec::new();
-        for step in 0..1000 {
-            Receipt::append(&mut receipts, name(FILES[0]), step * MINUTE / 10, &policy(None));
-        }
-        assert!(receipts.len() < 60 && receipts[0].clock_millis == 0, "{receipts:?}");
-        assert!(receipts.windows(2).all(|pair| pair[1].clock_millis - pair[0].clock_millis <= 100 * MINUTE / STEPS));
+        self.backups.iter().position(|backup| *backup == name).expect("the backup is from this listing")
     }
 }

@@ -1,46 +1,86 @@
-//! The outcome of scheduled backups, for `/status` and the metrics.
+//! The outcome of scheduled backups, as the leader replicates it and as `/status` shows it.
 
-use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
+use std::fmt;
+
 use raftkv_kv::moment::Time;
-use raftkv_log::metrics::add;
 use serde::{Deserialize, Serialize};
 
-use super::name::Name;
 use super::retention::Receipt;
+use super::timeline::{Timeline, TimelineId, Tokens};
+use super::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span};
 
-/// What the leader replicates to all members, as JSON in the store.
+/// The record names at most this many damaged files and other timelines.
+const NAMED_MAX: usize = 8;
+
+/// What the leader replicates to all members, as JSON in the store. Version 0.1 ignores the fields
+/// that it does not know.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Record {
     pub last: Option<Success>,
     /// The last failure, unless an attempt has succeeded since.
     pub error: Option<FailedAttempt>,
     /// The newest archive file.
     pub archive: Option<Success>,
-    /// The last gap in the archive, until it is older than the retention.
-    pub gap: Option<Gap>,
+    /// The gaps within the retention, from old to new. Only the last can be open.
+    pub gaps: Vec<Gap>,
+    /// The last of `gaps`, in the form of 0.1.
+    pub(super) gap: Option<LastGap>,
     /// The first and the last moment that can be restored. There may be gaps between them.
     pub oldest: Option<RestorePoint>,
     pub newest: Option<RestorePoint>,
     /// Whether a member without public keys must refuse to write.
     pub requires_encryption: bool,
-    /// From old to new. The status omits them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// When the last complete check of the files' presence and size began.
+    pub checked: Option<Time>,
+    /// When the leader last finished reading all files.
+    pub verified: Option<Time>,
+    /// Why the leader cannot go on with that.
+    pub verify_error: Option<FailedAttempt>,
+    /// The number of damaged files, and the newest of them.
+    pub damaged_files: u64,
+    pub damaged: Vec<DamagedFiles>,
+    /// When the leader last found a new gap or a new damaged file.
+    pub last_loss: Option<Time>,
+    pub timeline: Timeline,
+    pub other_timelines: Vec<OtherTimeline>,
+
+    // The status omits the following fields.
+    /// From old to new.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) receipts: Vec<Receipt>,
+    #[serde(skip_serializing_if = "Tokens::is_empty")]
+    pub(super) tokens: Tokens,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) round: Option<Round>,
 }
 
-/// A moment that can be restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RestorePoint {
-    pub revision: u64,
-    pub time: Time,
+/// The last round in which the leader has read files again.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Round {
+    pub number: u64,
+    /// The cluster's monotonic clock at its start.
+    pub clock_millis: u64,
 }
 
-impl RestorePoint {
-    pub(super) fn end_of(file: Name) -> Self {
-        RestorePoint { revision: file.revision, time: file.time }
+/// Another history of this cluster ID in the target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OtherTimeline {
+    pub id: TimelineId,
+    /// Whether a cluster has written it within the last minute.
+    pub is_live: bool,
+}
+
+impl fmt::Display for OtherTimeline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let id = self.id;
+        if self.is_live {
+            write!(f, "another cluster with this ID writes timeline {id} to the backup target; ")?;
+            write!(f, "stop the clone, or give it another --backup-to")
+        } else {
+            write!(f, "the backup target also has timeline {id}, from a rollback or a clone; ")?;
+            write!(f, "its files stay until you delete them")
+        }
     }
 }
 
@@ -60,8 +100,11 @@ pub struct Success {
 
 impl Success {
     pub(super) fn name(&self) -> Option<Name> {
-        let (_, file_name) = self.url.rsplit_once('/')?;
-        Name::parse(file_name)
+        Name::from_url(&self.url)
+    }
+
+    pub(super) fn checksum(&self) -> Option<Checksum> {
+        Some(Checksum { bytes: self.size_bytes, hash: u128::from_str_radix(&self.checksum, 16).ok()? })
     }
 }
 
@@ -72,31 +115,127 @@ pub struct FailedAttempt {
     pub message: String,
 }
 
-/// A time span that cannot be restored.
+/// A [`Gap`] without revisions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Gap {
-    /// The last covered moment before it, if it is known.
-    pub after: Option<Time>,
-    /// The time of the full backup that has ended it, or `None` while the gap is open.
-    pub until: Option<Time>,
-    pub reason: String,
+pub(super) struct LastGap {
+    after: Option<Time>,
+    until: Option<Time>,
+    reason: String,
 }
 
 impl Record {
-    pub fn has_open_gap(&self) -> bool {
-        self.gap.as_ref().is_some_and(|gap| gap.until.is_none())
-    }
-
-    /// Ends the open gap, if there is one, with a full backup at `time`.
-    pub(super) fn close_gap(&mut self, time: Time) {
-        if let Some(gap) = &mut self.gap {
-            gap.until.get_or_insert(time);
+    /// Parses a record of any version. An unreadable one counts as empty.
+    pub fn parse(json: &str) -> Record {
+        let mut record: Record = serde_json::from_str(json).unwrap_or_default();
+        if let Some(LastGap { until, reason, .. }) = record.gap.clone().filter(|_| record.gaps.is_empty()) {
+            // Until the next check finds its revisions, the gap may be anywhere before the last backup.
+            let until = until.and(record.last_backup()).map(RestorePoint::end_of);
+            record.gaps.push(Gap { after: None, until, reason });
         }
+        record
     }
 
-    /// Forgets the gap if it has ended before `oldest`.
-    pub(super) fn forget_gap_before(&mut self, oldest: Time) {
-        self.gap.take_if(|gap| gap.until.is_some_and(|until| until < oldest));
+    pub(super) fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("a record is serializable")
+    }
+
+    pub fn has_open_gap(&self) -> bool {
+        self.gaps.last().is_some_and(Gap::is_open)
+    }
+
+    /// Returns the moments that can be restored.
+    pub fn spans(&self) -> Vec<Span> {
+        let (Some(from), Some(to)) = (self.oldest, self.newest) else { return Vec::new() };
+        Span { from, to }.without(&self.gaps)
+    }
+
+    /// Adds an open gap, unless one is open, or the cluster has never had a backup. Returns whether
+    /// it has.
+    pub(super) fn open_gap(&mut self, after: Option<RestorePoint>, reason: &str) -> bool {
+        let is_new = self.last.is_some() && !self.has_open_gap();
+        if is_new {
+            self.gaps.push(Gap { after, until: None, reason: reason.to_owned() });
+            self.gaps_changed();
+        }
+        is_new
+    }
+
+    /// Ends the open gap, if there is one, with a full backup.
+    pub(super) fn close_gap(&mut self, backup: Name) {
+        if let Some(gap) = self.gaps.last_mut() {
+            gap.until.get_or_insert(RestorePoint::end_of(backup));
+        }
+        self.gaps_changed();
+    }
+
+    fn gaps_changed(&mut self) {
+        Gap::limit(&mut self.gaps);
+        self.gap = self.gaps.last().map(|gap| LastGap {
+            after: gap.after.map(|point| point.time),
+            until: gap.until.map(|point| point.time),
+            reason: gap.reason.clone(),
+        });
+    }
+
+    /// Takes over the result of a check that began when the record was `before`. So a gap
+    /// disappears if its files are back. Returns a sentence for each new loss.
+    pub(super) fn apply_check(
+        &mut self,
+        before: &Record,
+        Coverage { spans, mut gaps, damaged }: Coverage,
+    ) -> Vec<String> {
+        let mut losses = self.set_damaged(damaged);
+        // The check has not seen the end of these.
+        let mut later = self.gaps.clone();
+        later.retain(|gap| gap.is_open() || !before.gaps.contains(gap));
+        if let Some(next) = later.first_mut()
+            && let Some(open) = gaps.pop_if(|gap| gap.is_open())
+        {
+            next.after = open.after;
+        }
+        for gap in &mut gaps {
+            match self.gaps.iter().find(|known| known.contains(gap)) {
+                Some(known) => gap.inherit_reason(known),
+                None => losses.push(gap.to_string()),
+            }
+        }
+        self.gaps = [gaps, later].concat();
+        self.gaps_changed();
+
+        self.oldest = spans.first().map(|span| span.from);
+        if let Some(open) = self.gaps.last().filter(|gap| gap.is_open()) {
+            self.newest = open.after;
+        }
+        losses
+    }
+
+    /// Returns a sentence for each new damaged file.
+    fn set_damaged(&mut self, mut damaged: Vec<DamagedFiles>) -> Vec<String> {
+        let files = damaged.iter().map(|damaged| damaged.files).sum();
+        damaged.drain(..damaged.len().saturating_sub(NAMED_MAX));
+        let new = damaged.iter().filter(|found| self.damaged.iter().all(|known| known.name != found.name));
+        let mut losses = Vec::from_iter(new.map(ToString::to_string));
+        if losses.is_empty() && files > self.damaged_files {
+            losses.push(format!("{files} files are missing or corrupt"));
+        }
+        self.damaged = damaged;
+        self.damaged_files = files;
+        losses
+    }
+
+    pub(super) fn set_other_timelines(&mut self, mut others: Vec<OtherTimeline>) {
+        others.sort_by_key(|other| (!other.is_live, other.id));
+        others.truncate(NAMED_MAX);
+        self.other_timelines = others;
+    }
+
+    /// Returns the first backup that the retention keeps. The target may have lost it.
+    pub(super) fn oldest_backup(&self) -> Option<Name> {
+        self.receipts.first()?.name()
+    }
+
+    pub(super) fn last_backup(&self) -> Option<Name> {
+        self.last.as_ref()?.name()
     }
 
     /// Returns the names of the last backup and of the newest archive file.
@@ -117,63 +256,8 @@ pub struct BackupStatus {
     pub unarchived_bytes: u64,
     /// How often this member has deleted backups to make room for its log, since its start.
     pub early_deletions: u64,
+    /// The moments that can be restored, from old to new.
+    pub spans: Vec<Span>,
     #[serde(flatten)]
     pub record: Record,
-}
-
-/// The metrics of scheduled backups, and the status that they show.
-#[derive(Debug)]
-pub struct Metrics {
-    /// `None` without `--backup-to`.
-    status: Mutex<Option<BackupStatus>>,
-    pub(super) failures: Counter,
-    pub(super) early_deletions: Counter,
-    oldest: Gauge,
-    newest: Gauge,
-    failing: Gauge,
-    interval: Gauge,
-    last_success: Gauge,
-    size: Gauge,
-    gap: Gauge,
-    unarchived: Gauge,
-}
-
-impl Metrics {
-    pub fn new(to: &mut Registry) -> Self {
-        Metrics {
-            status: Mutex::default(),
-            failures: add(to, "backup_failures", "Scheduled backups and archive files that failed on this member"),
-            early_deletions: add(to, "backup_early_deletions", "Times that backups were deleted to save the log"),
-            oldest: add(to, "backup_oldest_restorable_timestamp_seconds", "Unix time of the oldest restorable moment"),
-            newest: add(to, "backup_newest_restorable_timestamp_seconds", "Unix time of the newest restorable moment"),
-            failing: add(to, "backup_failing", "1 if the cluster's last attempt at a backup or an archive file failed"),
-            interval: add(to, "backup_interval_seconds", "The value of --backup-interval, or 0 without --backup-to"),
-            last_success: add(
-                to,
-                "backup_last_success_timestamp_seconds",
-                "Unix time of the cluster's last scheduled backup, or 0 if none is known",
-            ),
-            size: add(to, "backup_size_bytes", "Size of the cluster's last scheduled backup"),
-            gap: add(to, "backup_gap", "1 while changes are missing from the archive, until the next full backup"),
-            unarchived: add(to, "backup_unarchived_bytes", "Size of the changes that are not archived yet"),
-        }
-    }
-
-    pub(super) fn show(&self, status: BackupStatus) {
-        let Record { last, error, oldest, newest, .. } = &status.record;
-        self.oldest.set(oldest.map_or(0, |point| point.time.seconds().cast_signed()));
-        self.newest.set(newest.map_or(0, |point| point.time.seconds().cast_signed()));
-        self.gap.set(status.record.has_open_gap().into());
-        self.unarchived.set(status.unarchived_bytes.cast_signed());
-        self.failing.set(error.is_some().into());
-        self.interval.set(status.interval_seconds.cast_signed());
-        self.last_success.set(last.as_ref().map_or(0, |last| last.time.seconds().cast_signed()));
-        self.size.set(last.as_ref().map_or(0, |last| last.size_bytes.cast_signed()));
-        *self.status.lock() = Some(status);
-    }
-
-    /// Returns the status, or `None` without `--backup-to`.
-    pub fn status(&self) -> Option<BackupStatus> {
-        self.status.lock().clone()
-    }
 }

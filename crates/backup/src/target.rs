@@ -1,18 +1,30 @@
 //! A directory or an S3 prefix that holds backups.
 
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use raftkv_log::DiskUsage;
 
 use super::bucket::Bucket;
 use super::directory::Directory;
-use super::listing::Listing;
+use super::file::{Condition, ListedFile, Marker};
 use super::location::Location;
 use super::name::Name;
-use super::{Checksum, Error, PARTIAL, Parts};
+use super::room::Room;
+use super::{Checksum, Error, Parts};
 
 /// An archive file up to this size goes to S3 in one request, which several members may send at once.
 /// A larger one needs a marker, with which one member could discard the upload of another.
 pub const SINGLE_PUT_BYTES_MAX: u64 = 32 << 20;
 
+/// The content of a file in a target.
+pub type Content<'a> = BoxStream<'a, Result<Bytes, Error>>;
+
+/// The paths and the sizes of files, sorted by path.
+pub type Entries<'a> = BoxStream<'a, Result<(String, u64), Error>>;
+
+/// The storage of backups. Paths are relative to it.
 pub enum Target {
     Directory(Directory),
     Bucket(Bucket),
@@ -37,14 +49,14 @@ impl Target {
         Ok(match location {
             #[cfg(feature = "testing")]
             Location::Path(path) if crate::testing::is_mounted(path) => Target::Memory(crate::testing::mounted()),
-            Location::Path(path) => Target::Directory(Directory(path.clone())),
+            Location::Path(path) => Target::Directory(Directory::new(path.clone())),
             Location::S3(url) => Target::Bucket(Bucket::open(url).await?),
         })
     }
 
     /// Returns the URL or the path of a backup, as `raftkv restore` takes it.
-    pub fn url(&self, name: &str) -> String {
-        dispatch!(self, |storage| storage.url(name))
+    pub fn url(&self, path: &str) -> String {
+        dispatch!(self, |storage| storage.url(path))
     }
 
     /// Like [`Target::url`], for a file from a listing.
@@ -52,57 +64,80 @@ impl Target {
         self.url(&name.to_string())
     }
 
-    pub async fn list(&self) -> Result<Listing, Error> {
-        let sizes = dispatch!(self, |storage| storage.list().await?);
-        Ok(Listing::new(&sizes))
+    /// Lists the files between two paths, including those in subdirectories.
+    pub(super) fn list(&self, paths: Range<String>) -> Entries<'_> {
+        dispatch!(self, |storage| storage.list(paths))
     }
 
-    /// Returns how many bytes the target can take, or `None` if that is unknown. On the disk of the
-    /// `log`, backups leave room for its growth.
-    pub(super) async fn room_bytes(&self, log: &DiskUsage, state_bytes: u64) -> Result<Option<i64>, Error> {
+    /// Returns how much the target can take. On the disk of the `log`, backups leave room for its
+    /// growth.
+    pub(super) async fn room(&self, log: &DiskUsage, state_bytes: u64) -> Result<Room, Error> {
         match self {
-            Target::Directory(directory) => directory.room_bytes(log, state_bytes).await.map(Some),
-            Target::Bucket(_) => Ok(None),
+            Target::Directory(directory) => directory.room(log, state_bytes).await,
+            Target::Bucket(_) => Ok(Room::UNLIMITED),
             #[cfg(feature = "testing")]
-            Target::Memory(memory) => memory.room_bytes().await,
+            Target::Memory(memory) => memory.room().await,
         }
     }
 
     /// Writes a file, reads it back and returns its checksum. Until then, a backup is listed as
     /// unfinished.
     pub(super) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
-        match self {
-            Target::Directory(directory) => directory.put(&name.to_string(), parts).await,
-            Target::Bucket(bucket) if name.is_archive() && about_bytes <= SINGLE_PUT_BYTES_MAX => {
-                bucket.put_small(&name.to_string(), parts).await
-            }
-            Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await,
+        let is_small_archive = name.is_archive() && about_bytes <= SINGLE_PUT_BYTES_MAX;
+        let checksum = match self {
+            Target::Directory(directory) => directory.put(name, parts).await?,
+            Target::Bucket(bucket) if is_small_archive => bucket.put_small(&name.to_string(), parts).await?,
+            Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await?,
             #[cfg(feature = "testing")]
-            Target::Memory(memory) => memory.put(name, parts).await,
+            Target::Memory(memory) => memory.put(name, parts).await?,
+        };
+        if !is_small_archive {
+            self.mark(name, Marker::Checksum(checksum)).await?;
         }
+        Ok(checksum)
     }
 
-    /// Reads a whole file, and returns its checksum.
-    pub(super) async fn checksum(&self, name: Name) -> Result<Checksum, Error> {
-        let digest = dispatch!(self, |storage| storage.digest(&name.to_string()).await);
-        Ok(digest?.checksum())
+    /// Creates or replaces a small file atomically.
+    pub(super) async fn replace(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
+        dispatch!(self, |storage| storage.replace(path, content).await)
     }
 
-    pub(super) async fn exists(&self, name: Name) -> Result<bool, Error> {
-        dispatch!(self, |storage| storage.exists(&name.to_string()).await)
+    pub(super) async fn mark(&self, name: Name, marker: Marker) -> Result<(), Error> {
+        self.replace(&marker.path(name), Vec::new()).await
+    }
+
+    pub(super) async fn unmark(&self, name: Name, marker: Marker) -> Result<(), Error> {
+        dispatch!(self, |storage| storage.delete(&marker.path(name)).await)
+    }
+
+    /// Returns the size and the content of a file, or `None` if it does not exist.
+    pub(super) async fn get(&self, path: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+        dispatch!(self, |storage| storage.get(path).await)
+    }
+
+    /// Returns the size of a file, or `None` if it does not exist.
+    pub(super) async fn size(&self, name: Name) -> Result<Option<u64>, Error> {
+        dispatch!(self, |storage| storage.size(&name.to_string()).await)
     }
 
     /// Removes what is left of a backup if it is unfinished. Its writer then fails.
     pub(super) async fn discard(&self, name: Name) -> Result<(), Error> {
-        match self {
-            Target::Directory(directory) => directory.delete(&format!("{name}{PARTIAL}")).await,
-            Target::Bucket(bucket) => bucket.discard(&name.to_string()).await,
-            #[cfg(feature = "testing")]
-            Target::Memory(memory) => memory.delete(&format!("{name}{PARTIAL}")).await,
+        if let Target::Bucket(bucket) = self {
+            return bucket.discard(&name.to_string()).await;
         }
+        self.unmark(name, Marker::Partial).await
     }
 
-    pub(super) async fn delete(&self, name: Name) -> Result<(), Error> {
-        dispatch!(self, |storage| storage.delete(&name.to_string()).await)
+    /// Deletes a file. Its markers go first, because a marker without its file means a loss.
+    pub(super) async fn delete(&self, file: ListedFile) -> Result<(), Error> {
+        if let (None, Some(checksum)) = (file.name.checksum, file.checksum) {
+            self.unmark(file.name, Marker::Checksum(checksum)).await?;
+        }
+        match file.condition {
+            Condition::Usable => {}
+            Condition::Unfinished => self.discard(file.name).await?,
+            Condition::Damaged(_) => self.unmark(file.name, Marker::Corrupt).await?,
+        }
+        dispatch!(self, |storage| storage.delete(&file.name.to_string()).await)
     }
 }

@@ -4,22 +4,28 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 use crate::name::Kind;
-use crate::{Checksum, Digest, Error, Location, Name, PARTIAL, Parts};
+use crate::room::Room;
+use crate::target::{Content, Entries};
+use crate::{Checksum, Error, Location, Name, PARTIAL, Parts};
 
 const PATH: &str = "/simulated-target";
 
 /// A request to a hung target fails after this time, as with the real targets.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const HUNG_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const PAGE_FILES: usize = 8;
 
 thread_local! {
     static MOUNTED: RefCell<Option<MemoryTarget>> = const { RefCell::new(None) };
@@ -73,15 +79,32 @@ impl MemoryTarget {
         format!("{PATH}/{name}")
     }
 
-    pub(crate) async fn list(&self) -> Result<BTreeMap<String, u64>, Error> {
-        self.request("list", "").await?;
-        Ok(self.lock().files.iter().map(|(name, content)| (name.clone(), content.len() as u64)).collect())
+    /// Lists a few files per request, so that the target changes during a listing.
+    pub(crate) fn list(&self, mut paths: Range<String>) -> Entries<'_> {
+        Box::pin(async_stream::try_stream! {
+            loop {
+                self.request("list", "").await?;
+                let page = self.page(&paths);
+                let next = page.get(PAGE_FILES - 1).map(|(last, _)| format!("{last}\0"));
+                for entry in page {
+                    yield entry;
+                }
+                let Some(next) = next else { break };
+                paths.start = next;
+            }
+        })
     }
 
-    /// The result is never negative, because the log is on another disk.
-    pub(crate) async fn room_bytes(&self) -> Result<Option<i64>, Error> {
+    fn page(&self, paths: &Range<String>) -> Vec<(String, u64)> {
+        let storage = self.lock();
+        let files = storage.files.range(paths.clone()).take(PAGE_FILES);
+        files.map(|(name, content)| (name.clone(), content.len() as u64)).collect()
+    }
+
+    /// The log is on another disk.
+    pub(crate) async fn room(&self) -> Result<Room, Error> {
         self.request("find the free space in", "").await?;
-        Ok((self.outage() == Some(Outage::Full)).then_some(0))
+        Ok(if self.outage() == Some(Outage::Full) { Room::default() } else { Room::UNLIMITED })
     }
 
     pub(crate) async fn put(&self, name: Name, mut parts: impl Parts) -> Result<Checksum, Error> {
@@ -97,11 +120,8 @@ impl MemoryTarget {
             let part = part.map_err(|source| Error::Content { url: self.url(&partial), source })?;
             content.extend_from_slice(&part);
         }
-        self.request("write", &partial).await?;
-        if matches!(self.outage(), Some(Outage::Full | Outage::OverQuota)) {
-            return Err(error("write", &partial, ErrorKind::StorageFull));
-        }
-        let checksum = digest(&content).checksum();
+        self.request_write(&partial).await?;
+        let checksum = Checksum::of(&[Bytes::from(content.clone())]);
         self.publish(&partial, name, content)?;
         // If this fails, the file exists without its writer's knowledge.
         self.request("sync", "").await?;
@@ -116,16 +136,20 @@ impl MemoryTarget {
         Ok(())
     }
 
-    pub(crate) async fn digest(&self, name: &str) -> Result<Digest, Error> {
-        self.request("read", name).await?;
-        let storage = self.lock();
-        let content = storage.files.get(name).ok_or_else(|| error("read", name, ErrorKind::NotFound))?;
-        Ok(digest(content))
+    pub(crate) async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {
+        self.request_write(name).await?;
+        self.lock().files.insert(name.to_owned(), content);
+        Ok(())
     }
 
-    pub(crate) async fn exists(&self, name: &str) -> Result<bool, Error> {
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
         self.request("read", name).await?;
-        Ok(self.lock().files.contains_key(name))
+        let content = self.lock().files.get(name).cloned();
+        Ok(content.map(|content| (content.len() as u64, stream::iter([Ok(content.into())]).boxed())))
+    }
+
+    pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
+        Ok(self.get(name).await?.map(|(size_bytes, _)| size_bytes))
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
@@ -133,6 +157,14 @@ impl MemoryTarget {
         let mut storage = self.lock();
         if storage.files.remove(name).is_some() {
             storage.deleted.extend(Name::parse(name));
+        }
+        Ok(())
+    }
+
+    async fn request_write(&self, name: &str) -> Result<(), Error> {
+        self.request("write", name).await?;
+        if matches!(self.outage(), Some(Outage::Full | Outage::OverQuota)) {
+            return Err(error("write", name, ErrorKind::StorageFull));
         }
         Ok(())
     }
@@ -164,12 +196,6 @@ pub(crate) fn is_mounted(path: &Path) -> bool {
 
 pub(crate) fn mounted() -> MemoryTarget {
     MOUNTED.with_borrow(Clone::clone).expect("this thread has mounted a target")
-}
-
-fn digest(content: &[u8]) -> Digest {
-    let mut digest = Digest::default();
-    digest.add(content);
-    digest
 }
 
 fn error(operation: &'static str, name: &str, kind: ErrorKind) -> Error {

@@ -11,10 +11,10 @@ use clap::Args;
 use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
-use raftkv_backup::{Bucket, Kind, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
+use raftkv_backup::{Bucket, Catalog, Kind, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
 use raftkv_client::Client;
 use raftkv_kv::moment::Time;
-use raftkv_log::SNAPSHOT_MAGIC;
+use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
 use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
@@ -85,10 +85,12 @@ impl Backup {
         let mut resolved = fs::canonicalize(&typed).or_else(|_| path::absolute(&typed)).map_err(failed)?;
         let mut shown = typed.clone();
         let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
+        let directory = if is_directory { &resolved } else { resolved.parent().expect("a file is in a directory") };
+        let target = Target::open(&Location::Path(directory.to_owned())).await?;
+        warn_of_plaintext(&target, recipients).await;
 
         let (mut file, header) = if is_directory {
             fs::create_dir_all(&resolved).map_err(failed)?;
-            let target = Target::open(&Location::Path(resolved.clone())).await?;
             let (file, header, name) = download_named(client, &target, Some(&resolved), recipients).await?;
             resolved.push(&name);
             shown.push(&name);
@@ -96,7 +98,6 @@ impl Backup {
         } else if resolved.exists() && !resolved.is_file() {
             return Err(CommandError::File(format!("{} is not a file; use - for stdout", typed.display())));
         } else {
-            let directory = resolved.parent().expect("a file is in a directory");
             download(client, Some(directory), recipients).await?
         };
 
@@ -119,14 +120,15 @@ impl Backup {
     /// Writes an S3 object at `url`, or under that prefix.
     async fn upload(&self, client: &Client, url: &S3Url, recipients: &Recipients) -> Result<Saved> {
         let (bucket, key) = Bucket::resolve(url).await?;
+        let target = Target::Bucket(bucket.clone());
+        warn_of_plaintext(&target, recipients).await;
         let Some(key) = key else {
-            let target = Target::Bucket(bucket.clone());
             let (file, header, name) = download_named(client, &target, None, recipients).await?;
             put(&bucket, &name, &file).await?;
             return Ok(Saved { url: bucket.url(&name), bytes: file.size_bytes(), revision: header.revision });
         };
 
-        let exists = bucket.exists(&key).await?;
+        let exists = bucket.size(&key).await?.is_some();
         if exists && !self.force {
             return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
         }
@@ -141,6 +143,31 @@ impl Backup {
         }
         Ok(Saved { url: bucket.url(&key), bytes: file.size_bytes(), revision: header.revision })
     }
+}
+
+/// Warns if an unencrypted backup is about to join encrypted ones.
+async fn warn_of_plaintext(target: &Target, recipients: &Recipients) {
+    if !recipients.is_empty() {
+        return;
+    }
+    let url = target.url("");
+    match has_encrypted_backups(target).await {
+        Ok(false) => {}
+        Ok(true) => warn(format_args!("{url} has encrypted backups, but this one is plaintext; add --recipients")),
+        // Writing one file needs no permission to list the others.
+        Err(error) => warn(format_args!("this backup is plaintext, and {url} may have encrypted ones: {error}")),
+    }
+}
+
+/// Whether any cluster has a recent backup in the target that is encrypted.
+async fn has_encrypted_backups(target: &Target) -> Result<bool> {
+    for cluster_id in target.clusters().await? {
+        let listing = Catalog::open(target, cluster_id).await?.listing;
+        if listing.backups.iter().any(|backup| backup.name.is_encrypted) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Uploads a file. A failure leaves no unfinished object behind.
@@ -187,13 +214,16 @@ async fn download_named(
     directory: Option<&Path>,
     recipients: &Recipients,
 ) -> Result<(PartialFile, BackupHeader, String)> {
-    let earlier = target.list().await?;
+    let cluster_id = ClusterId::parse(&client.cluster_id().await?);
+    let cluster_id = cluster_id.ok_or_else(|| CommandError::File("the cluster has no ID yet".to_owned()))?;
+    let earlier = Catalog::open(target, cluster_id).await?.listing;
     let (file, header) = download(client, directory, recipients).await?;
-    let cluster_id = header.cluster_id.ok_or_else(|| CommandError::File("the backup has no cluster ID".to_owned()))?;
-    let time = Time::now();
-    let index = earlier.next_index(cluster_id, header.index);
-    let is_encrypted = !recipients.is_empty();
-    let name = Name { cluster_id, time, index, revision: header.revision, kind: Kind::Manual, is_encrypted };
+    if header.cluster_id != Some(cluster_id) {
+        return Err(CommandError::File("the endpoints belong to different clusters; check --endpoints".to_owned()));
+    }
+    let index = earlier.next_index(header.index);
+    let mut name = Name::new(cluster_id, Time::now(), index, header.revision, Kind::Manual);
+    name.is_encrypted = !recipients.is_empty();
     Ok((file, header, name.to_string()))
 }
 

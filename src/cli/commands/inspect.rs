@@ -6,10 +6,12 @@ use std::fs::DirEntry;
 use std::io::{self, Write};
 use std::path::Path;
 
+use bytesize::ByteSize;
 use clap::Args;
+use raftkv_backup::fetch::Audit;
 use raftkv_backup::inspect::{Findings, inspect};
 use raftkv_backup::restore::summarize;
-use raftkv_backup::{Location, Name};
+use raftkv_backup::{Coverage, LocalBackup, Location, Name};
 
 use crate::cli::client::block_on;
 use crate::cli::error::{CommandError, FAILED, Result, printed};
@@ -22,14 +24,14 @@ Examples:
     raftkv inspect /var/lib/raftkv
   Verify a backup:
     raftkv inspect monday.raftkv
-  Verify the newest backup under a prefix, and the archive after it:
+  Read all backups under a prefix, and show which moments they can restore:
     raftkv inspect s3://backups/raftkv
   Print the keys and values before the corruption:
     raftkv inspect --keys corrupt.raftkv
 
 Exit codes:
   0  intact
-  1  corrupt or unreadable";
+  1  corrupt or unreadable, or the backups have a gap";
 
 /// Check a data directory or a backup for corruption, and show what is recoverable
 #[derive(Debug, Args)]
@@ -52,28 +54,53 @@ impl Inspect {
     pub fn run(self) -> Result<()> {
         let findings = match Location::parse(&self.url).map_err(CommandError::Usage)? {
             Location::Path(path) if is_data_directory(&path) => inspect(&path).map_err(CommandError::failed)?,
-            location => self.inspect_backup(&location)?,
+            location => block_on(self.inspect_backups(&location)).map_err(CommandError::failed)?,
         };
         printed(print(&findings, self.keys))?;
         if findings.is_corrupt { Err(CommandError::Reported(FAILED)) } else { Ok(()) }
     }
 
-    fn inspect_backup(&self, location: &Location) -> Result<Findings> {
-        let backup = block_on(self.access.fetch(location, None, &env::temp_dir())).map_err(CommandError::failed)?;
-        let mut findings = inspect(backup.path()).map_err(|error| CommandError::Failed(backup.explain(&error)))?;
-        if !findings.is_corrupt
-            && let Some(state) = &mut findings.state
-        {
-            let files = backup.archive_files();
-            if let Err(error) = backup.replay(state) {
-                findings.lines.push(error.to_string());
-                findings.is_corrupt = true;
-            } else if files > 0 {
-                findings.lines.push(format!("intact after {files} archive files: {}", summarize(state)));
-            }
+    async fn inspect_backups(&self, location: &Location) -> Result<Findings> {
+        let directory = env::temp_dir();
+        let fetch = self.access.prepare(None, &directory)?;
+        let Some(audit) = fetch.audit(location).await? else { return replay(&fetch.run(location).await?) };
+        let Audit { coverage: Coverage { spans, gaps, damaged }, files, size_bytes, unverified_files, newest } = audit;
+        let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0;
+        let mut lines = vec![format!("files read: {files}, {}", ByteSize(size_bytes))];
+        lines.extend(spans.iter().map(ToString::to_string));
+        lines.extend(gaps.iter().map(ToString::to_string));
+        lines.extend(damaged.iter().map(ToString::to_string));
+        if unverified_files > 0 {
+            lines
+                .push(format!("encrypted files without a checksum: {unverified_files}; add --identity to verify them"));
         }
-        Ok(findings)
+
+        let without_state = |line: String, is_corrupt| Findings { lines: vec![line], state: None, is_corrupt };
+        let newest = match newest.map(|newest| replay(&newest?)) {
+            Some(Ok(findings)) => findings,
+            Some(Err(error)) => without_state(format!("the newest moment: {error}"), true),
+            None => without_state("the files are encrypted; add --identity to load their keys".to_owned(), self.keys),
+        };
+        lines.extend(newest.lines);
+        Ok(Findings { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt })
     }
+}
+
+/// Loads a backup, and applies its archive files.
+fn replay(backup: &LocalBackup) -> Result<Findings> {
+    let mut findings = inspect(backup.path()).map_err(|error| CommandError::Failed(backup.explain(&error)))?;
+    if !findings.is_corrupt
+        && let Some(state) = &mut findings.state
+    {
+        let files = backup.archive_files();
+        if let Err(error) = backup.replay(state) {
+            findings.lines.push(error.to_string());
+            findings.is_corrupt = true;
+        } else if files > 0 {
+            findings.lines.push(format!("intact after {files} archive files: {}", summarize(state)));
+        }
+    }
+    Ok(findings)
 }
 
 /// Whether `path` is a directory with a member's identity, or without any backup.

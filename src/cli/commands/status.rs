@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
+use raftkv_backup::Record;
 use raftkv_client::{Client, Error};
 use raftkv_kv::moment::Time;
 use raftkv_kv::settings::{BACKUP_TO, QUOTA_BYTES, SettingStatus};
@@ -28,8 +29,9 @@ const COLUMNS: &[&str] = &[
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
-/// unreachable member, no open finding, no full store and no failing backups. It also reports the
-/// moments that the backups can restore, the repaired findings of the last day, files that were set
+/// unreachable member, no open finding, no full store and no failing backups, and unless the
+/// backups have the newest moment and no second writer. It also reports the moments that the backups
+/// can restore and the gaps between them, the repaired findings of the last day, files that were set
 /// aside, the shared settings in effect, and the members that an upgrade waits for.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
@@ -181,14 +183,33 @@ fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
     }
     let scheduled = statuses.iter().filter(|status| status["backup"].is_object());
     let Some(status) = scheduled.max_by_key(|status| status["applied"].as_u64()) else { return };
-    let backup = &status["backup"];
-    let describe = |point: &Value| Some(format!("{} (revision {})", point["time"].as_str()?, point["revision"]));
-    if let (Some(oldest), Some(newest)) = (describe(&backup["oldest"]), describe(&backup["newest"])) {
-        warn(format_args!("backups are restorable from {oldest} to {newest}"));
+    let record = Record::parse(&status["backup"].to_string());
+    for span in record.spans() {
+        warn(format_args!("backups are {span}"));
     }
-    let open_gap = backup["gap"]["reason"].as_str().filter(|_| backup["gap"]["until"].is_null());
-    if let Some(why) = backup["error"]["message"].as_str().or(open_gap) {
-        problems.push(format!("backups are failing: {why}"));
+    for gap in &record.gaps {
+        let message = format!("the backups have a {gap}");
+        if gap.is_open() { problems.push(message) } else { warn(message) }
+    }
+    record.damaged.iter().for_each(warn);
+    if record.damaged_files > record.damaged.iter().map(|damaged| damaged.files).sum() {
+        warn(format_args!("{} backup files are damaged; `raftkv inspect` lists all", record.damaged_files));
+    }
+    if let Some(checked) = record.checked {
+        let verified = record.verified.map(|time| format!(", and their contents by {time}")).unwrap_or_default();
+        warn(format_args!("the backups' files and sizes were last checked at {checked}{verified}"));
+    }
+    if let Some(error) = &record.verify_error {
+        warn(format_args!("the leader could not verify a backup: {}", error.message));
+    }
+    if !record.other_timelines.is_empty() {
+        warn(format_args!("this cluster's backups are on timeline {}", record.timeline.id));
+    }
+    for other in &record.other_timelines {
+        if other.is_live { problems.push(other.to_string()) } else { warn(other) }
+    }
+    if let Some(error) = &record.error {
+        problems.push(format!("backups are failing: {}", error.message));
     }
 }
 

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 
 use clap::Args;
-use futures_util::{StreamExt, TryStreamExt};
-use raftkv_backup::fetch::Fetch;
-use raftkv_backup::{Identities, LocalBackup, Location, etcd_snapshot, restore};
+use futures_util::TryStreamExt;
+use raftkv_backup::fetch::{Archived, Fetch};
+use raftkv_backup::{Identities, LocalBackup, Location, TimelineId, etcd_snapshot, restore};
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
@@ -125,6 +125,10 @@ pub struct BackupAccess {
     #[arg(long, value_name = "ID")]
     #[arg(value_parser = |text: &str| ClusterId::parse(text).ok_or("use the 16 digits that `raftkv list-backups` shows"))]
     cluster_id: Option<ClusterId>,
+
+    /// Use this history of the cluster, if a clone or a rollback has left several
+    #[arg(long, value_name = "ID")]
+    timeline: Option<TimelineId>,
 }
 
 impl BackupAccess {
@@ -136,10 +140,18 @@ impl BackupAccess {
     /// Returns a fetch with these flags.
     pub fn prepare<'a>(&self, until: Option<&MomentArg>, directory: &'a Path) -> Result<Fetch<'a>> {
         let until = until.map(|until| until.moment);
-        Ok(Fetch { until, cluster_id: self.cluster_id, identities: self.identities()?, directory, notify: warn })
+        Ok(Fetch {
+            until,
+            cluster_id: self.cluster_id,
+            timeline: self.timeline,
+            identities: self.identities()?,
+            directory,
+            notify: warn,
+        })
     }
 
     /// Visits up to `limit` archived changes of the wanted keys after a moment, the newest first.
+    /// Returns whether the archive has a gap among them.
     pub async fn visit_changes(
         &self,
         url: &OsStr,
@@ -147,15 +159,28 @@ impl BackupAccess {
         limit: usize,
         is_wanted: &dyn Fn(&[u8]) -> bool,
         mut visit: impl FnMut(PastChange) -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let location = Location::parse(url).map_err(CommandError::Usage)?;
         let directory = std::env::temp_dir();
         let fetch = self.prepare(None, &directory)?;
-        let mut changes = pin!(fetch.changes(&location, since, is_wanted).take(limit));
-        while let Some(change) = changes.try_next().await? {
-            visit(change)?;
+        let mut history = pin!(fetch.changes(&location, since, is_wanted));
+        let mut visited = 0;
+        let mut has_gap = false;
+        while visited < limit
+            && let Some(archived) = history.try_next().await?
+        {
+            match archived {
+                Archived::Change(change) => {
+                    visit(change)?;
+                    visited += 1;
+                }
+                Archived::Gap { first, last } => {
+                    warn(format_args!("the archive lacks revisions {first} to {last}; see `raftkv list-backups`"));
+                    has_gap = true;
+                }
+            }
         }
-        Ok(())
+        Ok(has_gap)
     }
 
     fn identities(&self) -> Result<Identities> {

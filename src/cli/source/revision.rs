@@ -106,7 +106,7 @@ impl Revision {
             Ok(())
         };
         let since = Some(Moment::Revision(self.number));
-        access.visit_changes(url, since, usize::MAX, &|key| self.keys.contains_key(key), add).await?;
+        self.has_gap = access.visit_changes(url, since, usize::MAX, &|key| self.keys.contains_key(key), add).await?;
         for (key, revision) in later {
             self.add_later_change(&key, revision);
         }

@@ -23,7 +23,7 @@ const RECIPIENTS: [&str; 2] = [
 /// Returns each flag whose absence exposes or loses data, with a value other than its default.
 fn protective_flags() -> Value {
     json!({
-        "config": "/dev/null", "auto-rejoin": false, "redis-scripts": false,
+        "config": "/dev/null", "auto-rejoin": false, "redis-scripts": false, "listen-peer": "a:1",
         "secret-file": "secret", "tls-cert": "a.pem", "tls-key": "a.pem", "tls-client-ca": "a.pem",
         "peer-tls-cert": "a.pem", "peer-tls-key": "a.pem", "peer-tls-ca": "a.pem",
         "backup-to": "/backups", "backup-retention": "90d", "backup-recipients": RECIPIENTS,
@@ -37,7 +37,7 @@ fn ordinary_flags() -> [Value; 3] {
         json!({
             "id": 2, "cluster": urls, "join": urls, "moved-from": urls, "dead-voter-timeout": "1m",
             "leader-priority": 0, "name": "a: #b", "port": 0, "listen": "a:1", "listen-redis": "a:1",
-            "listen-peer": "a:1", "advertise-peer": urls, "advertise-client": urls, "advertise-redis": "a:1",
+            "advertise-peer": urls, "advertise-client": urls, "advertise-redis": "a:1",
             "redis-allow-flush": true, "allow-origin": urls, "allow-plain": true, "tls-name": hosts,
             "peer-tls-name": hosts,
         }),
@@ -47,7 +47,7 @@ fn ordinary_flags() -> [Value; 3] {
             "snapshot-keep": 3, "tick": "1s", "election-ticks": 20, "request-timeout": "1m", "max-value-bytes": 100,
             "max-txn-ops": 200, "client-memory-bytes": "1GiB", "worker-threads": 2, "log-format": "json",
         }),
-        json!({"backup-interval": "1d", "backup-keep": 3, "backup-allow-plaintext": true}),
+        json!({"backup-interval": "1d", "backup-keep": 3, "backup-verify-interval": "2d", "backup-allow-plaintext": true}),
     ]
 }
 

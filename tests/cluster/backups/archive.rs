@@ -11,7 +11,7 @@ use crate::requirements::require_program;
 use crate::security::{PASSWORD, Shell};
 
 /// Restarts the only member with backups to the directory `backups`, and waits for the first.
-fn schedule(cluster: &mut Cluster, flags: &[&str]) -> PathBuf {
+pub fn schedule(cluster: &mut Cluster, flags: &[&str]) -> PathBuf {
     let (target, node) = (cluster.root.path().join("backups"), &mut cluster.nodes[0]);
     node.stop();
     node.set_flags(&[&["--backup-to", text(&target), "--backup-interval=30days"], flags].concat());
@@ -21,7 +21,7 @@ fn schedule(cluster: &mut Cluster, flags: &[&str]) -> PathBuf {
 }
 
 /// Writes a key, and returns the archive file that has it.
-fn put_archived(node: &Node, key: &str, value: &str) -> String {
+pub fn put_archived(node: &Node, key: &str, value: &str) -> String {
     node.put_with_retries(key, value);
     wait_archived(node)["url"].as_str().unwrap().to_owned()
 }
@@ -63,18 +63,26 @@ fn restore_to_a_time_has_its_users_and_roles() {
 fn bad_archive_file_is_named_and_changes_nothing() {
     let mut cluster = Cluster::start(1);
     schedule(&mut cluster, &[]);
-    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    let node = &cluster.nodes[0];
     let [first, second] = ["one", "two"].map(|value| put_archived(node, "k", value));
     let (intact, other) = (fs::read(&first).unwrap(), fs::read(&second).unwrap());
     let mut flipped = intact.clone();
     flipped[intact.len() - 18] ^= 1;
     put_archived(node, "k", "three");
+    // The leader would replace a damaged file with a full backup.
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    node.set_flags(&[]);
+    node.start();
+    node.wait_ready();
+    let shell = Shell::new(&cluster);
+    let node = &cluster.nodes[0];
     let name = first.rsplit('/').next().unwrap();
     for (content, why) in [
         (None, "is missing"),
         (Some(&intact[..100]), "truncated"),
-        (Some(&flipped), "checksum"),
-        (Some(&other), "renamed"),
+        (Some(&flipped), "is corrupt"),
+        (Some(&other), "replaced"),
     ] {
         content.map_or_else(|| fs::remove_file(&first), |content| fs::write(&first, content)).unwrap();
         shell.must_fail("revert k --to 3 --from backups --yes", 3, &[name, why]);
@@ -100,11 +108,10 @@ fn gap_shows_in_status_and_a_full_backup_follows() {
     let gap = wait_status(node, "gap", Value::is_object);
     assert!(gap["until"].is_null() && gap["reason"].as_str().unwrap().contains("--history-bytes"), "{gap}");
     wait_status(node, "error", Value::is_object);
+    shell.must_fail("status", 1, &["the backups have a gap after"]);
 
     fs::remove_file(&target).unwrap();
-    // The member may have created the directory again.
-    fs::create_dir_all(&target).unwrap();
-    files(&moved).iter().for_each(|name| fs::rename(moved.join(name), target.join(name)).unwrap());
+    fs::rename(moved, &target).unwrap();
     wait_status(node, "gap", |gap| gap["until"].is_string());
     assert_eq!(shell.must_run("get k --from backups --at 2"), "before the gap");
     assert_eq!(shell.must_run("get k --from backups"), "in the gap");
@@ -190,7 +197,8 @@ fn encrypted_backups_need_the_private_key() {
     assert!(shell.must_run("list-backups backups").contains("revision 2 to 3"));
 
     shell.must_fail("restore backups --data-dir new", 1, &[".backup.age", "add --identity"]);
-    shell.must_fail("inspect backups --identity wrong", 1, &[".backup.age", "another key"]);
+    let (code, report, _) = shell.run("inspect backups --identity wrong");
+    assert!(code == Some(1) && report.contains(".backup.age: it is encrypted for another key"), "{report}");
     assert!(shell.must_run("restore backups --data-dir new --identity key").starts_with("2 keys"));
     shell.must_run(&format!("backup manual --recipients {public}"));
     assert_eq!(shell.must_run("get second --from manual --identity key"), "plaintext");
@@ -202,9 +210,12 @@ fn encrypted_backups_need_the_private_key() {
         fs::copy(cluster.root.path().join("plain"), cluster.root.path().join(&forged)).unwrap();
         shell.must_fail(&format!("get second --from {forged}"), 3, &[why]);
     }
+    // The leader would replace a damaged file with a full backup.
+    let copy = cluster.root.path().join("copy");
+    copy_dir(&target, &copy);
     let whole = fs::read(&archived).unwrap();
-    fs::write(&archived, &whole[..whole.len() - 1]).unwrap();
-    shell.must_fail("revert --all --from backups --identity key", 3, &["cannot decrypt", ".archive.age"]);
+    fs::write(copy.join(archived.rsplit('/').next().unwrap()), &whole[..whole.len() - 1]).unwrap();
+    shell.must_fail("revert --all --from copy --identity key", 3, &[".archive.age was truncated"]);
 
     let first = wait_status(&cluster.nodes[0], "last", Value::is_object);
     schedule(&mut cluster, &["--backup-recipients", &other]);

@@ -1,6 +1,8 @@
 //! Tests scheduled backups to a directory. [`s3`] tests them against an S3 server.
 
 mod archive;
+mod checks;
+mod clones;
 mod disaster_recovery;
 mod lost_files;
 mod s3;
@@ -15,16 +17,22 @@ use raftkv_kv::moment::Time;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, Node, copy_dir, must_run, request, run, wait_for, wait_for_or};
+use crate::harness::{Cluster, Node, must_run, request, run, wait_for, wait_for_or};
 use crate::requirements::require_mount_namespace;
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
+/// Whether a file only says something about other files.
+fn is_metadata(name: &str) -> bool {
+    name.ends_with(".checksum") || name.ends_with(".timelines") || name.starts_with("raftkv-partial-")
+}
+
+/// Returns the names in a directory, without the metadata.
 fn files(directory: &Path) -> BTreeSet<String> {
     let entries = fs::read_dir(directory).into_iter().flatten();
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).filter(|name| !is_metadata(name)).collect()
 }
 
 /// Waits until `last` or `error` in a member's backup status meets a condition, and returns it.
@@ -103,7 +111,7 @@ fn encryption_ends_only_with_the_flag() {
         node.set_flags(&["--backup-to", text(&target), flag]);
         node.start();
     };
-    start(node, "--backup-recipients=age1rur0up89qzxnw6mr8vpncgdf2wjsnlq5fsa8u46af7xcxnaaaqrq5uz8hm");
+    start(node, checks::RECIPIENTS);
     wait_status(node, "last", Value::is_object);
     node.stop();
 
@@ -193,28 +201,6 @@ fn retention_deletes_only_own_scheduled_backups() {
     assert!(now.is_superset(&foreign) && !kept.iter().any(|name| name.contains("-2099")), "{now:?}");
     let newest = target.join(kept.last().unwrap());
     assert_eq!(fs::metadata(newest).unwrap().permissions().mode() & 0o777, 0o600);
-}
-
-/// The member returns to a VM snapshot, so its log is shorter than in the earlier backups.
-#[test]
-fn backups_of_abandoned_history_are_deleted_first() {
-    let mut cluster = Cluster::start(1);
-    let (target, earlier) = (cluster.root.path().join("backups"), cluster.root.path().join("earlier"));
-    let node = &mut cluster.nodes[0];
-    node.stop();
-    copy_dir(&node.dir, &earlier);
-    node.set_flags(&["--backup-to", text(&target), "--backup-interval=1s", "--backup-keep=1"]);
-    node.start();
-    (0..50).for_each(|_| node.put_with_retries("key", "abandoned"));
-    wait_backup(node);
-    node.wipe();
-    copy_dir(&earlier, &node.dir);
-    node.start();
-    node.put_with_retries("key", "current");
-    wait_for("the newest backup has the current value", || {
-        let (code, keys, _) = run(&["inspect", "--keys", text(&target)]);
-        (code == Some(0) && keys.contains("current") && files(&target).len() == 1).then_some(())
-    });
 }
 
 /// Runs a node with a tmpfs of this size at `disk`. Returns `None` if the test is skipped.

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{files, text, wait_archived, wait_backup, wait_status};
+use super::{files, is_metadata, text, wait_archived, wait_backup, wait_status};
 use crate::harness::{Cluster, KillOnDrop, Node, StopOnDrop, block_on, command, free_port, must_run, raftkv, wait_for};
 use crate::requirements::require_program;
 use crate::undo::keys;
@@ -78,10 +78,11 @@ impl S3 {
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
 
-    /// Returns the URLs of all objects, or with `?uploads=` those of the open multipart uploads.
+    /// Returns the URLs of the backups, or with `?uploads=` those of the open multipart uploads.
     fn list(&self, query: &str) -> Vec<String> {
         let xml = self.curl("GET", query).unwrap();
-        xml.split("<Key>").skip(1).map(|rest| format!("s3://bucket/{}", rest.split_once('<').unwrap().0)).collect()
+        let keys = xml.split("<Key>").skip(1).map(|rest| rest.split_once('<').unwrap().0);
+        keys.filter(|key| !is_metadata(key)).map(|key| format!("s3://bucket/{key}")).collect()
     }
 
     /// Returns the environment of a client on a machine without CA certificates.

@@ -26,7 +26,8 @@ const FOREIGN_FILES: [&str; 5] = [
 #[derive(Debug, Clone, Copy)]
 pub enum Fault {
     Target(Outage),
-    LostFile,
+    /// Deletes a file, truncates it, or flips a bit in it.
+    DamagedFile,
     ForeignFiles,
     /// Sets the clocks of all members forward or back, and corrects them later.
     ClockJump,
@@ -45,7 +46,7 @@ pub enum LeaderFault {
 impl Fault {
     /// Returns the faults of one run.
     pub fn choose(rng: &mut Rng) -> Vec<Fault> {
-        let mut faults = vec![Fault::LostFile, Fault::ForeignFiles, Fault::ClockJump, Fault::ClockJump];
+        let mut faults = vec![Fault::DamagedFile, Fault::ForeignFiles, Fault::ClockJump, Fault::ClockJump];
         faults.extend([Outage::Failing, Outage::Hung, Outage::Full, Outage::OverQuota].map(Fault::Target));
         faults.extend(
             [LeaderFault::Kill, LeaderFault::Stop, LeaderFault::Freeze, LeaderFault::Isolate].map(Fault::Leader),
@@ -67,7 +68,7 @@ impl Scenario {
                 target.lock().outage = Some(outage);
                 lock(&self.world).during_faults(duration, move |_| target.lock().outage = None);
             }
-            Fault::LostFile => self.lose_file(),
+            Fault::DamagedFile => self.damage_file(),
             Fault::ForeignFiles => {
                 self.foreign = FOREIGN_FILES.map(String::from).into();
                 self.target.lock().files.extend(self.foreign.iter().map(|name| (name.clone(), vec![0; 100])));
@@ -82,13 +83,26 @@ impl Scenario {
         }
     }
 
-    fn lose_file(&mut self) {
+    pub(super) fn damage_file(&mut self) {
         let files = self.files();
         let Some(name) = self.rng.choice(files) else { return };
-        lock(&self.world).note(format_args!("the target loses {name}"));
-        self.target.lock().files.remove(&name.to_string());
+        let mut content = self.target.lock().files.remove(&name.to_string()).expect("the target has the file");
+        let offset = self.rng.usize(..content.len());
+        let (verb, left) = match self.rng.u8(..3) {
+            0 => ("loses", None),
+            1 => ("truncates", Some(content[..offset].to_vec())),
+            _ => {
+                content[offset] ^= 1;
+                ("corrupts", Some(content))
+            }
+        };
+        lock(&self.world).note(format_args!("the target {verb} {name}"));
+        if let Some(content) = left {
+            self.target.lock().files.insert(name.to_string(), content.clone());
+            self.damaged.insert(name.to_string(), content);
+        }
+        self.full_check.restart();
         self.lost.push(name);
-        self.backups_at_loss = self.schedules.reported.backups.len();
     }
 
     fn disturb_leader(&mut self, fault: LeaderFault, duration: Millis) {

@@ -44,11 +44,12 @@ impl Coverage {
 }
 
 impl Scenario {
-    /// Returns the cluster's complete files in the target.
+    /// Returns the cluster's complete and intact files in the target.
     pub(super) fn files(&self) -> Vec<Name> {
         let storage = self.target.lock();
-        let own = storage.files.keys().filter(|name| !self.foreign.contains(name));
-        own.filter_map(|name| Name::parse(name)).collect()
+        let own = storage.files.iter().filter(|(name, _)| !self.foreign.contains(name));
+        let intact = own.filter(|(name, content)| self.damaged.get(*name) != Some(content));
+        intact.filter_map(|(name, _)| Name::parse(name)).collect()
     }
 
     /// Checks that the members have deleted no foreign file, and none that a retained moment needs.

@@ -4,15 +4,17 @@
 //! ```text
 //! schedules.rs  runs the schedule of each process   files.rs     which revisions the files cover
 //! faults.rs     faults of target, clocks, leaders   restores.rs  restores random moments
-//! timeline.rs   the model's past
+//! timeline.rs   the model's past                    status.rs    compares the status with them
 //! ```
 
 mod faults;
 mod files;
 mod restores;
 mod schedules;
+mod status;
 pub mod timeline;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -23,6 +25,7 @@ use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
 use self::faults::Fault;
 use self::files::Coverage;
 use self::schedules::Schedules;
+use self::status::FullCheck;
 use crate::clients::{self, ClientLoad};
 use crate::faults::{Parameters, pick};
 use crate::reached::mark_exempt;
@@ -59,10 +62,11 @@ struct Scenario {
     rng: Rng,
     target: MemoryTarget,
     schedules: Schedules,
-    /// The files that the target has lost.
+    /// The files that the target has lost or damaged.
     lost: Vec<Name>,
-    /// The number of backups that the status had reported at the last loss.
-    backups_at_loss: usize,
+    /// The content of the damaged ones. A member may upload such a file again.
+    damaged: BTreeMap<String, Vec<u8>>,
+    full_check: FullCheck,
     /// The files that no member has written.
     foreign: Vec<String>,
 }
@@ -82,7 +86,8 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             target: MemoryTarget::mount(),
             schedules: Schedules::default(),
             lost: Vec::new(),
-            backups_at_loss: 0,
+            damaged: BTreeMap::new(),
+            full_check: FullCheck::default(),
             foreign: Vec::new(),
         };
         if let Err(why) = scenario.run(&parameters, fault_millis).await {
@@ -135,6 +140,7 @@ impl Scenario {
         self.wait_until("the status shows working backups", |this| this.schedules.all_protect(revision)).await?;
         self.check_restores()?;
         self.check_steady_uploads().await?;
+        self.check_damage_is_reported().await?;
         self.check_clean_stop().await
     }
 
@@ -180,6 +186,7 @@ impl Scenario {
         }
         lock(&self.world).backup_attempts = self.target.lock().backup_attempts;
         self.schedules.supervise(&mut lock(&self.world))?;
+        self.observe_statuses()?;
         self.check_deletions()
     }
 

@@ -1,11 +1,10 @@
 //! Restores moments from a copy of the target with the shipped code, and compares them with the model.
 
-use std::ops::RangeInclusive;
 use std::path::Path;
 use std::{fs, thread};
 
 use raftkv_backup::fetch::Fetch;
-use raftkv_backup::{Identities, Location};
+use raftkv_backup::{BackupStatus, Identities, Location};
 use raftkv_kv::Moment;
 use raftkv_kv::store::State;
 use raftkv_log::ClusterId;
@@ -19,10 +18,6 @@ use crate::world::lock;
 /// Each check restores this many random revisions, besides the oldest and the newest one.
 const SAMPLES: usize = 4;
 
-/// The status may miss a loss until this many more backups are complete. The first of them may have
-/// listed the target before the loss.
-const BACKUPS_TO_NOTICE: usize = 3;
-
 struct Restored {
     state: State,
     has_replayed: bool,
@@ -31,6 +26,9 @@ struct Restored {
 impl Scenario {
     /// Restores moments within the retention, by revision and by time.
     pub(super) fn check_restores(&mut self) -> Checked {
+        if let Some(status) = self.full_check.status.clone() {
+            self.check_spans(&status, self.oldest_retained())?;
+        }
         let Some(&first) = self.schedules.reported.backups.first() else { return Ok(()) };
         let oldest = self.oldest_retained().max(first);
         let newest = self.schedules.reported.newest;
@@ -62,6 +60,30 @@ impl Scenario {
         Ok(())
     }
 
+    /// Checks that each moment from the revision `oldest` on restores, if a status says so.
+    pub(super) fn check_spans(&mut self, status: &BackupStatus, oldest: u64) -> Checked {
+        let cluster_id = lock(&self.world).oracle.cluster_id;
+        let coverage = Coverage::of(&self.files());
+        let copy = self.copy_target();
+        for span in status.spans.iter().filter(|span| span.to.revision >= oldest) {
+            let (first, last) = (span.from.revision.max(oldest), span.to.revision);
+            if let Some(lost) = (first..=last).find(|revision| !coverage.has(&(*revision..=*revision))) {
+                return Err(format!("the status says {span}, but the target lacks revision {lost}"));
+            }
+            let mut moments = Vec::from([first, last].map(|revision| (Moment::Revision(revision), revision)));
+            let millis = timeline::unix_millis_of(self.rng.u64(first..=last));
+            if !timeline::has_correction() && span.from.time.0 < millis && millis < span.to.time.0 {
+                moments.push((Moment::UnixMillis(millis), timeline::revision_at_unix(millis)));
+            }
+            for (moment, revision) in moments {
+                let restored = restore(copy.path(), cluster_id, Some(moment));
+                let compared = restored.and_then(|restored| self.compare(&restored, revision));
+                compared.map_err(|why| format!("the status says {span}, but {moment:?} fails: {why}"))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that a restore without a moment includes this revision.
     pub(super) fn check_newest(&self, revision: u64) -> Checked {
         let cluster_id = lock(&self.world).oracle.cluster_id;
@@ -79,32 +101,14 @@ impl Scenario {
         let cluster_id = lock(&self.world).oracle.cluster_id;
         let checked = match restore(directory, cluster_id, Some(moment)) {
             Ok(restored) => self.compare(&restored, revision),
-            Err(error) => self.exemption(&needed, &error).map(mark_exempt).ok_or(error),
+            // `check_spans` checks that the status reports it.
+            Err(_) if !self.lost.is_empty() && !Coverage::of(&self.files()).has(&needed) => {
+                mark_exempt("exempt: the target has lost the files for a moment");
+                Ok(())
+            }
+            Err(error) => Err(error),
         };
         checked.map_err(|why| format!("cannot restore {moment:?} as revision {revision}: {why}"))
-    }
-
-    /// Returns why a restore that needs these revisions may fail with this error.
-    fn exemption(&self, needed: &RangeInclusive<u64>, error: &str) -> Option<&'static str> {
-        let reported = &self.schedules.reported;
-        if Coverage::of(&self.files()).has(needed) {
-            return None;
-        }
-        if *needed.start() <= reported.gaps_until {
-            return Some("exempt: the status has reported a gap in the archive");
-        }
-        let was_written = Coverage::of(&self.target.lock().written).has(needed);
-        if self.lost.is_empty() || !was_written {
-            return None;
-        }
-        if self.lost.iter().any(|name| error.contains(&name.to_string())) {
-            return Some("exempt: a restore names a lost file");
-        }
-        if *needed.start() < reported.oldest {
-            return Some("exempt: the status has reported a later oldest moment");
-        }
-        let is_recent = reported.backups.len() < self.backups_at_loss + BACKUPS_TO_NOTICE;
-        is_recent.then_some("exempt: the leader has not noticed a lost file yet")
     }
 
     fn compare(&self, Restored { state, has_replayed }: &Restored, revision: u64) -> Checked {
@@ -139,7 +143,8 @@ impl Scenario {
 fn restore(directory: &Path, cluster_id: Option<ClusterId>, until: Option<Moment>) -> Result<Restored, String> {
     let run = || -> Result<Restored, String> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("build a runtime");
-        let fetch = Fetch { until, cluster_id, identities: Identities::default(), directory, notify: drop };
+        let fetch =
+            Fetch { until, cluster_id, timeline: None, identities: Identities::default(), directory, notify: drop };
         let location = Location::Path(directory.to_owned());
         let backup = runtime.block_on(fetch.run(&location)).map_err(|error| error.to_string())?;
         Ok(Restored { state: backup.load()?, has_replayed: backup.archive_files() > 0 })

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use raftkv_backup::testing::MemoryTarget;
-use raftkv_backup::{BackupStatus, Metrics, Recipients, Schedule};
+use raftkv_backup::{BackupStatus, Metrics, Recipients, Schedule, VerifyInterval};
 use raftkv_log::{Options, Startup};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
@@ -30,12 +31,8 @@ pub struct Schedules {
 pub struct Reported {
     /// The revisions of the full backups.
     pub backups: BTreeSet<u64>,
-    /// The highest revisions of the oldest and of the newest restorable moment.
-    pub oldest: u64,
+    /// The highest revision of the newest restorable moment.
     pub newest: u64,
-    /// The model's revision when a gap was last open or new. No gap explains a later revision.
-    pub gaps_until: u64,
-    gap_ends: BTreeSet<u64>,
 }
 
 struct Running {
@@ -54,7 +51,7 @@ impl Schedules {
             self.by_host.entry(id).or_insert_with(|| Running::start(world, id));
         }
         for status in self.statuses() {
-            self.reported.add(&status, world.oracle.model().revision);
+            self.reported.add(&status);
         }
         let mut stopped = Vec::new();
         for (&id, running) in &mut self.by_host {
@@ -119,7 +116,11 @@ impl Schedules {
 
 impl Running {
     fn start(world: &mut World, id: u64) -> Self {
-        let schedule = Schedule { location: MemoryTarget::location(), recipients: Recipients::default() };
+        let schedule = Schedule {
+            location: MemoryTarget::location(),
+            recipients: Recipients::default(),
+            verify_interval: VerifyInterval::Every(Duration::from_secs(4)),
+        };
         let log = Options::new(Startup::default(), world.data_dir(id).path.clone()).disk_usage();
         let metrics = Arc::new(Metrics::new(&mut Registry::default()));
         let stop = CancellationToken::new();
@@ -132,14 +133,8 @@ impl Running {
 }
 
 impl Reported {
-    fn add(&mut self, BackupStatus { record, .. }: &BackupStatus, revision: u64) {
+    fn add(&mut self, BackupStatus { record, .. }: &BackupStatus) {
         self.backups.extend(record.last.as_ref().map(|last| last.revision));
-        self.oldest = self.oldest.max(record.oldest.as_ref().map_or(0, |oldest| oldest.revision));
         self.newest = self.newest.max(record.newest.as_ref().map_or(0, |newest| newest.revision));
-        if let Some(gap) = &record.gap
-            && gap.until.is_none_or(|until| self.gap_ends.insert(until.0))
-        {
-            self.gaps_until = revision;
-        }
     }
 }

@@ -4,44 +4,64 @@ use futures_util::Stream;
 use raftkv_kv::backup::{Journal, PastChange};
 use raftkv_kv::moment::Moment;
 
-use super::{Catalog, Fetch};
+use super::{Catalog, Fetch, Plan, take_through};
 use crate::location::Location;
 use crate::name::{Kind, Name};
+use crate::segment::Segment;
 use crate::target::Target;
 use crate::{Error, archive};
 
+/// A part of the archive's history.
+pub enum Archived {
+    Change(PastChange),
+    /// The archive lacks the revisions from `first` through `last`.
+    Gap {
+        first: u64,
+        last: u64,
+    },
+}
+
+/// Where a replay to a time stops.
+struct Stop {
+    segment: Segment,
+    file: Name,
+    /// The last revision that is not later than the time.
+    revision: u64,
+}
+
 impl Fetch<'_> {
     /// Returns the archived changes of the wanted keys after a moment, from new to old. It replays
-    /// one backup interval at a time, and reports the revisions that the archive lacks.
+    /// one backup interval at a time.
     pub fn changes(
         &self,
         location: &Location,
         since: Option<Moment>,
         is_wanted: &dyn Fn(&[u8]) -> bool,
-    ) -> impl Stream<Item = Result<PastChange, Error>> {
+    ) -> impl Stream<Item = Result<Archived, Error>> {
         async_stream::try_stream! {
             let target = Target::open(location).await?;
-            let listing = target.list().await?;
-            let catalog = self.choose_cluster(location, target, listing)?;
+            let mut catalog = self.open_catalog(&target).await?;
+            let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             let listing = &catalog.listing;
-            let after = match since.unwrap_or(Moment::Revision(1)) {
-                Moment::Revision(revision) => revision,
-                Moment::UnixMillis(millis) => self.locate(&catalog, millis).await?.map_or(1, |(_, revision)| revision),
-            };
             // The newest revision that has not been returned yet.
-            let mut next = listing.archives_in_order(catalog.cluster_id).last().map_or(0, |file| file.revision);
+            let newest = listing.archives_in_order().pop();
+            let revisions = newest.iter().chain(listing.damaged.last()).map(|segment| segment.last.name.revision);
+            let mut next = revisions.max().unwrap_or(0);
             let mut replayed = Vec::new();
-            for base in listing.backups_of(catalog.cluster_id).rev() {
+            for base in listing.backup_names().rev() {
                 if base.kind == Kind::Manual {
                     next = if replayed.is_empty() { next.max(base.revision) } else { next };
                     continue;
                 }
-                let chain = listing.chain(&base, None);
-                let files = Vec::from_iter(chain.take_while(|file| !replayed.contains(&file.previous())));
-                self.report_gap(files.last().unwrap_or(&base).revision.max(after), next);
-                let changes = self.download_chain(&catalog, base, files).await?.changes(is_wanted)?;
+                let chain = listing.chain(&base).take_while(|segment| !replayed.contains(&segment.previous()));
+                let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
+                let reached = archives.last().map_or(base, |file| file.name).revision.max(after);
+                if reached < next {
+                    yield Archived::Gap { first: reached + 1, last: next };
+                }
+                let changes = self.download_plan(&catalog, Plan { base, archives }).await?.changes(is_wanted)?;
                 for change in changes.into_iter().rev().take_while(|change| change.revision > after) {
-                    yield change;
+                    yield Archived::Change(change);
                 }
                 replayed.push(base.hash());
                 next = base.revision;
@@ -49,70 +69,94 @@ impl Fetch<'_> {
                     break;
                 }
             }
-            self.report_gap(after, next);
+            if after < next {
+                yield Archived::Gap { first: after + 1, last: next };
+            }
         }
     }
 
-    fn report_gap(&self, after: u64, last: u64) {
-        if after < last {
-            (self.notify)(format!("the archive lacks revisions {} to {last}; see `raftkv list-backups`", after + 1));
+    /// Extends the catalog until it has a backup from before a moment. Returns that moment's revision.
+    async fn list_since(&self, catalog: &mut Catalog<'_>, since: Moment) -> Result<u64, Error> {
+        loop {
+            let revision = match since {
+                Moment::Revision(revision) => revision,
+                Moment::UnixMillis(millis) => match self.locate(catalog, millis).await {
+                    Err(Error::AmbiguousTime(_)) if !catalog.is_complete() => 0,
+                    located => located?.map_or(1, |stop| stop.revision),
+                },
+            };
+            let has_base = catalog.listing.scheduled_backups().any(|backup| backup.revision <= revision);
+            // The files from a clock that was behind may not be listed yet.
+            let is_unbroken = catalog.listing.orphans().all(|orphan| orphan.first.revision <= revision);
+            if has_base && is_unbroken || catalog.is_complete() {
+                return Ok(revision);
+            }
+            catalog.extend().await?;
         }
     }
 
-    /// Returns the backup and the archive files that lead to a time, or `None` if none cover it.
-    pub(super) async fn chain_to_time(
-        &self,
-        catalog: &Catalog,
-        millis: u64,
-    ) -> Result<Option<(Name, Vec<Name>)>, Error> {
+    /// Plans the restore of a time. Returns `None` if no files cover it.
+    pub(super) async fn plan_to_time(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Plan>, Error> {
         let listing = &catalog.listing;
-        let needs_no_archive = |base: &Name| base.time.0 == millis || listing.chain(base, None).next().is_none();
-        let backup = listing.base(catalog.cluster_id, Some(Moment::UnixMillis(millis))).filter(needs_no_archive);
-        if let Some((last, _)) = self.locate(catalog, millis).await?
+        let needs_no_archive = |base: &Name| base.time.0 == millis || listing.chain(base).next().is_none();
+        let backup = listing.base(Some(Moment::UnixMillis(millis))).filter(needs_no_archive);
+        if let Some(Stop { segment, file: last, .. }) = self.locate(catalog, millis).await?
             && backup.is_none_or(|backup| backup.index < last.index)
         {
-            let chain = listing.chain_to(last).filter(|_| last.time.max(listing.end(&last).time).0 >= millis);
+            let reaches_time = last.time.max(listing.end(&segment.last.name).time).0 >= millis;
+            let chain = listing.chain_to(segment).filter(|_| reaches_time);
             // If `last` ends before the time, a missing file after it may have the moment.
-            if (chain.is_none() || last.time.0 < millis)
-                && let Some(base) = listing.backups_of(catalog.cluster_id).rfind(|base| base.index < last.index)
+            if (chain.is_none() || last.time.0 < millis && !listing.has_backup_after(&last, millis))
+                && let Some(base) = listing.backup_names().rfind(|base| base.index < last.index)
             {
                 self.check_nothing_missing(catalog, base).await?;
             }
-            if chain.is_some() {
-                return Ok(chain);
+            if let Some((base, segments)) = chain {
+                let archives = take_through(catalog.scan.files_of(&segments).await?, |file| file.name == last);
+                return Ok(Some(Plan { base, archives }));
             }
         }
-        Ok(backup.map(|backup| (backup, Vec::new())))
+        Ok(backup.map(|base| Plan { base, archives: Vec::new() }))
     }
 
-    /// Returns the last revision that is not later than a time, and the file in which a replay to
-    /// that time stops.
+    /// Finds the last revision that is not later than a time.
     ///
     /// The search runs from new to old. Each header says where Unix time last stepped back. After
     /// that entry the names are in order, so most files need no download.
-    async fn locate(&self, catalog: &Catalog, millis: u64) -> Result<Option<(Name, u64)>, Error> {
-        let Catalog { target, listing, .. } = catalog;
-        let mut files = listing.archives_in_order(catalog.cluster_id);
+    async fn locate(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Stop>, Error> {
+        let mut segments = catalog.listing.archives_in_order();
         let mut ordered_from = u64::MAX;
-        while let Some(name) = files.pop() {
-            let previous = files.last().filter(|previous| previous.hash() == name.previous());
-            if previous.is_some_and(|previous| previous.index >= ordered_from && previous.time.0 > millis) {
+        let starts_later = |name: Name, before: Option<Name>, ordered_from: u64| {
+            let previous = before.filter(|before| before.hash() == name.previous());
+            previous.is_some_and(|previous| previous.index >= ordered_from && previous.time.0 > millis)
+        };
+        while let Some(segment) = segments.pop() {
+            let before_segment = segments.last().map(|earlier| earlier.last.name);
+            if starts_later(segment.first, before_segment, ordered_from) {
                 continue;
             }
-            let file = self.download(target, &[name]).await?.remove(0);
-            let content = file.read(&self.identities)?;
-            let (header, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
-            let start = header.start;
-            let at_start = (start.unix_millis.max(start.revision_millis) <= millis).then_some(start.revision);
-            if let Some(revision) = Journal::revision_at(records, millis).or(at_start) {
-                return Ok(Some((name, revision)));
+            let mut files = catalog.scan.files_of(&[segment]).await?;
+            while let Some(listed) = files.pop() {
+                let name = listed.name;
+                let before = files.last().map(|earlier| earlier.name).or(before_segment);
+                if starts_later(name, before, ordered_from) {
+                    continue;
+                }
+                let file = self.download(catalog.scan.target, &[listed]).await?.remove(0);
+                let content = file.read(&self.identities)?;
+                let (header, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
+                let start = header.start;
+                let at_start = (start.unix_millis.max(start.revision_millis) <= millis).then_some(start.revision);
+                if let Some(revision) = Journal::revision_at(records, millis).or(at_start) {
+                    return Ok(Some(Stop { segment, file: name, revision }));
+                }
+                let (step_index, step_millis) = start.step_back;
+                if step_millis <= millis && before.is_some_and(|earlier| earlier.index < step_index) {
+                    let missing = header.previous.unwrap_or_else(|| format!("the gap before {name}"));
+                    return Err(Error::AmbiguousTime(missing));
+                }
+                ordered_from = step_index;
             }
-            let (step_index, step_millis) = start.step_back;
-            if step_millis <= millis && files.last().is_some_and(|earlier| earlier.index < step_index) {
-                let missing = header.previous.unwrap_or_else(|| format!("the gap before {name}"));
-                return Err(Error::AmbiguousTime(missing));
-            }
-            ordered_from = step_index;
         }
         Ok(None)
     }

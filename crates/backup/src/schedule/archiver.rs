@@ -2,22 +2,27 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use raftkv_kv::backup::{Journal, JournalChange};
-use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
 use raftkv_net::{Backoff, blocking};
-use tokio::sync::{Mutex, MutexGuard, OnceCell};
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
+use super::full_backups::BACKUP_FILES;
 use super::leader::{FILES_MISSING, Leader};
 use super::poller::Poller;
-use super::{JOURNAL_OFF, Scheduler};
+use super::writer::Writer;
+use super::{JOURNAL_OFF, Scheduler, put};
+use crate::file::has_right_size;
 use crate::name::{Hash, Name};
+use crate::room::{Room, Space};
 use crate::status::{Record, Success};
 use crate::target::{SINGLE_PUT_BYTES_MAX, Target};
-use crate::{Checksum, Error, archive, directory};
+use crate::timeline::Timelines;
+use crate::{Checksum, Error, archive};
 
 /// The time between two files. It leaves half of the promised 10 s for an election and the upload.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -29,6 +34,13 @@ pub const FILE_BYTES: u64 = 4 << 20;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 
+/// With a longer retention, a directory gets a subdirectory for each hour. Listing one hour of a
+/// flat directory reads all of its names, and ext4 limits their number.
+const FLAT_RETENTION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
+/// The inodes for an archive file and for its subdirectory.
+pub const ARCHIVE_FILES: u64 = 2;
+
 /// How often a member that stops repeats a failed upload.
 const STOP_RETRIES: usize = 4;
 
@@ -37,27 +49,32 @@ const TOO_LARGE: &str = "the target failed, and the unarchived changes exceeded 
 
 pub struct Archiver<'a> {
     leader: &'a Leader<'a>,
-    target: OnceCell<Target>,
+    writer: &'a Writer<'a>,
     /// Held from reading the journal until its records are released, so that each file starts where
     /// the previous one ends.
     uploads: Mutex<()>,
 }
 
 impl<'a> Archiver<'a> {
-    pub fn new(leader: &'a Leader<'a>) -> Self {
-        Archiver { leader, target: OnceCell::new(), uploads: Mutex::new(()) }
+    pub fn new(leader: &'a Leader<'a>, writer: &'a Writer<'a>) -> Self {
+        Archiver { leader, writer, uploads: Mutex::new(()) }
     }
 
     pub async fn run(&self) {
         let mut poller = Poller::new();
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        let mut due = Instant::now();
+        let mut upload_at = Instant::now();
+        // Without changes, an attempt still checks the claim and the newest file.
+        let mut attempt_at = Instant::now();
         loop {
-            poller.until(|| self.needs_upload(due)).await;
-            let began = Instant::now();
+            poller.until(|| self.needs_upload(upload_at) || Instant::now() >= attempt_at).await;
+            let next = Instant::now() + INTERVAL;
             match self.upload_current().await {
-                Ok(()) => {
-                    due = began + INTERVAL;
+                Ok(has_uploaded) => {
+                    attempt_at = next;
+                    if has_uploaded {
+                        upload_at = next;
+                    }
                     backoff.reset();
                 }
                 Err(error) => {
@@ -72,9 +89,7 @@ impl<'a> Archiver<'a> {
 
     fn needs_upload(&self, due: Instant) -> bool {
         let bytes = self.leader.scheduler.source.journal().size_bytes();
-        let is_due = Instant::now() >= due;
-        // A release that has timed out may still empty the journal. Only an attempt clears its error.
-        bytes >= FILE_BYTES || is_due && (bytes > 0 || self.leader.archive_error.lock().is_some())
+        bytes >= FILE_BYTES || bytes > 0 && Instant::now() >= due
     }
 
     /// Waits for the current upload, and keeps [`Archiver::run`] from starting another.
@@ -82,19 +97,26 @@ impl<'a> Archiver<'a> {
         self.uploads.lock().await
     }
 
-    async fn upload_current(&self) -> Result<(), Error> {
+    /// Returns whether there were changes to upload.
+    async fn upload_current(&self) -> Result<bool, Error> {
         let scheduler = self.leader.scheduler;
-        let target = self.target.get_or_try_init(|| Target::open(&scheduler.schedule.location)).await?;
+        let target = scheduler.target().await?;
         let guard = self.lock_uploads().await;
+        self.writer.claim(target).await?;
         let journal = scheduler.source.journal();
-        // Only the next full backup can make archive files obsolete, so they must leave room for
-        // it.
-        scheduler.check_room(target, journal.size_bytes() + scheduler.source.size_bytes()).await?;
         let record = self.leader.record.lock().clone();
-        if lacks_predecessor(target, &record, &journal).await? {
-            self.leader.open_gap(None, FILES_MISSING);
+        // A backup that has completed meanwhile may have made the files expire.
+        if lacks_predecessor(target, &record, &journal).await? && self.leader.record.lock().last == record.last {
+            self.leader.report_lost_files();
         }
-        self.upload(&guard, target, &journal).await
+        let has_changes = journal.size_bytes() > 0;
+        if has_changes {
+            // Only the next full backup can make archive files obsolete, so they must leave room for it.
+            let bytes = journal.size_bytes() + scheduler.source.size_bytes();
+            scheduler.check_room(target, Space { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
+        }
+        self.upload(&guard, target, &journal).await?;
+        Ok(has_changes)
     }
 
     /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
@@ -112,14 +134,14 @@ impl<'a> Archiver<'a> {
                 poller.tick().await;
             }
             let (log, state_bytes) = (log.clone(), self.leader.scheduler.snapshot_bytes());
-            let room_bytes = blocking::run(move || directory::room_bytes(log.data_dir(), &log, state_bytes)).await;
-            let reason = match room_bytes {
+            let room = blocking::run(move || Room::measure(log.data_dir(), &log, state_bytes)).await;
+            let reason = match room {
                 _ if source.journal().start() != start => continue,
-                Ok(..0) => DISK_SHORT,
+                Ok(room) if room.shortage(Space::default()).bytes > 0 => DISK_SHORT,
                 _ if source.is_journal_too_large() && self.leader.archive_error.lock().is_some() => TOO_LARGE,
                 _ => continue,
             };
-            self.leader.open_gap(Some(Time(start.unix_millis)), reason);
+            self.leader.open_gap(reason);
             match self.leader.replicate(JOURNAL_OFF).await {
                 Ok(()) => warn!("discarded the unarchived changes: {reason}"),
                 Err(error) => debug!(%error, "cannot discard the journal; retrying"),
@@ -131,9 +153,10 @@ impl<'a> Archiver<'a> {
     pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, journal: &Journal) -> Result<(), Error> {
         let leader = self.leader;
         if journal.size_bytes() > 0 {
-            let name = file_name(leader.scheduler, leader.cluster_id, journal);
-            let checksum = put(leader.scheduler, target, name, journal).await?;
-            let success = leader.success(target, name, checksum);
+            let record = leader.record.lock().clone();
+            let file = ArchiveFile::new(leader.scheduler, target, leader.cluster_id, &record, journal).await?;
+            let checksum = file.put(leader.scheduler, target).await?;
+            let success = leader.success(target, file.name, checksum);
             debug!(success.url, success.size_bytes, "archived the latest changes");
             leader.record.lock().archive = Some(success);
             leader.update_newest();
@@ -151,16 +174,17 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     let Some(cluster_id) = scheduler.source.known_cluster_id().filter(|_| journal.size_bytes() > 0) else {
         return Ok(());
     };
-    let name = file_name(scheduler, cluster_id, &journal);
-    let target = Target::open(&scheduler.schedule.location).await?;
+    let target = scheduler.target().await?;
+    let file = ArchiveFile::new(scheduler, target, cluster_id, &record, &journal).await?;
     let attempt = || async {
-        if lacks_predecessor(&target, &record, &journal).await? {
+        if lacks_predecessor(target, &record, &journal).await? {
             warn!("cannot archive the last writes: {FILES_MISSING}");
         } else if matches!(target, Target::Bucket(_)) && journal.size_bytes() > SINGLE_PUT_BYTES_MAX {
             warn!(bytes = journal.size_bytes(), "cannot archive the last writes in time; they stay in the log");
-        } else if !target.exists(name).await? {
-            scheduler.check_room(&target, journal.size_bytes()).await?;
-            put(scheduler, &target, name, &journal).await?;
+        } else if target.size(file.name).await?.is_none() {
+            scheduler.check_room(target, Space { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
+            announce(target, file.name).await?;
+            file.put(scheduler, target).await?;
         }
         Ok::<(), Error>(())
     };
@@ -173,22 +197,66 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     attempt().await
 }
 
-fn file_name(scheduler: &Scheduler, cluster_id: ClusterId, journal: &Journal) -> Name {
-    Name { is_encrypted: scheduler.requires_encryption(), ..archive::name(cluster_id, journal.start(), journal.end()) }
+/// Makes sure that a restore lists a file, even if the clock has just stepped back.
+async fn announce(target: &Target, name: Name) -> Result<(), Error> {
+    let mut timelines = Timelines::read(target, name.cluster_id).await?;
+    let own = timelines.claims.iter_mut().find(|claim| claim.timeline.id == name.timeline);
+    let Some(claim) = own.filter(|claim| claim.newest_since > name.time) else { return Ok(()) };
+    claim.newest_since = name.time;
+    timelines.write(target, name.cluster_id).await
 }
 
-async fn put(scheduler: &Scheduler, target: &Target, name: Name, journal: &Journal) -> Result<Checksum, Error> {
-    let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
-    let parts = stream::iter(archive::encode(journal, previous)).map(Ok);
-    scheduler.put(target, name, journal.size_bytes(), parts).await
+/// A journal that is ready for its upload.
+struct ArchiveFile {
+    name: Name,
+    /// These are already encrypted if the name has their checksum.
+    parts: Vec<Bytes>,
+    about_bytes: u64,
 }
 
-/// Whether the recorded file that ends at the start of the journal is missing from the target.
+impl ArchiveFile {
+    async fn new(
+        scheduler: &Scheduler,
+        target: &Target,
+        cluster_id: ClusterId,
+        record: &Record,
+        journal: &Journal,
+    ) -> Result<Self, Error> {
+        let are_all_upgraded = scheduler.are_all_upgraded();
+        let is_long = scheduler.policy().retention > FLAT_RETENTION_MAX;
+        let mut name = Name {
+            is_encrypted: scheduler.requires_encryption(),
+            timeline: record.timeline.id,
+            is_nested: are_all_upgraded && is_long && matches!(target, Target::Directory(_)),
+            ..archive::name(cluster_id, journal.start(), journal.end())
+        };
+        let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
+        let mut parts = archive::encode(journal, previous);
+        // A larger file is encrypted during its upload, which saves a copy in memory.
+        if are_all_upgraded && journal.size_bytes() <= SINGLE_PUT_BYTES_MAX {
+            let stored = scheduler.encrypt(name, stream::iter(parts).map(Ok))?.try_collect().await;
+            parts = stored.map_err(|source| Error::Content { url: target.url_of(name), source })?;
+            name.checksum = Some(Checksum::of(&parts));
+        }
+        Ok(ArchiveFile { name, parts, about_bytes: journal.size_bytes() })
+    }
+
+    async fn put(&self, scheduler: &Scheduler, target: &Target) -> Result<Checksum, Error> {
+        let parts = stream::iter(self.parts.clone()).map(Ok);
+        let stored = match self.name.checksum {
+            Some(_) => parts.left_stream(),
+            None => scheduler.encrypt(self.name, parts)?.right_stream(),
+        };
+        put(target, self.name, self.about_bytes, stored).await
+    }
+}
+
+/// Whether the recorded file that ends at the start of the journal is missing or truncated.
 async fn lacks_predecessor(target: &Target, record: &Record, journal: &Journal) -> Result<bool, Error> {
     let mut predecessors = record.newest_files();
     predecessors.retain(|name| name.hash() == Some(Hash::of(journal.start())));
     for name in &predecessors {
-        if target.exists(*name).await? {
+        if target.size(*name).await?.is_some_and(|bytes| has_right_size(bytes, name.checksum)) {
             return Ok(false);
         }
     }

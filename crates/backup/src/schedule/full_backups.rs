@@ -11,25 +11,30 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::Scheduler;
-use super::archiver::Archiver;
-use super::leader::{FILES_MISSING, Leader, warn_if_not_discarded};
+use super::archiver::{ARCHIVE_FILES, Archiver};
+use super::leader::{Leader, warn_if_not_discarded};
 use super::poller::Poller;
+use super::verifier::verify_file;
+use super::writer::Writer;
+use super::{Scheduler, put};
 use crate::listing::Listing;
 use crate::name::{Hash, Kind, Name};
-use crate::retention::{Receipt, Retention};
-use crate::status::{RestorePoint, Success};
+use crate::retention::Receipt;
+use crate::room::Space;
+use crate::status::Success;
 use crate::target::Target;
-use crate::{Error, LeaderError};
+use crate::{Error, LeaderError, ListedFile, RestorePoint, Scan};
 
 /// The delay after a failure or a gap doubles between these, up to a quarter of the interval.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
-const ROLLED_BACK: &str = "the cluster was rolled back, and lacks changes that the archive has";
+/// The inodes for a backup, for its marker, and for the archive file that ends there.
+pub const BACKUP_FILES: u64 = 2 + ARCHIVE_FILES;
 
 pub struct FullBackups<'a> {
     pub leader: &'a Leader<'a>,
+    pub writer: &'a Writer<'a>,
     pub archiver: &'a Archiver<'a>,
 }
 
@@ -50,20 +55,21 @@ impl FullBackups<'_> {
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, delay_max);
         let mut retry_at = Instant::now();
         // A new leader may have another directory than its predecessor.
-        let mut has_checked_target = false;
+        leader.needs_backup.set();
         let mut poller = Poller::new();
         loop {
             poller.tick().await;
             self.note_stopped_journal();
             let has_gap = leader.record.lock().has_open_gap();
-            let is_needed = self.is_due() || has_gap || !has_checked_target;
+            let is_needed = self.is_due() || has_gap || leader.needs_backup.is_set();
             if !is_needed || Instant::now() < retry_at {
                 continue;
             }
 
+            leader.needs_backup.clear();
             let outcome = self.ensure_backup().await;
-            has_checked_target = outcome.is_ok();
             if let Err(error) = &outcome {
+                leader.needs_backup.set();
                 warn!(%error, "scheduled backup failed");
             }
             // If the target cannot keep up with the writes, one gap follows the other.
@@ -84,36 +90,37 @@ impl FullBackups<'_> {
 
     /// Opens a gap if the journal has stopped recording.
     fn note_stopped_journal(&self) {
-        let journal = self.leader.scheduler.source.journal();
-        if journal.is_recording() {
-            return;
+        if !self.leader.scheduler.source.journal().is_recording() {
+            self.leader.open_gap(&LeaderError::JournalStopped.to_string());
         }
-        let after = if journal.size_bytes() > 0 {
-            Some(Time(journal.end().unix_millis))
-        } else {
-            // A leader without a schedule has discarded the journal, and moved its end.
-            self.leader.record.lock().archive.as_ref().map(|last| last.time)
-        };
-        self.leader.open_gap(after, &LeaderError::JournalStopped.to_string());
     }
 
     /// Takes a full backup if one is needed.
     async fn ensure_backup(&self) -> Result<(), Error> {
         let leader = self.leader;
-        let Scheduler { schedule, source, .. } = leader.scheduler;
-        let target = Target::open(&schedule.location).await?;
-        let archived = Hash::of(source.journal().start());
-        let listing = target.list().await?;
+        let target = leader.scheduler.target().await?;
+        self.writer.claim(target).await?;
+        let archived = Hash::of(leader.scheduler.source.journal().start());
+        let record = leader.record.lock().clone();
+        let since = if record.last.is_some() { leader.scheduler.newest_since(&record) } else { Time(0) };
+        let listing = Scan { since, ..leader.scan(target) }.list_split(&[archived], Some).await?;
         // This proves that the listing has nothing from a later leader.
-        leader.confirm().await.map_err(|error| leader.not_taken(error))?;
-        self.discard_unfinished(&target, &listing).await?;
+        leader.confirm().await?;
+        self.discard_unfinished(target, &listing).await?;
 
-        let retention = Retention::new(&listing, leader.cluster_id);
-        self.check_chain(&listing, &retention, archived);
-        let success = match self.reuse(&target, retention.newest()).await? {
-            Some(success) => success,
-            None => self.take(&target, &listing).await?,
+        let newest = listing.scheduled_backups().rfind(|name| name.timeline == record.timeline.id);
+        let usable = newest.filter(|name| record.last_backup() == Some(*name) && listing.leads_to(&[*name], archived));
+        let reused = match usable {
+            Some(name) => self.reuse(target, listing.backup(name)).await?,
+            None => None,
         };
+        let success = match reused {
+            Some(success) => success,
+            None => self.take(target, &listing).await?,
+        };
+        if usable.is_none() || record.has_open_gap() {
+            leader.scheduler.needs_check.set();
+        }
         leader.record.lock().last = Some(success);
         leader.update_newest();
         Ok(())
@@ -121,8 +128,8 @@ impl FullBackups<'_> {
 
     async fn discard_unfinished(&self, target: &Target, listing: &Listing) -> Result<(), Error> {
         let leader = self.leader;
-        for &name in &listing.unfinished {
-            if !name.is_scheduled_by(leader.cluster_id) {
+        for ListedFile { name, .. } in leader.scan(target).files_of(&listing.unfinished).await? {
+            if !name.is_scheduled_on(leader.timeline_id()) {
                 continue;
             }
             // The archiver may be writing this file.
@@ -137,52 +144,28 @@ impl FullBackups<'_> {
         Ok(())
     }
 
-    /// Opens a gap unless the archive leads from the recorded backup to the hash `archived`, and
-    /// has no changes that this cluster lacks.
-    fn check_chain(&self, listing: &Listing, retention: &Retention, archived: Hash) {
-        let leader = self.leader;
-        let recorded = leader.record.lock().receipts.last().and_then(|receipt| retention.find(receipt));
-        let Some(newest) = recorded else {
-            leader.open_gap(None, FILES_MISSING);
-            return;
-        };
-        let after = Some(listing.end(&newest).time);
-        let revision = leader.scheduler.source.revision();
-        let archived_revision = listing.highest_revision_from(&newest);
-        if archived_revision > revision {
-            leader.open_gap(after, ROLLED_BACK);
-        } else if !listing.leads_to(&newest, archived) {
-            leader.open_gap(after, FILES_MISSING);
-        }
-    }
-
-    /// Returns the `newest` backup if no new one is needed. It must be recorded, have the current
-    /// public keys, and have no gap after it. If the store has changed, it must be from this interval.
-    async fn reuse(&self, target: &Target, newest: Option<Name>) -> Result<Option<Success>, Error> {
+    /// Returns the last backup, which is this `file`, if no new one is needed. It must have the current
+    /// public keys, and no gap after it. If the store has changed, it must be from this interval.
+    async fn reuse(&self, target: &Target, file: ListedFile) -> Result<Option<Success>, Error> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
-        let Some(name) = newest else { return Ok(None) };
         let journal = source.journal();
-        let record = leader.record.lock().clone();
-        let has_same_keys =
-            record.last.as_ref().is_none_or(|last| last.recipients == schedule.recipients.fingerprint());
-        if !journal.is_recording() || record.has_open_gap() || !has_same_keys {
+        let has_gap = !journal.is_recording() || leader.record.lock().has_open_gap();
+        let Some(last) = leader.record.lock().last.clone() else { return Ok(None) };
+        if has_gap || last.recipients != schedule.recipients.fingerprint() {
             return Ok(None);
         }
 
         let now = leader.now();
-        let is_from_this_interval = !leader.scheduler.policy().is_due(name.time, now);
-        let is_store_unchanged = name.hash() == Some(Hash::of(journal.end()));
-        let recorded = record.last.filter(|last| last.name() == Some(name));
-        match recorded {
-            Some(last) if is_from_this_interval => Ok(Some(last)),
-            // This backup stays the only current one, so it must still be intact.
-            Some(last) if is_store_unchanged => {
-                let is_intact = leader.success(target, name, target.checksum(name).await?).checksum == last.checksum;
-                Ok(is_intact.then_some(Success { time: now, ..last }))
-            }
-            _ => Ok(None),
+        if !leader.scheduler.policy().is_due(file.name.time, now) {
+            return Ok(Some(last));
         }
+        if file.name.hash() != Some(Hash::of(journal.end())) {
+            return Ok(None);
+        }
+        // This backup stays the only current one, so it must still be intact.
+        let is_intact = verify_file(leader, target, ListedFile { checksum: last.checksum(), ..file }).await?;
+        Ok(is_intact.then_some(Success { time: now, ..last }))
     }
 
     /// Writes and verifies a new backup, and records its receipt.
@@ -190,30 +173,40 @@ impl FullBackups<'_> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
         let about_bytes = source.size_bytes();
-        leader.scheduler.check_room(target, about_bytes + source.journal().size_bytes()).await?;
+        let bytes = about_bytes + source.journal().size_bytes();
+        leader.scheduler.check_room(target, Space { bytes, files: BACKUP_FILES }).await?;
 
+        let head = leader.head();
         let Snapshot { mut parts, time, position, starts_chain } = self.snapshot(target).await?;
-        let index = listing.next_index(leader.cluster_id, position.index);
+        let index = listing.next_index(position.index.max(head.backup_index + 1));
         let kind = Kind::Scheduled { hash: Hash::of(position) };
         let is_encrypted = leader.scheduler.requires_encryption();
-        let name = Name { cluster_id: leader.cluster_id, time, index, revision: position.revision, kind, is_encrypted };
+        let name = Name {
+            is_encrypted,
+            timeline: head.id,
+            ..Name::new(leader.cluster_id, time, index, position.revision, kind)
+        };
         let content = async_stream::try_stream! {
             while let Some(part) = parts.recv().await {
                 let part = part?;
                 // The size is an estimate, so each part needs room, too.
-                leader.scheduler.check_room(target, part.len() as u64).await.map_err(io::Error::other)?;
+                let space = Space { bytes: part.len() as u64, files: 0 };
+                leader.scheduler.check_room(target, space).await.map_err(io::Error::other)?;
                 yield part;
             }
             // A deposed leader must not complete its backup, because its successor takes one.
             leader.confirm().await.map_err(io::Error::other)?;
+            if leader.timeline_id() != head.id {
+                Err(io::Error::other(LeaderError::NewTimeline))?;
+            }
         };
-        let checksum = leader.scheduler.put(target, name, about_bytes, Box::pin(content)).await?;
+        let checksum = put(target, name, about_bytes, leader.scheduler.encrypt(name, Box::pin(content))?).await?;
 
         Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &leader.scheduler.policy());
         leader.record.lock().requires_encryption = is_encrypted;
         leader.record.lock().oldest.get_or_insert(RestorePoint::end_of(name));
         if starts_chain {
-            leader.record.lock().close_gap(time);
+            leader.record.lock().close_gap(name);
         }
         let success = leader.success(target, name, checksum);
         let Success { url, size_bytes, revision, .. } = &success;

@@ -7,11 +7,12 @@ use raftkv_log::ClusterId;
 use tracing::{debug, warn};
 
 use super::Scheduler;
-use super::poller::Poller;
+use super::poller::{Flag, Poller};
 use crate::name::Name;
-use crate::status::{FailedAttempt, Gap, Record, RestorePoint, Success};
+use crate::status::{FailedAttempt, Record, Success};
 use crate::target::Target;
-use crate::{Checksum, Error, LeaderError};
+use crate::timeline::{Head, TimelineId};
+use crate::{Checksum, Error, LeaderError, RestorePoint, Scan};
 
 /// Keeps the record small, because it is in the log and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;
@@ -25,7 +26,9 @@ pub struct Leader<'a> {
     /// Its `error` is that of the last full backup.
     pub record: Mutex<Record>,
     pub archive_error: Mutex<Option<FailedAttempt>>,
-    pub expiry_error: Mutex<Option<FailedAttempt>>,
+    pub check_error: Mutex<Option<FailedAttempt>>,
+    /// Set if the last full backup may not be usable.
+    pub needs_backup: Flag,
 }
 
 impl<'a> Leader<'a> {
@@ -42,7 +45,15 @@ impl<'a> Leader<'a> {
         };
         let record =
             Mutex::new(Record { requires_encryption: scheduler.requires_encryption(), ..scheduler.read_record() });
-        Leader { scheduler, cluster_id, term, record, archive_error: Mutex::default(), expiry_error: Mutex::default() }
+        Leader {
+            scheduler,
+            cluster_id,
+            term,
+            record,
+            archive_error: Mutex::default(),
+            check_error: Mutex::default(),
+            needs_backup: Flag::default(),
+        }
     }
 
     /// Returns the cluster's time, which the changes in the archive have, too.
@@ -51,11 +62,28 @@ impl<'a> Leader<'a> {
     }
 
     /// Confirms with a quorum that this member still leads in its term.
-    pub async fn confirm(&self) -> Result<(), LeaderError> {
-        if !self.scheduler.source.leads(self.term).await? {
-            return Err(LeaderError::Deposed);
-        }
-        Ok(())
+    pub async fn confirm(&self) -> Result<(), Error> {
+        let leads = self.scheduler.source.leads(self.term).await.map_err(|error| self.not_taken(error))?;
+        if leads { Ok(()) } else { Err(self.not_taken(LeaderError::Deposed)) }
+    }
+
+    pub fn timeline_id(&self) -> TimelineId {
+        self.record.lock().timeline.id
+    }
+
+    /// Returns the newest files that this cluster has verified.
+    pub fn head(&self) -> Head {
+        let released_index = self.scheduler.source.journal().start().index;
+        let record = self.record.lock();
+        let index_of =
+            |success: &Option<Success>| success.as_ref().and_then(Success::name).map_or(0, |name| name.index);
+        let archive_index = index_of(&record.archive).max(released_index);
+        Head { id: record.timeline.id, archive_index, backup_index: index_of(&record.last) }
+    }
+
+    /// Returns a scan of all files of this cluster.
+    pub fn scan<'t>(&self, target: &'t Target) -> Scan<'t> {
+        Scan { is_background: true, ..Scan::all(target, self.cluster_id) }
     }
 
     /// Replicates each change of the record.
@@ -71,15 +99,15 @@ impl<'a> Leader<'a> {
 
     /// Replicates the record, together with a change of the journal.
     pub async fn replicate(&self, change: JournalChange) -> Result<(), Error> {
-        let json = serde_json::to_string(&self.public_record()).expect("a record is serializable");
+        let json = self.public_record().to_json();
         let replicated = self.scheduler.source.replicate(self.term, &json, change).await;
         replicated.map_err(|error| self.not_taken(error))
     }
 
-    /// Returns the record with the first error of the full backups, the archive and the expiry.
+    /// Returns the record with the first error of the full backups, the archive and the checks.
     fn public_record(&self) -> Record {
         let mut record = self.record.lock().clone();
-        record.error = record.error.or(self.archive_error.lock().clone()).or(self.expiry_error.lock().clone());
+        record.error = record.error.or(self.archive_error.lock().clone()).or(self.check_error.lock().clone());
         record
     }
 
@@ -91,12 +119,24 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Records a gap, unless one is open, or the cluster has never had a backup.
-    pub fn open_gap(&self, after: Option<Time>, reason: &str) {
+    /// Records a gap after the newest restorable moment.
+    pub fn open_gap(&self, reason: &str) {
+        let newest = self.record.lock().newest;
+        self.open_gap_after(newest, reason);
+    }
+
+    /// Records that the newest files are lost. Only a check can tell which earlier ones are left.
+    pub fn report_lost_files(&self) {
+        self.open_gap_after(None, FILES_MISSING);
+    }
+
+    fn open_gap_after(&self, after: Option<RestorePoint>, reason: &str) {
+        let now = self.now();
         let mut record = self.record.lock();
-        if record.last.is_some() && !record.has_open_gap() {
-            warn!(after = after.map(String::from), reason, "the archive has a gap; a full backup follows");
-            record.gap = Some(Gap { after, until: None, reason: reason.to_owned() });
+        if record.open_gap(after, reason) {
+            warn!(after = after.map(|point| point.to_string()), reason, "the archive has a gap; a full backup follows");
+            record.last_loss = Some(now);
+            self.scheduler.needs_check.set();
         }
     }
 

@@ -4,35 +4,48 @@
 //! ```text
 //! full_backups.rs  takes one backup per interval, and one after each gap
 //! archiver.rs      uploads the journal every few seconds, and at a clean stop
-//! expiry.rs        deletes old files
+//! writer.rs        claims the timeline before each upload
+//! checker.rs       lists the target, records what it can restore, and applies the retention
+//! verifier.rs      reads the files again
+//! deletion.rs      deletes old files, also to make room for the log
 //! leader.rs        what they share during a term
 //! poller.rs        how they wait
 //! ```
 
 mod archiver;
-mod expiry;
+mod checker;
+mod deletion;
 mod full_backups;
 mod leader;
 mod poller;
+mod verifier;
+mod writer;
 
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
 use bytesize::ByteSize;
-use raftkv_kv::backup::{BackupSource, JournalChange};
+use raftkv_kv::backup::{BackupSource, JournalChange, ServiceError};
+use raftkv_kv::moment::Time;
 use raftkv_kv::settings::BACKUP_TO;
 use raftkv_log::DiskUsage;
+use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use self::archiver::Archiver;
+use self::checker::Checker;
 use self::full_backups::FullBackups;
 use self::leader::{Leader, warn_if_not_discarded};
-use self::poller::Poller;
-use super::status::{BackupStatus, FailedAttempt, Gap, Metrics, Record};
-use super::{Checksum, Error, LeaderError, Location, Name, Parts, Policy, Recipients, Target};
+use self::poller::{Flag, Poller};
+use self::writer::Writer;
+use super::room::Space;
+use super::scan::start_of_hour;
+use super::status::{BackupStatus, FailedAttempt, Record};
+use super::timeline::Tokens;
+use super::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Target};
 
 /// The limit for archiving at a clean stop. It leaves part of the promised 5 s for the exit.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -48,6 +61,16 @@ const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
 pub struct Schedule {
     pub location: Location,
     pub recipients: Recipients,
+    pub verify_interval: VerifyInterval,
+}
+
+/// How often the leader reads all retained files again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VerifyInterval {
+    /// Once per retention, so it reads about as much as it writes.
+    Retention,
+    Every(Duration),
+    Never,
 }
 
 impl Schedule {
@@ -86,7 +109,8 @@ impl Schedule {
     /// Runs the schedule until `stop` is cancelled. Then it archives the last writes that this
     /// member has applied, which needs no quorum and takes less than 5 s.
     pub async fn run(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>, stop: CancellationToken) {
-        let scheduler = Scheduler { schedule: self, source, log, metrics };
+        let scheduler =
+            Scheduler { schedule: self, source, log, metrics, target: OnceCell::new(), needs_check: Flag::default() };
         stop.run_until_cancelled(scheduler.run()).await;
         match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
             Ok(Ok(())) => {}
@@ -105,7 +129,8 @@ impl Schedule {
             encrypted: !self.recipients.is_empty(),
             unarchived_bytes: source.journal().size_bytes(),
             early_deletions: metrics.early_deletions.get(),
-            record: Record { receipts: Vec::new(), ..record },
+            spans: record.spans(),
+            record: Record { receipts: Vec::new(), tokens: Tokens::default(), round: None, ..record },
         }
     }
 }
@@ -118,6 +143,9 @@ pub async fn run_without_schedule(source: BackupSource) {
 
 async fn lead_without_schedule(source: &BackupSource, term: u64) {
     loop {
+        if let Err(error) = report_missing_target(source, term).await {
+            debug!(%error, "cannot record that this member takes no backups; retrying");
+        }
         sleep(JOURNAL_CHECK_INTERVAL).await;
         let journal = source.journal();
         let is_off = !journal.is_recording() && journal.size_bytes() == 0;
@@ -140,17 +168,38 @@ async fn lead_without_schedule(source: &BackupSource, term: u64) {
     }
 }
 
+/// Records a failure if the cluster has backups, so that the members with a schedule show it.
+async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), ServiceError> {
+    // While a member runs 0.1, only the journal shows that some voter has a target.
+    let has_backups =
+        source.read_settings(|settings| settings.value(BACKUP_TO)) == Some(1) || source.journal().is_recording();
+    if !has_backups || !source.leads(term).await? {
+        return Ok(());
+    }
+    let member = source.member();
+    let message = format!("member {member} leads, and has no --backup-to; set it there, or transfer leadership");
+    let mut record = Record::parse(&source.record());
+    if record.error.as_ref().is_some_and(|error| error.message == message) {
+        return Ok(());
+    }
+    record.error = Some(FailedAttempt { time: source.now(), member, message });
+    source.replicate(term, &record.to_json(), JournalChange::None).await
+}
+
 struct Scheduler {
     schedule: Schedule,
     source: BackupSource,
     log: DiskUsage,
     metrics: Arc<Metrics>,
+    target: OnceCell<Target>,
+    /// Set if the target may differ from what the record says about it.
+    needs_check: Flag,
 }
 
 impl Scheduler {
     async fn run(&self) {
         let lead = self.source.while_leading(|term| self.lead(term));
-        tokio::join!(self.observe(), expiry::keep_room_for_log(self), lead);
+        tokio::join!(self.observe(), deletion::keep_room_for_log(self), lead);
     }
 
     /// Copies the replicated record of the backups to the status and the metrics.
@@ -159,36 +208,39 @@ impl Scheduler {
         loop {
             poller.tick().await;
             let mut record = self.read_record();
-            // A leader without a schedule records neither an error nor a gap.
-            record.error = self.leader_without_schedule().or(record.error);
-            if record.last.is_some() && !record.has_open_gap() && !self.source.journal().is_recording() {
-                let after = record.newest.map(|newest| newest.time);
-                record.gap = Some(Gap { after, until: None, reason: LeaderError::JournalStopped.to_string() });
+            // A leader without a schedule records no gap.
+            if !self.source.journal().is_recording() {
+                record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
             }
             self.metrics.show(self.schedule.status(&self.source, &self.metrics, record));
         }
     }
 
-    /// Returns a failure if the current leader takes no backups.
-    fn leader_without_schedule(&self) -> Option<FailedAttempt> {
-        let member = self.source.leader();
-        let lacks_target = self
-            .source
-            .read_settings(|settings| settings.by_voter(BACKUP_TO).any(|(id, to)| id == member && to.value == 0));
-        lacks_target.then(|| FailedAttempt {
-            time: self.source.now(),
-            member,
-            message: format!("member {member} leads, and has no --backup-to; set it there, or transfer leadership"),
-        })
+    async fn target(&self) -> Result<&Target, Error> {
+        self.target.get_or_try_init(|| Target::open(&self.schedule.location)).await
+    }
+
+    /// Whether no member runs 0.1, which cannot read names with a timeline or a checksum. Until
+    /// then, the voters share no settings.
+    fn are_all_upgraded(&self) -> bool {
+        self.source.read_settings(|settings| settings.by_voter(BACKUP_TO).next().is_some())
+    }
+
+    /// Returns the start of the first hour in which the newest files or the next one may be listed.
+    fn newest_since(&self, record: &Record) -> Time {
+        let journal = self.source.journal();
+        let next = (journal.size_bytes() > 0).then(|| Time(journal.end().unix_millis));
+        let times = record.newest_files().into_iter().map(|name| name.time).chain(next);
+        start_of_hour(times.fold(self.source.now(), Time::min))
     }
 
     fn policy(&self) -> Policy {
         self.source.read_settings(Policy::in_effect)
     }
 
-    /// Returns the replicated record. An unreadable one counts as empty.
+    /// Returns the replicated record.
     fn read_record(&self) -> Record {
-        serde_json::from_str(&self.source.record()).unwrap_or_default()
+        Record::parse(&self.source.record())
     }
 
     /// Whether this member or an earlier leader encrypts, and the voters have not ended that.
@@ -197,23 +249,22 @@ impl Scheduler {
         !self.schedule.recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
     }
 
-    /// Writes a file and verifies it. The name says whether it must be encrypted.
-    async fn put(&self, target: &Target, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+    /// Returns the content of a file as it is stored. The name says whether it must be encrypted.
+    fn encrypt(&self, name: Name, parts: impl Parts) -> Result<impl Parts, Error> {
         if name.is_encrypted && self.schedule.recipients.is_empty() {
             return Err(Error::NoRecipients(self.source.member()));
         }
-        let written = target.put(name, about_bytes, self.schedule.recipients.encrypt(parts)).await;
-        if written.is_err() {
-            warn_if_not_discarded(target.discard(name).await);
-        }
-        written
+        Ok(self.schedule.recipients.encrypt(parts))
     }
 
-    /// Fails unless the target can take `bytes` more.
-    async fn check_room(&self, target: &Target, bytes: u64) -> Result<(), Error> {
-        let room_bytes = target.room_bytes(&self.log, self.snapshot_bytes()).await?;
-        let Some(room) = room_bytes.filter(|room| *room < bytes.cast_signed()) else { return Ok(()) };
-        Err(Error::NoRoom { url: target.url(""), missing: ByteSize(bytes.cast_signed().abs_diff(room)) })
+    /// Fails unless the target can take this much more.
+    async fn check_room(&self, target: &Target, wanted: Space) -> Result<(), Error> {
+        let url = target.url("");
+        match target.room(&self.log, self.snapshot_bytes()).await?.shortage(wanted) {
+            Space { bytes: 0, files: 0 } => Ok(()),
+            Space { bytes: 0, .. } => Err(Error::NoInodes { url }),
+            Space { bytes, .. } => Err(Error::NoRoom { url, missing: ByteSize(bytes) }),
+        }
     }
 
     /// Estimates the size of a snapshot, which also contains the journal.
@@ -223,9 +274,27 @@ impl Scheduler {
 
     async fn lead(&self, term: u64) {
         let leader = Leader::begin(self, term).await;
-        let archiver = Archiver::new(&leader);
-        let full_backups = FullBackups { leader: &leader, archiver: &archiver };
-        let discard = archiver.discard_stuck_journal();
-        tokio::join!(full_backups.run(), archiver.run(), discard, expiry::run(&leader), leader.replicate_record());
+        let writer = Writer::new(&leader);
+        let archiver = Archiver::new(&leader, &writer);
+        let full_backups = FullBackups { leader: &leader, writer: &writer, archiver: &archiver };
+        let checker = Checker { leader: &leader, writer: &writer };
+        // Boxed, because together they would overflow the stack of a debug build.
+        tokio::join!(
+            Box::pin(full_backups.run()),
+            Box::pin(archiver.run()),
+            archiver.discard_stuck_journal(),
+            Box::pin(checker.run()),
+            Box::pin(verifier::run(&leader)),
+            leader.replicate_record(),
+        );
     }
+}
+
+/// Writes a file and verifies it. A failure leaves no unfinished file behind.
+async fn put(target: &Target, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+    let written = target.put(name, about_bytes, parts).await;
+    if written.is_err() {
+        warn_if_not_discarded(target.discard(name).await);
+    }
+    written
 }

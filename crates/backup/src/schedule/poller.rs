@@ -1,5 +1,6 @@
 //! How the tasks of the schedule wait for the clock, the record and the journal.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Interval, MissedTickBehavior, interval};
@@ -32,5 +33,23 @@ impl Poller {
                 return;
             }
         }
+    }
+}
+
+/// Asks a task that polls it to do its work now.
+#[derive(Default)]
+pub struct Flag(AtomicBool);
+
+impl Flag {
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub fn is_set(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub fn clear(&self) {
+        self.0.store(false, Ordering::Relaxed);
     }
 }

@@ -81,11 +81,6 @@ impl BackupSource {
         self.0.log.read_settings(read)
     }
 
-    /// Returns the ID of the leader, or 0 if this member knows none.
-    pub fn leader(&self) -> u64 {
-        self.0.leadership().leader
-    }
-
     /// Returns the last record from [`BackupSource::replicate`].
     pub fn record(&self) -> String {
         self.0.log.read_stale(|store| store.backup_record().to_owned())

@@ -1,0 +1,72 @@
+//! The size and the hash of a file as a target stores it, so after any encryption.
+
+use std::fmt;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::Error;
+use super::target::Content;
+
+/// The size and the XXH3-128 of a file. In a name, it is written as `sSIZE-cHASH`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Checksum {
+    pub(crate) bytes: u64,
+    pub(crate) hash: u128,
+}
+
+impl Checksum {
+    pub(crate) fn of(parts: &[Bytes]) -> Self {
+        let mut digest = Digest::default();
+        parts.iter().for_each(|part| digest.add(part));
+        digest.checksum()
+    }
+
+    /// Reads a file to its end.
+    pub(crate) async fn read(mut content: Content<'_>) -> Result<Self, Error> {
+        let mut digest = Digest::default();
+        while let Some(part) = content.try_next().await? {
+            digest.add(&part);
+        }
+        Ok(digest.checksum())
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (bytes, hash) = text.strip_prefix('s')?.split_once("-c")?;
+        Some(Checksum { bytes: bytes.parse().ok()?, hash: u128::from_str_radix(hash, 16).ok()? })
+    }
+
+    /// Checks that the target returns exactly what was written.
+    pub(crate) async fn read_back(self, content: Content<'_>, url: String) -> Result<Self, Error> {
+        let read = Checksum::read(content).await?;
+        if read != self {
+            return Err(Error::Mismatch { url, read_bytes: read.bytes, written_bytes: self.bytes });
+        }
+        Ok(self)
+    }
+}
+
+impl fmt::Display for Checksum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "s{}-c{:032x}", self.bytes, self.hash)
+    }
+}
+
+/// Computes a checksum part by part.
+#[derive(Default)]
+pub struct Digest {
+    bytes: u64,
+    hash: Xxh3Default,
+}
+
+impl Digest {
+    pub fn add(&mut self, part: &[u8]) {
+        self.bytes += part.len() as u64;
+        self.hash.update(part);
+    }
+
+    pub fn checksum(&self) -> Checksum {
+        Checksum { bytes: self.bytes, hash: self.hash.digest128() }
+    }
+}

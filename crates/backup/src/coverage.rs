@@ -1,0 +1,214 @@
+//! The moments that can be restored, and the gaps between them. The status and `raftkv inspect`
+//! both get them from the [`Listing`] that plans a restore.
+
+use std::fmt;
+
+use raftkv_kv::moment::Time;
+use serde::{Deserialize, Serialize};
+
+use super::segment::Segment;
+use super::{Damage, Kind, Listing, Name};
+
+/// The record is in the log and in every snapshot, so it has at most this many gaps.
+const GAPS_MAX: usize = 16;
+
+const FILES_MISSING: &str = "the target lacks the files for this time";
+const MERGED: &str = "several gaps were merged; `raftkv inspect` lists each one";
+
+/// A moment that can be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RestorePoint {
+    pub revision: u64,
+    pub time: Time,
+}
+
+impl RestorePoint {
+    pub(super) fn end_of(file: Name) -> Self {
+        RestorePoint { revision: file.revision, time: file.time }
+    }
+}
+
+impl fmt::Display for RestorePoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (revision {})", self.time, self.revision)
+    }
+}
+
+/// Two moments that can be restored, as can all between them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    pub from: RestorePoint,
+    pub to: RestorePoint,
+}
+
+impl Span {
+    /// Returns what is left of this span without the `gaps`, which are in order.
+    pub(super) fn without(self, gaps: &[Gap]) -> Vec<Span> {
+        let mut spans = Vec::new();
+        let mut from = self.from;
+        for gap in gaps {
+            match gap.after {
+                Some(to) if from <= to => spans.push(Span { from, to }),
+                Some(_) => {}
+                None => spans.clear(),
+            }
+            let Some(until) = gap.until else { return spans };
+            from = until;
+        }
+        spans.push(Span { from, to: self.to.max(from) });
+        spans
+    }
+}
+
+impl fmt::Display for Span {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "restorable from {} to {}", self.from, self.to)
+    }
+}
+
+/// Moments that cannot be restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// The last restorable moment before it, or `None` if no earlier moment is known to be.
+    pub after: Option<RestorePoint>,
+    /// The full backup that has ended it, or `None` while the gap is open.
+    pub until: Option<RestorePoint>,
+    pub reason: String,
+}
+
+impl Gap {
+    pub fn is_open(&self) -> bool {
+        self.until.is_none()
+    }
+
+    pub(super) fn contains(&self, other: &Gap) -> bool {
+        self.after <= other.after && (self.is_open() || !other.is_open() && self.until >= other.until)
+    }
+
+    /// Takes the reason from an earlier report of this gap, unless a damaged file explains it.
+    pub(super) fn inherit_reason(&mut self, known: &Gap) {
+        if self.reason == FILES_MISSING && known.until == self.until && known.reason != MERGED {
+            self.reason.clone_from(&known.reason);
+        }
+    }
+
+    /// Merges the gaps with the least time between them, until few enough are left. An open gap
+    /// stays as it is.
+    pub(super) fn limit(gaps: &mut Vec<Gap>) {
+        let millis = |point: Option<RestorePoint>| point.map_or(0, |point| point.time.0);
+        let distance = |nth: &usize| millis(gaps[*nth].after).saturating_sub(millis(gaps[nth - 1].until));
+        let mut merged = Vec::from_iter((1..gaps.len()).filter(|nth| !gaps[*nth].is_open()));
+        merged.sort_by_key(distance);
+        merged.truncate(gaps.len().saturating_sub(GAPS_MAX));
+        merged.sort_unstable();
+        for nth in merged.into_iter().rev() {
+            let Gap { after, until, .. } = gaps.remove(nth);
+            gaps[nth - 1] = Gap { after: gaps[nth - 1].after.min(after), until, reason: MERGED.to_owned() };
+        }
+    }
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (self.after, self.until) {
+            (Some(after), Some(until)) => write!(f, "gap between {after} and {until}"),
+            (Some(after), None) => write!(f, "gap after {after}"),
+            (None, Some(until)) => write!(f, "gap before {until}"),
+            (None, None) => write!(f, "gap up to now"),
+        }?;
+        write!(f, ": {}", self.reason)
+    }
+}
+
+/// A damaged file, or the first of several consecutive ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DamagedFiles {
+    pub name: String,
+    pub damage: Damage,
+    pub files: u64,
+}
+
+impl DamagedFiles {
+    /// Describes an element of [`Listing::damaged`].
+    pub fn of(segment: &Segment) -> Self {
+        let damage = segment.last.damage().expect("the segment is damaged");
+        DamagedFiles { name: segment.first.to_string(), damage, files: segment.files }
+    }
+}
+
+impl fmt::Display for DamagedFiles {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.name, self.damage)?;
+        if self.files > 1 { write!(f, " (the first of {} such files in a row)", self.files) } else { Ok(()) }
+    }
+}
+
+/// What the scheduled backups in a listing can restore. All lists go from old to new.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Coverage {
+    pub spans: Vec<Span>,
+    pub gaps: Vec<Gap>,
+    /// Not each of these causes a gap. The archive can replace a full backup, for example.
+    pub damaged: Vec<DamagedFiles>,
+}
+
+impl Coverage {
+    /// Returns the coverage from the backup `oldest` on. Without one, all files count.
+    pub(super) fn of(listing: &Listing, oldest: Option<Name>) -> Coverage {
+        let is_retained =
+            |name: &Name| oldest.is_none_or(|oldest| name.kind == Kind::Manual || !name.precedes(&oldest));
+        let mut coverage = Coverage::default();
+        let damaged = listing.damaged.iter().filter(|segment| is_retained(&segment.first));
+        coverage.damaged.extend(damaged.map(DamagedFiles::of));
+
+        let backups = Vec::from_iter(listing.scheduled_backups().filter(is_retained));
+        let linked = listing.archived_hashes(&backups);
+        let mut previous = None::<Name>;
+        for &backup in &backups {
+            let span = Span { from: RestorePoint::end_of(backup), to: listing.end(&backup).point() };
+            let is_linked = linked.contains(&backup.hash()) || previous.is_some_and(|old| old.hash() == backup.hash());
+            match coverage.spans.last_mut() {
+                Some(last) if is_linked && span.from.revision <= last.to.revision => last.to = last.to.max(span.to),
+                _ => coverage.spans.push(span),
+            }
+            previous = Some(backup);
+        }
+
+        let unusable = listing.unusable().map(|segment| segment.first);
+        let mut unusable = unusable.filter(|name| name.kind != Kind::Manual && is_retained(name));
+        let (Some(first), Some(last)) = (backups.first(), backups.last()) else {
+            if oldest.is_some() || unusable.next().is_some() {
+                coverage.gaps.push(explain(listing, None, None));
+            }
+            return coverage;
+        };
+        if unusable.chain(oldest).any(|name| name.precedes(first)) {
+            coverage.gaps.push(explain(listing, None, Some(coverage.spans[0].from)));
+        }
+        for pair in coverage.spans.windows(2) {
+            coverage.gaps.push(explain(listing, Some(pair[0].to), Some(pair[1].from)));
+        }
+        if listing.next_unusable(*last).is_some_and(|segment| segment.first.kind != Kind::Manual) {
+            coverage.open_gap(listing);
+        }
+        coverage
+    }
+
+    /// Adds a gap after the last span, unless there is one.
+    pub(super) fn open_gap(&mut self, listing: &Listing) {
+        if !self.gaps.last().is_some_and(Gap::is_open) {
+            self.gaps.push(explain(listing, self.spans.last().map(|span| span.to), None));
+        }
+    }
+}
+
+/// Returns the gap between two moments. Its reason is the first damaged file in it, if there is one.
+fn explain(listing: &Listing, after: Option<RestorePoint>, until: Option<RestorePoint>) -> Gap {
+    let point_of = |name: Name| Some(RestorePoint::end_of(name));
+    let next = listing.damaged.get(listing.damaged.partition_point(|segment| point_of(segment.first) <= after));
+    let reason = match next.map(|segment| (segment.first, segment.last.damage())) {
+        Some((name, Some(damage))) if until.is_none() || point_of(name) <= until => format!("{name} {damage}"),
+        _ => FILES_MISSING.to_owned(),
+    };
+    Gap { after, until, reason }
+}

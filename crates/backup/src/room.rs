@@ -1,0 +1,78 @@
+//! How much of a disk the backups may use. The log needs both bytes and inodes.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::{fs, io};
+
+use raftkv_log::DiskUsage;
+
+use super::directory::existing_ancestor;
+
+/// The inodes that stay free for the log: this many, and one for each [`LOG_FILE_BYTES`] by which
+/// it may grow.
+const LOG_FILES: u64 = 32;
+const LOG_FILE_BYTES: u64 = 16 << 20;
+
+/// Besides its next snapshot, the log soon needs this much for its next WAL segment.
+const URGENT_BYTES: u64 = 64 << 20;
+
+/// An amount of disk space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Space {
+    pub bytes: u64,
+    pub files: u64,
+}
+
+impl Space {
+    /// Returns what this amount has beyond another.
+    pub fn beyond(self, other: Space) -> Space {
+        Space { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
+    }
+
+    pub fn is_zero(self) -> bool {
+        self == Space::default()
+    }
+}
+
+/// The free space of a target, and what the log needs of it.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Room {
+    pub free: Space,
+    /// What the log may still need at its peak. It is zero if the log is on another disk.
+    pub reserved: Space,
+    /// The part of `reserved` without which the log stops soon.
+    pub urgent: Space,
+}
+
+impl Room {
+    pub const UNLIMITED: Room = Room {
+        free: Space { bytes: u64::MAX, files: u64::MAX },
+        reserved: Space { bytes: 0, files: 0 },
+        urgent: Space { bytes: 0, files: 0 },
+    };
+
+    /// Measures the disk of a directory, which need not exist yet. This blocks.
+    pub fn measure(path: &Path, log: &DiskUsage, state_bytes: u64) -> io::Result<Room> {
+        let existing = existing_ancestor(path)?;
+        let stats = rustix::fs::statvfs(&existing)?;
+        // A file system that allocates inodes on demand reports none.
+        let files = if stats.f_files == 0 { u64::MAX } else { stats.f_favail };
+        let free = Space { bytes: stats.f_bavail * stats.f_frsize, files };
+        if fs::metadata(&existing)?.dev() != fs::metadata(log.data_dir())?.dev() {
+            return Ok(Room { free, ..Room::default() });
+        }
+        Ok(Room::shared(free, log.growth_bytes_max(state_bytes).map_err(io::Error::other)?, state_bytes))
+    }
+
+    /// Returns the room on the disk of a log that may grow by `growth_bytes`.
+    pub fn shared(free: Space, growth_bytes: u64, state_bytes: u64) -> Room {
+        let reserved = Space { bytes: growth_bytes, files: LOG_FILES + growth_bytes / LOG_FILE_BYTES };
+        let urgent = Space { bytes: growth_bytes.min(state_bytes + URGENT_BYTES), files: LOG_FILES };
+        Room { free, reserved, urgent }
+    }
+
+    /// Returns what is missing for the log, and for new files that take `wanted`.
+    pub fn shortage(&self, wanted: Space) -> Space {
+        Space { bytes: self.reserved.bytes + wanted.bytes, files: self.reserved.files + wanted.files }.beyond(self.free)
+    }
+}

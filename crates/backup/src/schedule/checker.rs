@@ -1,0 +1,161 @@
+//! Lists the target, records what it can restore, and applies the retention.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftkv_kv::backup::{Journal, JournalChange};
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::writer::Writer;
+use super::{Leader, Poller, deletion};
+use crate::file::Condition;
+use crate::name::Hash;
+use crate::retention::Retention;
+use crate::status::Record;
+use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Target};
+
+/// The time between two checks of a small target, unless the backup interval is shorter.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// The checks list this many files per backup interval, or per hour if that is shorter. The default
+/// retention has about 125,000.
+const FILES_PER_INTERVAL: f64 = 150_000.0;
+const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
+pub struct Checker<'a> {
+    pub leader: &'a Leader<'a>,
+    pub writer: &'a Writer<'a>,
+}
+
+impl Checker<'_> {
+    /// Checks periodically, so also while uploads fail. A new backup or policy starts a check as
+    /// soon as the rate allows, and a sign of damage starts one at once.
+    pub async fn run(&self) {
+        let leader = self.leader;
+        let scheduler = leader.scheduler;
+        let changes = || (leader.record.lock().last.clone(), scheduler.source.read_settings(Policy::agreed));
+        let mut poller = Poller::new();
+        poller.until(|| leader.record.lock().last.is_some()).await;
+        loop {
+            let began = Instant::now();
+            let seen = changes();
+            scheduler.needs_check.clear();
+            let mut files = 0;
+            let outcome = self.check(&mut files).await;
+            let interval = scheduler.policy().interval.min(INTERVAL_MAX);
+            let earliest = began + interval.mul_f64(files as f64 / FILES_PER_INTERVAL);
+            let due = match &outcome {
+                Ok(()) => self.writer.settles_at().await.unwrap_or(began + CHECK_INTERVAL).min(began + interval),
+                Err(error) => {
+                    warn!(%error, "cannot check the backups or delete old ones; retrying");
+                    Instant::now() + RETRY_DELAY.min(interval)
+                }
+            };
+            let earliest = if outcome.is_ok() { earliest } else { earliest.min(Instant::now() + 10 * began.elapsed()) };
+            *leader.check_error.lock() = outcome.err().map(|error| leader.failure(&error));
+            let is_due = || Instant::now() >= earliest && (Instant::now() >= due || changes() != seen);
+            poller.until(|| scheduler.needs_check.is_set() || is_due()).await;
+        }
+    }
+
+    /// Checks the files that the cluster has written so far, and counts the listed `files`.
+    async fn check(&self, files: &mut u64) -> Result<(), Error> {
+        let leader = self.leader;
+        let source = &leader.scheduler.source;
+        let target = leader.scheduler.target().await?;
+        self.writer.examine(target).await?;
+
+        // A listing is not atomic. It may have a later file without its predecessor, so it ignores
+        // all files after the head.
+        let before = leader.record.lock().clone();
+        let head = leader.head();
+        let archived = Some(source.journal()).filter(Journal::is_recording).map(|journal| Hash::of(journal.start()));
+        let time = leader.now();
+        let mut without_files =
+            BTreeSet::from_iter(before.other_timelines.iter().filter(|other| !other.is_live).map(|other| other.id));
+        let select = |file: ListedFile| {
+            *files += 1;
+            if file.name.kind == Kind::Manual {
+                return None;
+            }
+            without_files.remove(&file.name.timeline);
+            let is_own = head.includes(&file.name) || before.timeline.inherits(&file.name);
+            (is_own || file.condition == Condition::Unfinished).then_some(file)
+        };
+        let listing = leader.scan(target).list_split(archived.as_slice(), select).await?;
+        self.writer.forget(without_files).await;
+        // A later leader may have deleted files.
+        leader.confirm().await?;
+        if leader.timeline_id() != head.id {
+            return Ok(());
+        }
+
+        // Nothing expires until the policies of all voters are known.
+        let is_settled = self.writer.settles_at().await.is_none();
+        let policy = source.read_settings(Policy::agreed).filter(|_| is_settled);
+        let retention = Retention::new(&listing, head.id);
+        let first_kept = policy.and_then(|policy| {
+            retention.expire(&mut leader.record.lock().receipts, &policy, source.now(), source.clock_millis())
+        });
+        self.record_coverage(&listing, &before, archived);
+        leader.record.lock().checked = Some(time);
+        match first_kept {
+            Some(first_kept) => self.expire(target, &retention, first_kept, policy).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Records what a listing can restore. When it began, the record was `before`, and the archive
+    /// had to reach the hash `archived`.
+    fn record_coverage(&self, listing: &Listing, before: &Record, archived: Option<Hash>) {
+        let leader = self.leader;
+        let mut record = leader.record.lock();
+        let oldest = record.oldest_backup();
+        let mut coverage = Coverage::of(listing, oldest);
+        let is_retained = |backup: &Name| oldest.is_none_or(|oldest| !backup.precedes(&oldest));
+        let backups = Vec::from_iter(listing.scheduled_backups().filter(is_retained));
+        if before.has_open_gap() || archived.is_some_and(|hash| !listing.leads_to(&backups, hash)) {
+            coverage.open_gap(listing);
+        }
+        if backups.last().copied() != before.last_backup() {
+            leader.needs_backup.set();
+        }
+        for loss in record.apply_check(before, coverage) {
+            warn!("the backups are damaged: {loss}");
+            record.last_loss = Some(leader.now());
+        }
+    }
+
+    /// Deletes the files before `first_kept`, if the `policy` that has chosen it still applies.
+    async fn expire(
+        &self,
+        target: &Target,
+        retention: &Retention<'_>,
+        first_kept: Name,
+        policy: Option<Policy>,
+    ) -> Result<(), Error> {
+        let leader = self.leader;
+        let mut segments = retention.files_before(first_kept);
+        if segments.is_empty() {
+            return Ok(());
+        }
+        // Neither the status, the next leader nor `raftkv inspect` may count on a deleted file.
+        leader.replicate(JournalChange::None).await?;
+        if let Err(error) = self.writer.claim(target).await {
+            warn!(%error, "cannot write to the target; deleting old backups anyway, because it may be full");
+        }
+        let timelines = self.writer.examine(target).await?;
+        leader.confirm().await?;
+
+        let id = leader.timeline_id();
+        segments.retain(|segment| segment.first.timeline == id && !timelines.is_inherited(&segment.first));
+        if segments.is_empty() || leader.scheduler.source.read_settings(Policy::agreed) != policy {
+            return Ok(());
+        }
+        let files = deletion::count(&segments);
+        info!(files, before = %first_kept.time, "deleting the backups that have left the retention");
+        deletion::delete(leader.scan(target), &segments).await
+    }
+}

@@ -1,0 +1,124 @@
+//! Which files a restore lists and reads.
+
+use super::timelines::claim;
+use super::*;
+use crate::Catalog;
+use crate::timeline::{Claim, Timeline, Timelines};
+
+const DAY_MINUTES: u64 = 24 * 60;
+
+async fn announce_newest(files: &Files, minute: u64) {
+    let claims = vec![Claim { newest_since: Time(minute * MINUTE), ..claim(Timeline::default(), 1) }];
+    Timelines { claims }.write(&files.target, cluster_id()).await.unwrap();
+}
+
+#[tokio::test]
+async fn restore_lists_old_files_only_if_it_needs_them() {
+    let files = Files::new();
+    let days = Vec::from_iter((1..=30).map(|day| day * DAY_MINUTES));
+    let newest = days[29] + 300;
+    files.archives(days.iter().copied().chain([newest]));
+    for &minute in &days {
+        files.backup(minute);
+    }
+    announce_newest(&files, newest).await;
+    assert_eq!(Catalog::open(&files.target, cluster_id()).await.unwrap().listing.backups.len(), 1);
+    assert_eq!(files.plan_newest().await.unwrap(), [days[29], newest]);
+    assert_eq!(files.plan_revision(days[29]).await.unwrap(), days[28..]);
+    assert_eq!(files.plan_before(days[1]).await.unwrap(), days[..2]);
+    assert_fails(files.plan_revision(5).await, "its oldest moment is 1970-01-02");
+    assert_fails(files.plan_revision(newest + 1).await, "no later change is archived");
+}
+
+#[tokio::test]
+async fn restore_finds_a_file_from_a_clock_far_behind() {
+    let files = Files::new();
+    let behind = JournalPosition { unix_millis: MINUTE, ..at(9001) };
+    files.backup(9000);
+    files.archive(at(9000), behind, None);
+    files.archive(behind, at(9002), None);
+    announce_newest(&files, 9002).await;
+    assert_eq!(files.plan_newest().await.unwrap(), [9000, 9001, 9002]);
+}
+
+#[tokio::test]
+async fn restore_does_without_a_corrupt_backup() {
+    let files = Files::new();
+    let [first, second] = [10, 12].map(|minute| files.backup(minute));
+    files.archives(10..=13);
+    files.flip_bit(second);
+    assert_eq!(files.plan_newest().await.unwrap(), [10, 11, 12, 13]);
+    files.flip_bit(first);
+    assert_fails(files.plan_revision(11).await, format!("{first} is corrupt"));
+
+    // The operator has repaired it, and the leader has not noticed yet.
+    files.write(Marker::Corrupt.path(second), "");
+    files.flip_bit(second);
+    assert_eq!(files.plan_newest().await.unwrap(), [12, 13]);
+}
+
+#[tokio::test]
+async fn damaged_newest_file_never_means_an_older_state() {
+    for has_checksums in [true, false] {
+        let files = Files { has_checksums, ..Files::new() };
+        files.backup(10);
+        let names = files.archives(10..=13);
+        files.flip_bit(names[2]);
+        assert_fails(files.plan_newest().await, format!("{} is corrupt", names[2]));
+        files.write(names[2], fs::read(files.target.url_of(names[1])).unwrap());
+        assert_fails(files.plan_newest().await, names[2]);
+        files.write(names[2], "");
+        assert_fails(files.plan_newest().await, format!("{} was truncated", names[2]));
+        assert_eq!(files.plan_before(12).await.unwrap(), [10, 11, 12]);
+        files.remove(names[0]);
+        assert_fails(files.plan_revision(12).await, format!("{} is missing", names[0]));
+
+        let backup = files.backup(20);
+        assert_eq!(files.plan_newest().await.unwrap(), [20]);
+        files.remove(backup);
+        assert!(files.plan_newest().await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn audit_counts_what_it_cannot_verify() {
+    let files = Files::new();
+    let name = Name { is_encrypted: true, ..Files::new().backup(10) };
+    files.add_backup(name);
+    let audit = async || files.fetch(None).audit(&files.location()).await.unwrap().unwrap();
+    let first = audit().await;
+    assert!(first.newest.is_none() && first.coverage.damaged.is_empty());
+    assert_eq!((first.files, first.size_bytes, first.unverified_files), (1, 6, 0));
+
+    // Version 0.1 wrote no checksums, and these lack the format of their names, too.
+    files.write(Name { index: 11, ..name }, "not age");
+    files.write(Name { index: 12, is_encrypted: false, ..name }, "not a snapshot");
+    let second = audit().await;
+    assert_eq!((second.files, second.unverified_files, second.coverage.damaged.len()), (3, 1, 2));
+}
+
+/// Reading the start of a process's memory fails with EIO, as a bad sector does.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn unreadable_file_is_damaged_if_others_are_not() {
+    use crate::{Damage, verify};
+
+    let files = Files::new();
+    let name = files.backup(10);
+    let file = files.listing().await.backup(name);
+    files.remove(name);
+    std::os::unix::fs::symlink("/proc/self/mem", files.target.url_of(name)).unwrap();
+    let find = async || verify::find_damage(&files.target, file, &Identities::default()).await;
+    assert!(find().await.is_err());
+    announce_newest(&files, 10).await;
+    assert_eq!(find().await.unwrap(), Some(Damage::Corrupt));
+}
+
+#[tokio::test]
+async fn marker_that_an_old_leader_has_left_is_no_loss() {
+    let files = Files::new();
+    files.remove(files.backup(10));
+    files.backup(20);
+    let audit = files.fetch(None).audit(&files.location()).await.unwrap().unwrap();
+    assert!(audit.coverage.gaps.is_empty() && audit.coverage.damaged.is_empty());
+}

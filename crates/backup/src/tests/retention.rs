@@ -1,0 +1,109 @@
+//! Which files expire, and which give way to the log.
+
+use std::time::Duration;
+
+use super::*;
+use crate::Policy;
+use crate::retention::{Receipt, Retention};
+use crate::room::{Room, Space};
+
+fn policy(keep: Option<usize>) -> Policy {
+    let interval = Duration::from_millis(100 * MINUTE);
+    Policy { interval, retention: interval, keep, allows_plaintext: false }
+}
+
+/// Returns a target with backups at the minutes 10, 20 and 30, and their receipts.
+fn filled() -> (Files, Vec<Receipt>) {
+    let files = Files::new();
+    files.archives([10, 15, 25, 35]);
+    let mut receipts = Vec::new();
+    for (state, minute) in [(10, 10), (15, 20), (25, 30)] {
+        Receipt::append(&mut receipts, files.backup_of(at(state), minute), minute * MINUTE, &policy(None));
+    }
+    (files, receipts)
+}
+
+async fn expired(files: &Files, keep: Option<usize>, unix_minute: u64, clock_minute: u64) -> Vec<u64> {
+    let listing = files.listing().await;
+    let retention = Retention::new(&listing, TimelineId::default());
+    let (_, mut receipts) = filled();
+    let kept = retention.expire(&mut receipts, &policy(keep), Time(unix_minute * MINUTE), clock_minute * MINUTE);
+    kept.into_iter().flat_map(|kept| retention.files_before(kept)).map(|segment| segment.first.index).collect()
+}
+
+#[tokio::test]
+async fn file_expires_only_if_both_clocks_agree() {
+    let (files, _) = filled();
+    assert!(expired(&files, None, 999, 119).await.is_empty());
+    assert!(expired(&files, None, 119, 999).await.is_empty());
+    assert_eq!(expired(&files, None, 120, 120).await, [10, 15]);
+    assert_eq!(expired(&files, None, 999, 999).await, [10, 20, 15, 25]);
+}
+
+#[tokio::test]
+async fn foreign_backup_causes_no_deletion() {
+    let (files, _) = filled();
+    files.backup(16);
+    files.backup(59);
+    assert!(expired(&files, Some(3), 119, 119).await.is_empty());
+    assert_eq!(expired(&files, Some(2), 0, 0).await, [10, 16, 15]);
+}
+
+#[tokio::test]
+async fn lost_backup_keeps_its_predecessor() {
+    let (files, receipts) = filled();
+    files.remove(receipts[1].name().unwrap());
+    assert!(expired(&files, None, 125, 125).await.is_empty());
+}
+
+#[tokio::test]
+async fn leftovers_expire_and_other_timelines_stay() {
+    let (mut files, _) = filled();
+    files.write(files.backup(1), "");
+    files.write(Marker::Partial.path(files.backup(2)), "");
+    files.archives([3, 4]);
+    files.archives([10, 16]);
+    files.write(files.backup(25), "");
+    files.manual(5);
+    files.timeline = TimelineId(7);
+    files.backup(6);
+    files.archives([6, 7]);
+    assert_eq!(expired(&files, None, 120, 120).await, [10, 1, 2, 4, 15, 16]);
+}
+
+#[tokio::test]
+async fn early_deletion_frees_only_what_helps_the_log() {
+    let (files, receipts) = filled();
+    files.backup(59);
+    let listing = files.listing().await;
+    let retention = Retention::new(&listing, TimelineId::default());
+    let blocks = |count: u64| Space { bytes: count * 4096, files: 0 };
+    let inodes = |files| Space { bytes: 0, files };
+    for space in [blocks, inodes] {
+        for (reserved, urgent, deleted) in [(1, 0, 0), (3, 0, 2), (4, 0, 4), (5, 0, 4), (6, 1, 0), (6, 2, 2), (9, 9, 4)]
+        {
+            let room = Room { free: space(1), reserved: space(reserved), urgent: space(urgent) };
+            assert_eq!(retention.files_to_free(&room, &receipts).len(), deleted, "{room:?}");
+        }
+    }
+}
+
+#[test]
+fn log_reserves_bytes_and_inodes() {
+    let space = |mebibytes: u64, files| Space { bytes: mebibytes << 20, files };
+    let room = Room::shared(space(170, 45), 160 << 20, 10 << 20);
+    assert_eq!((room.reserved, room.urgent), (space(160, 42), space(74, 32)));
+    assert_eq!((room.shortage(space(10, 3)), room.shortage(space(11, 5))), (space(0, 0), space(1, 2)));
+}
+
+#[test]
+fn receipts_stay_few_and_evenly_spaced() {
+    let backup = Files::new().backup(10);
+    let mut receipts = Vec::new();
+    for step in 0..1000 {
+        Receipt::append(&mut receipts, backup, step * MINUTE / 10, &policy(None));
+    }
+    let times = Vec::from_iter(receipts.iter().map(|receipt| json!(receipt)["clock_millis"].as_u64().unwrap()));
+    assert!(times.len() < 60 && times[0] == 0, "{times:?}");
+    assert!(times.windows(2).all(|pair| pair[1] - pair[0] <= 100 * MINUTE / 32));
+}

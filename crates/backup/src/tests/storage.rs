@@ -1,0 +1,83 @@
+//! Files and their markers in a directory.
+
+use std::time::Duration;
+
+use futures_util::{TryStreamExt, stream};
+
+use super::*;
+use crate::file::Condition;
+use crate::{Damage, ListedFile};
+
+async fn listed(files: &Files) -> Vec<ListedFile> {
+    files.scan().hours().try_concat().await.unwrap()
+}
+
+#[tokio::test]
+async fn markers_show_what_has_happened_to_a_file() {
+    let files = Files::new();
+    let name = Files::new().backup(10);
+    let checksum = files.target.put(name, 0, stream::iter([Ok(Bytes::from("content"))])).await.unwrap();
+    let condition = async || listed(&files).await[0].condition;
+    assert_eq!((listed(&files).await[0].checksum, condition().await), (Some(checksum), Condition::Usable));
+    files.target.mark(name, Marker::Corrupt).await.unwrap();
+    assert_eq!(condition().await, Condition::Damaged(Damage::Corrupt));
+    files.write(name, "cut");
+    assert_eq!(condition().await, Condition::Damaged(Damage::WrongSize));
+    files.remove(name);
+    assert_eq!(condition().await, Condition::Damaged(Damage::Missing));
+    files.target.delete(listed(&files).await[0]).await.unwrap();
+    assert_eq!(listed(&files).await, []);
+
+    files.add_backup(name);
+    files.target.mark(name, Marker::Checksum(checksum)).await.unwrap();
+    assert_eq!((listed(&files).await[0].checksum, condition().await), (None, Condition::Usable));
+    files.write(Marker::Partial.path(name), "");
+    assert_eq!(condition().await, Condition::Unfinished);
+}
+
+#[tokio::test]
+async fn subdirectory_comes_and_goes_with_its_files() {
+    let files = Files::new();
+    let names = Files { is_nested: true, timeline: TimelineId(7), ..Files::new() }.archives(1..=3);
+    for &name in &names {
+        files.target.put(name, 0, stream::empty()).await.unwrap();
+        assert_eq!(Name::from_url(&files.target.url_of(name)), Some(name));
+    }
+    let entries = || files.directory.path().read_dir().unwrap().count();
+    for file in listed(&files).await {
+        assert_eq!(entries(), 1);
+        files.target.delete(file).await.unwrap();
+    }
+    assert_eq!(entries(), 0);
+}
+
+#[tokio::test]
+async fn clusters_are_found_among_other_files() {
+    let files = Files { is_nested: true, ..Files::new() };
+    files.archives(1..=9);
+    let others = [1, u64::MAX].map(|id| ClusterId::new(id).unwrap());
+    for cluster_id in others {
+        files.add_backup(Name { cluster_id, ..Files::new().backup(10) });
+    }
+    files.write("raftkv-backups.txt", "");
+    files.write(format!("raftkv-dev/{}", Files::new().backup(10)), "");
+    assert_eq!(files.target.clusters().await.unwrap(), [others[0], cluster_id(), others[1]]);
+    assert_eq!(listed(&files).await.len(), 8);
+    assert_fails(files.plan_newest().await, format!("--cluster-id {}   1970-01-01T00:10", others[1]));
+}
+
+#[tokio::test]
+async fn vanished_directory_is_unreachable_at_first() {
+    let files = Files::new();
+    let name = files.backup(10);
+    assert_eq!(files.target.size(name).await.unwrap(), Some(6));
+    fs::remove_dir_all(&files.directory).unwrap();
+    assert!(files.target.size(name).await.is_err() && files.scan().list(Some).await.is_err());
+    assert!(files.target.mark(name, Marker::Corrupt).await.is_err());
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(20)).await;
+    tokio::time::resume();
+    assert_eq!(files.target.size(name).await.unwrap(), None);
+    files.target.mark(name, Marker::Corrupt).await.unwrap();
+}
