@@ -16,6 +16,16 @@ story(async ({ page, see, click, check }) => {
   const [download] = await Promise.all([page.waitForEvent('download'), click('Download a backup')]);
   assert.equal(fs.readFileSync(await download.path(), 'latin1').slice(0, 8), 'raftkvS\n');
 
+  // The target loses its oldest backup, and the operator puts it back.
+  await see('Restorable from');
+  const { backup } = await (await fetch(`${members[0]}/status`)).json();
+  const oldest = `${backup.to}/${fs.readdirSync(backup.to).find((name) => name.endsWith('.backup'))}`;
+  fs.renameSync(oldest, `${oldest}.moved`);
+  await see('The backups have a gap');
+  await see('Damaged files: 1');
+  await check('backup-gap');
+  fs.renameSync(`${oldest}.moved`, oldest);
+
   await click('Make leader: member-3');
   await click('Transfer leadership');
   await see(/member-3 won the election for term \d+/);

@@ -184,14 +184,31 @@ function backup({ backup, cluster_id }, result, report) {
         ),
       last && h('p.muted', {}, h('code', {}, last.url)),
       backup?.archive && h('p.muted', {}, `Changes are archived up to revision ${integer(backup.archive.revision)}.`),
-      backup?.oldest && backup.newest && h('p.muted', {}, `Restorable from ${dateTime(backup.oldest.time)} to ${dateTime(backup.newest.time)}.`),
+      backup && coverage(backup),
       backup?.early_deletions > 0 && notice('warning', 'This member has deleted backups early, to make room for its log.'),
-      backup?.gap && notice('warning', `The archive has a gap${backup.gap.until ? ` before ${dateTime(backup.gap.until)}` : ''}: ${backup.gap.reason}.`),
       backup?.error && notice('error', `The last attempt failed: ${backup.error.message}`),
     ),
     h('div.actions', {}, session.isAdmin && button('Download a backup', () => downloadBackup(cluster_id, report))),
     h('div', { role: 'status' }, result),
   );
+}
+
+// Returns what the backups can restore, and what they have lost.
+function coverage({ spans, gaps, damaged, damaged_files, other_timelines, verify_error }) {
+  const bound = (word, point) => (point ? ` ${word} ${dateTime(point.time)}` : '');
+  const describeGap = ({ after, until, reason }) =>
+    notice(until ? 'warning' : 'error', `The backups have a gap${bound('from', after)}${bound('until', until)}: ${reason}.`);
+  const describeTimeline = ({ id, is_live }) =>
+    is_live
+      ? notice('error', `A clone of this cluster writes timeline ${id} to the same target.`)
+      : h('p.muted', {}, `The target also has timeline ${id}, from a rollback or a clone.`);
+  return [
+    ...spans.map(({ from, to }) => h('p.muted', {}, `Restorable${bound('from', from)}${bound('to', to)}.`)),
+    ...gaps.map(describeGap),
+    damaged_files > 0 && notice('warning', `Damaged files: ${integer(damaged_files)}, such as ${damaged.at(-1).name}.`),
+    verify_error && notice('warning', `The leader could not verify a file: ${verify_error.message}`),
+    ...other_timelines.map(describeTimeline),
+  ];
 }
 
 async function downloadBackup(clusterId, report) {

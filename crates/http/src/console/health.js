@@ -75,6 +75,17 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
       sentence(status.backup.error.message),
     );
   }
+  const openGap = status.backup?.gaps.find(({ until }) => !until);
+  if (openGap) {
+    return verdict('warning', 'The newest changes cannot be restored from the backups.', sentence(openGap.reason));
+  }
+  if (status.backup?.other_timelines.some(({ is_live }) => is_live)) {
+    return verdict(
+      'warning',
+      'A clone of this cluster writes to its backup target.',
+      'Stop the clone, or give it another `--backup-to`.',
+    );
+  }
   if (status.snapshot.error) {
     return verdict(
       'warning',
