@@ -324,6 +324,30 @@ tests:
         eval_time: 71m
         exp_samples: []
 
+  - name: the target loses a file, and a clone writes to it later
+    interval: 1m
+    input_series:
+      - series: 'raftkv_backup_last_loss_timestamp_seconds{job="raftkv", instance="a"}'
+        values: 0x9 600x400
+      - series: 'raftkv_backup_gaps{job="raftkv", instance="a"}'
+        values: 0x9 1x400
+      - series: 'raftkv_backup_damaged_files{job="raftkv", instance="a"}'
+        values: 0x410
+      - series: 'raftkv_backup_other_writers{job="raftkv", instance="a"}'
+        values: 0x389 1x20
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvBackupDamaged", job="raftkv"}'}
+      - expr: *firing
+        eval_time: 400m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvBackupTargetShared", job="raftkv"}'}
+
   - name: the first backup never happens
     interval: 1m
     input_series:

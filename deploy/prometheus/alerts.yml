@@ -243,6 +243,28 @@ groups:
           summary: "{{ $labels.job }} has had no backup for two intervals."
           runbook_url: docs/monitoring.md#raftkvbackupoverdue
 
+      # An old gap stays for the whole retention, so only a new or an open one fires.
+      - alert: RaftkvBackupDamaged
+        expr: |
+          max by (namespace, job) (raftkv_backup_gap) == 1
+          or (
+            time() - max by (namespace, job) (raftkv_backup_last_loss_timestamp_seconds > 0) < 6 * 3600
+            and max by (namespace, job) (raftkv_backup_gaps + raftkv_backup_damaged_files) > 0
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: "The backups of {{ $labels.job }} have a new gap or a damaged file."
+          runbook_url: docs/monitoring.md#raftkvbackupdamaged
+
+      - alert: RaftkvBackupTargetShared
+        expr: max by (namespace, job) (raftkv_backup_other_writers) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A clone of {{ $labels.job }} writes to its backup target."
+          runbook_url: docs/monitoring.md#raftkvbackuptargetshared
+
   - name: raftkv-security
     rules:
       - alert: RaftkvCertificateExpiring
