@@ -17,7 +17,10 @@ use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Target};
 
 /// The time between two checks of a small target, unless the backup interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A failed check is repeated after this delay, plus at most a multiple of the time that it took.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
+const RETRY_PAUSE_FACTOR: u32 = 10;
 
 /// The checks list this many files per backup interval, or per hour if that is shorter. The default
 /// retention has about 125,000.
@@ -45,15 +48,16 @@ impl Checker<'_> {
             let mut files = 0;
             let outcome = self.check(&mut files).await;
             let interval = scheduler.policy().interval.min(INTERVAL_MAX);
-            let earliest = began + interval.mul_f64(files as f64 / FILES_PER_INTERVAL);
-            let due = match &outcome {
-                Ok(()) => self.writer.settles_at().await.unwrap_or(began + CHECK_INTERVAL).min(began + interval),
-                Err(error) => {
-                    warn!(%error, "cannot check the backups or delete old ones; retrying");
-                    Instant::now() + RETRY_DELAY.min(interval)
-                }
-            };
-            let earliest = if outcome.is_ok() { earliest } else { earliest.min(Instant::now() + 10 * began.elapsed()) };
+            let mut earliest = began + interval.mul_f64(files as f64 / FILES_PER_INTERVAL);
+            let mut due = began + interval.min(CHECK_INTERVAL);
+            if let Err(error) = &outcome {
+                warn!(%error, "cannot check the backups or delete old ones; retrying");
+                due = Instant::now() + interval.min(RETRY_DELAY);
+                // The status shows the error until then, so a retry may exceed the usual rate.
+                earliest = earliest.min(due + RETRY_PAUSE_FACTOR * began.elapsed());
+            } else if let Some(settles_at) = self.writer.settles_at().await.filter(|time| *time > began) {
+                due = due.min(settles_at);
+            }
             *leader.check_error.lock() = outcome.err().map(|error| leader.failure(&error));
             let is_due = || Instant::now() >= earliest && (Instant::now() >= due || changes() != seen);
             poller.until(|| scheduler.needs_check.is_set() || is_due()).await;
@@ -93,7 +97,7 @@ impl Checker<'_> {
         }
 
         // Nothing expires until the policies of all voters are known.
-        let is_settled = self.writer.settles_at().await.is_none();
+        let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
         let policy = source.read_settings(Policy::agreed).filter(|_| is_settled);
         let retention = Retention::new(&listing, head.id);
         let first_kept = policy.and_then(|policy| {

@@ -91,7 +91,7 @@ impl<'a> Writer<'a> {
 
     /// Returns the time until which a previous writer may still count on all files of the timeline.
     pub async fn settles_at(&self) -> Option<Instant> {
-        self.state.lock().await.settles_at.filter(|time| *time > Instant::now())
+        self.state.lock().await.settles_at
     }
 
     /// Drops the claims of timelines that no longer have files.
