@@ -29,10 +29,12 @@ const COLUMNS: &[&str] = &[
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
-/// unreachable member, no open finding, no full store and no failing backups, and unless the
-/// backups have the newest moment and no second writer. It also reports the moments that the backups
-/// can restore and the gaps between them, the repaired findings of the last day, files that were set
-/// aside, the shared settings in effect, and the members that an upgrade waits for.
+/// unreachable member, no open finding and no full store. It also exits with 1 if the backups fail,
+/// lack the newest moment, or have a second writer.
+///
+/// On stderr, it reports what the backups can restore, and the shared settings in effect. It also
+/// names the repaired findings of the last day, files that were set aside, and the members that an
+/// upgrade waits for.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
