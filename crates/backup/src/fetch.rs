@@ -146,6 +146,13 @@ impl Fetch<'_> {
             let url = scan.target.url_of(abandoned);
             (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this backup lacks"));
         }
+        if let Some(other) = listing.later_branch() {
+            (self.notify)(format!(
+                "warning: {} has a later time, but does not lead to the newest state. Check the restored data: a file \
+                 is missing, a clock was wrong, or two clusters have written one timeline, as version 0.1 can",
+                scan.target.url_of(other)
+            ));
+        }
         self.download_plan(catalog, plan).await.map(Some)
     }
 

@@ -120,6 +120,11 @@ impl ListedFile {
         ListedFile { name, size_bytes: found.size_bytes.unwrap_or(0), checksum, condition }
     }
 
+    /// Whether the file is encrypted and has no checksum, so that verifying it takes the private key.
+    pub fn needs_key(&self) -> bool {
+        self.name.is_encrypted && self.checksum.is_none()
+    }
+
     pub fn damage(&self) -> Option<Damage> {
         match self.condition {
             Condition::Damaged(damage) => Some(damage),

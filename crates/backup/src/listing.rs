@@ -100,6 +100,19 @@ impl Listing {
         self.backup_names().filter(|name| name.kind != Kind::Manual)
     }
 
+    /// Returns the number of usable files that only their private key can verify.
+    pub(super) fn unverifiable_files(&self) -> u64 {
+        let segments = self.backups.iter().copied().map(Segment::of).chain(self.archives.iter().copied());
+        segments.filter(|segment| segment.last.needs_key()).map(|segment| segment.files).sum()
+    }
+
+    /// Returns an archive file that has a later time than the newest state, and does not lead to it.
+    pub(super) fn later_branch(&self) -> Option<Name> {
+        let end = self.end(&self.base(None)?);
+        let ends = self.archives.iter().map(|segment| segment.last.name);
+        ends.filter(|name| name.time > end.time && self.end(name) != end).max_by_key(|name| name.time)
+    }
+
     /// Returns the file of a backup from this listing.
     pub(super) fn backup(&self, name: Name) -> ListedFile {
         *self.backups.iter().rfind(|file| file.name == name).expect("the backup is from this listing")

@@ -44,7 +44,9 @@ impl Segment {
         let continues = |segment: &Segment, file: &ListedFile| {
             let link = segment.hash();
             let follows = segment.first.is_archive() && file.name.previous() == link;
-            let is_alike = file.condition == segment.last.condition && file.name.timeline == segment.first.timeline;
+            let is_alike = file.condition == segment.last.condition
+                && file.needs_key() == segment.last.needs_key()
+                && file.name.timeline == segment.first.timeline;
             let is_only_link = starts.get(&link) == Some(&1) && ends.get(&link) == Some(&1);
             let is_boundary = link.is_some_and(|hash| boundaries.contains(&hash));
             let has_successor = starts.contains_key(&file.name.hash());

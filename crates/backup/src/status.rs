@@ -37,6 +37,8 @@ pub struct Record {
     pub verified: Option<Time>,
     /// Why the leader cannot go on with that.
     pub verify_error: Option<FailedAttempt>,
+    /// The number of files whose content only their private key can verify.
+    pub unverifiable_files: u64,
     /// The number of damaged files, and the newest of them.
     pub damaged_files: u64,
     pub damaged: Vec<DamagedFiles>,
@@ -53,6 +55,9 @@ pub struct Record {
     pub(super) tokens: Tokens,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) round: Option<Round>,
+    /// Whether another history continues the chain, so that the next backup must start a new one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_diverged: bool,
 }
 
 /// The last round in which the leader has read files again.
@@ -79,7 +84,7 @@ impl fmt::Display for OtherTimeline {
             write!(f, "stop the clone, or give it another --backup-to")
         } else {
             write!(f, "the backup target also has timeline {id}, from a rollback or a clone; ")?;
-            write!(f, "its files stay until you delete them")
+            write!(f, "its files never expire, and may include this cluster's past")
         }
     }
 }

@@ -11,7 +11,7 @@ use clap::Args;
 use raftkv_backup::fetch::Audit;
 use raftkv_backup::inspect::{Findings, inspect};
 use raftkv_backup::restore::summarize;
-use raftkv_backup::{Coverage, LocalBackup, Location, Name};
+use raftkv_backup::{Coverage, Damage, LocalBackup, Location, Name};
 
 use crate::cli::client::block_on;
 use crate::cli::error::{CommandError, FAILED, Result, printed};
@@ -70,6 +70,10 @@ impl Inspect {
         lines.extend(spans.iter().map(ToString::to_string));
         lines.extend(gaps.iter().map(ToString::to_string));
         lines.extend(damaged.iter().map(ToString::to_string));
+        if damaged.iter().any(|files| files.damage == Damage::Corrupt) {
+            lines
+                .push("to tell a running cluster of a corrupt file now, create the empty file NAME.corrupt".to_owned());
+        }
         if unverified_files > 0 {
             lines
                 .push(format!("encrypted files without a checksum: {unverified_files}; add --identity to verify them"));

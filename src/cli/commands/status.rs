@@ -201,6 +201,11 @@ fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
         let verified = record.verified.map(|time| format!(", and their contents by {time}")).unwrap_or_default();
         warn(format_args!("the backups' files and sizes were last checked at {checked}{verified}"));
     }
+    if let files @ 1.. = record.unverifiable_files {
+        warn(format_args!(
+            "encrypted files without a checksum: {files}; only `raftkv inspect --identity` verifies them"
+        ));
+    }
     if let Some(error) = &record.verify_error {
         warn(format_args!("the leader could not verify a backup: {}", error.message));
     }

@@ -29,7 +29,7 @@ const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_000_000, tiny: 1000 };
 
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
 const NEEDS_DELETE: &str = "the source lacks it; add --delete";
-const UNPROVEN: &str = "the source lacks it, but may be incomplete; see --assume-complete";
+const UNPROVEN: &str = "the source lacks it, but may be incomplete or have only other prefixes; see --assume-complete";
 const CHANGED: &str = "another client has changed it meanwhile";
 const TOO_LARGE: &str = "the cluster rejects the size of the key or the value; see --max-value-bytes";
 const ABORTED: &str = "another key of the same transaction has changed";

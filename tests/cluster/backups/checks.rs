@@ -103,10 +103,26 @@ fn loss_of_the_newest_moment_starts_a_backup() {
     schedule(&mut cluster, &["--backup-verify-interval=1s"]);
     let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
     put_archived(node, "k", "v");
-    flip_bit(wait_status(node, "last", Value::is_object)["url"].as_str().unwrap());
+    let first = wait_status(node, "last", Value::is_object)["url"].as_str().unwrap().to_owned();
+    flip_bit(&first);
     wait_spans(node, json!([[2, 2]]));
     assert_eq!(shell.must_run("get k --from backups"), "v");
     assert_eq!(shell.run("status").0, Some(0));
+    flip_bit(&first);
+    wait_spans(node, json!([[1, 2]]));
+}
+
+#[test]
+fn encrypted_backup_without_checksum_is_replaced() {
+    let mut cluster = Cluster::start(1);
+    let target = schedule(&mut cluster, &["--backup-interval=1s", RECIPIENTS]);
+    let node = &cluster.nodes[0];
+    let first = wait_status(node, "last", Value::is_object);
+    let mut paths = target.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    fs::remove_file(paths.find(|path| text(path).ends_with(".checksum")).unwrap()).unwrap();
+    wait_status(node, "last", |last| last["url"] != first["url"]);
+    wait_status(node, "unverifiable_files", |files| files == 1);
+    assert!(Shell::new(&cluster).run("status").2.contains("without a checksum: 1"));
 }
 
 #[test]

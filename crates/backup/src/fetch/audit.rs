@@ -40,7 +40,7 @@ impl Fetch<'_> {
                 }
                 audit.files += 1;
                 audit.size_bytes += file.size_bytes;
-                audit.unverified_files += u64::from(lacks_key(&file) && file.checksum.is_none());
+                audit.unverified_files += u64::from(file.needs_key() && self.identities.is_empty());
                 progress.inc(file.size_bytes);
             }
         }

@@ -116,6 +116,7 @@ impl Checker<'_> {
     fn record_coverage(&self, listing: &Listing, before: &Record, archived: Option<Hash>) {
         let leader = self.leader;
         let mut record = leader.record.lock();
+        record.unverifiable_files = listing.unverifiable_files();
         let oldest = record.oldest_backup();
         let mut coverage = Coverage::of(listing, oldest);
         let is_retained = |backup: &Name| oldest.is_none_or(|oldest| !backup.precedes(&oldest));
@@ -123,7 +124,9 @@ impl Checker<'_> {
         if before.has_open_gap() || archived.is_some_and(|hash| !listing.leads_to(&backups, hash)) {
             coverage.open_gap(listing);
         }
-        if backups.last().copied() != before.last_backup() {
+        // Without its checksum, an encrypted backup could rot unnoticed.
+        let newest = backups.last().copied().filter(|backup| !listing.backup(*backup).needs_key());
+        if newest != before.last_backup() {
             leader.needs_backup.set();
         }
         for loss in record.apply_check(before, coverage) {

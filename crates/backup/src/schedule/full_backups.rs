@@ -43,8 +43,8 @@ struct Snapshot {
     parts: mpsc::Receiver<io::Result<Bytes>>,
     time: Time,
     position: JournalPosition,
-    /// Whether no archive file leads to it.
-    starts_chain: bool,
+    /// Whether it was taken after the open gap began.
+    ends_gap: bool,
 }
 
 impl FullBackups<'_> {
@@ -145,14 +145,15 @@ impl FullBackups<'_> {
     }
 
     /// Returns the last backup, which is this `file`, if no new one is needed. It must have the current
-    /// public keys, and no gap after it. If the store has changed, it must be from this interval.
+    /// public keys, be verifiable, and have no gap after it. If the store has changed, it must be from
+    /// this interval.
     async fn reuse(&self, target: &Target, file: ListedFile) -> Result<Option<Success>, Error> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
         let journal = source.journal();
         let has_gap = !journal.is_recording() || leader.record.lock().has_open_gap();
         let Some(last) = leader.record.lock().last.clone() else { return Ok(None) };
-        if has_gap || last.recipients != schedule.recipients.fingerprint() {
+        if has_gap || file.needs_key() || last.recipients != schedule.recipients.fingerprint() {
             return Ok(None);
         }
 
@@ -177,7 +178,7 @@ impl FullBackups<'_> {
         leader.scheduler.check_room(target, Space { bytes, files: BACKUP_FILES }).await?;
 
         let head = leader.head();
-        let Snapshot { mut parts, time, position, starts_chain } = self.snapshot(target).await?;
+        let Snapshot { mut parts, time, position, ends_gap } = self.snapshot(target).await?;
         let index = listing.next_index(position.index.max(head.backup_index + 1));
         let kind = Kind::Scheduled { hash: Hash::of(position) };
         let is_encrypted = leader.scheduler.requires_encryption();
@@ -205,7 +206,7 @@ impl FullBackups<'_> {
         Receipt::append(&mut leader.record.lock().receipts, name, source.clock_millis(), &leader.scheduler.policy());
         leader.record.lock().requires_encryption = is_encrypted;
         leader.record.lock().oldest.get_or_insert(RestorePoint::end_of(name));
-        if starts_chain {
+        if ends_gap {
             leader.record.lock().close_gap(name);
         }
         let success = leader.success(target, name, checksum);
@@ -221,12 +222,15 @@ impl FullBackups<'_> {
         let source = &leader.scheduler.source;
         let guard = self.archiver.lock_uploads().await;
         self.note_stopped_journal();
-        // A new chain has new hashes, so no file from before a gap can continue it.
-        let starts_chain = !source.journal().is_recording() || leader.record.lock().has_open_gap();
+        let ends_gap = leader.record.lock().has_open_gap();
+        // A new chain has new hashes, so no file of another history can continue it. After a loss,
+        // the chain goes on, because the operator may put the files back.
+        let starts_chain = !source.journal().is_recording() || leader.record.lock().has_diverged;
         if starts_chain {
             self.archiver.upload(&guard, target, &source.journal()).await?;
             leader.record.lock().archive = None;
             leader.replicate(JournalChange::Reset { bytes_max: source.journal_bytes_max() }).await?;
+            leader.record.lock().has_diverged = false;
         }
 
         let (parts, journal) = match source.snapshot().await {
@@ -244,6 +248,6 @@ impl FullBackups<'_> {
         } else {
             self.archiver.upload(&guard, target, &journal).await?;
         }
-        Ok(Snapshot { parts, time, position: journal.end(), starts_chain })
+        Ok(Snapshot { parts, time, position: journal.end(), ends_gap })
     }
 }

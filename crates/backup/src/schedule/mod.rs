@@ -130,7 +130,13 @@ impl Schedule {
             unarchived_bytes: source.journal().size_bytes(),
             early_deletions: metrics.early_deletions.get(),
             spans: record.spans(),
-            record: Record { receipts: Vec::new(), tokens: Tokens::default(), round: None, ..record },
+            record: Record {
+                receipts: Vec::new(),
+                tokens: Tokens::default(),
+                round: None,
+                has_diverged: false,
+                ..record
+            },
         }
     }
 }

@@ -153,6 +153,7 @@ impl<'a> Writer<'a> {
             let mut record = leader.record.lock();
             record.timeline = record.timeline.branch(head, id, timelines.next_sequence());
         }
+        leader.record.lock().has_diverged = true;
         leader.open_gap(DIVERGED);
     }
 

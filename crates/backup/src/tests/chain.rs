@@ -42,6 +42,18 @@ async fn chain_follows_the_branch_that_ends_later() {
     assert!(listing.leads_to(&[backup], backup.hash().unwrap()));
 }
 
+/// A copy that runs 0.1 knows no timelines, and has made fewer changes.
+#[tokio::test]
+async fn shorter_branch_with_a_later_time_is_noticed() {
+    let files = Files::new();
+    files.backup(10);
+    files.archives([10, 11]);
+    files.archives([10, 20]);
+    assert_eq!(files.listing().await.later_branch(), None);
+    let other = files.archive(at(10), JournalPosition { unix_millis: 30 * MINUTE, ..at(12) }, None);
+    assert_eq!(files.listing().await.later_branch(), Some(other));
+}
+
 #[tokio::test]
 async fn files_after_a_rollback_sort_last() {
     let files = Files::new();
