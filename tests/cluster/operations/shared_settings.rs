@@ -111,6 +111,19 @@ fn leader_without_target_is_reported_and_adds_no_gap() {
 }
 
 #[test]
+fn leader_without_target_replaces_an_older_error() {
+    let not_a_directory = tempfile::NamedTempFile::new().unwrap();
+    let mut cluster = Cluster::with_flags(2, &["--election-ticks=100"]);
+    cluster.nodes[0].add_flag(&format!("--backup-to={}/backups", not_a_directory.path().display()));
+    cluster.start_all();
+    let [with_target, without] = &cluster.nodes[..] else { unreachable!() };
+    for leader in [with_target, without] {
+        lead(leader);
+        wait_status(with_target, "error", |error| error["member"] == leader.id);
+    }
+}
+
+#[test]
 fn lower_limits_apply_once_all_voters_have_them() {
     let low = ["--quota-bytes=1MiB", "--history-bytes=0"];
     let mut cluster = Cluster::new(2);

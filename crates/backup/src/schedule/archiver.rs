@@ -262,3 +262,37 @@ async fn lacks_predecessor(target: &Target, record: &Record, journal: &Journal) 
     }
     Ok(!predecessors.is_empty())
 }
+
+#[cfg(test)]
+mod tests {
+    use raftkv_kv::moment::Time;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::Kind;
+    use crate::directory::Directory;
+    use crate::timeline::{Claim, Timeline, TimelineId, Tokens};
+
+    #[tokio::test]
+    async fn earlier_file_moves_only_its_own_claim_back() {
+        let directory = TempDir::new().unwrap();
+        let target = Target::Directory(Directory::new(directory.path().to_owned()));
+        let cluster_id = ClusterId::new(1).unwrap();
+        let ids = [TimelineId(0), TimelineId(7)];
+        let claims = ids.map(|id| Claim {
+            timeline: Timeline { id, ..Timeline::default() },
+            token: Tokens::default().issue(0),
+            renewed: 1,
+            oldest: None,
+            newest_since: Time(2000),
+        });
+        Timelines { claims: claims.to_vec() }.write(&target, cluster_id).await.unwrap();
+
+        for (millis, expected) in [(3000, [2000, 2000]), (1000, [2000, 1000])] {
+            let name = Name { timeline: ids[1], ..Name::new(cluster_id, Time(millis), 1, 1, Kind::Manual) };
+            announce(&target, name).await.unwrap();
+            let timelines = Timelines::read(&target, cluster_id).await.unwrap();
+            assert_eq!(ids.map(|id| timelines.get(id).unwrap().newest_since.0), expected);
+        }
+    }
+}

@@ -1,8 +1,13 @@
 //! Which files a restore lists and reads.
 
+use std::pin::pin;
+
+use futures_util::TryStreamExt;
+
 use super::timelines::claim;
 use super::*;
 use crate::Catalog;
+use crate::fetch::Archived;
 use crate::timeline::{Claim, Timeline, Timelines};
 
 const DAY_MINUTES: u64 = 24 * 60;
@@ -28,6 +33,61 @@ async fn restore_lists_old_files_only_if_it_needs_them() {
     assert_eq!(files.plan_before(days[1]).await.unwrap(), days[..2]);
     assert_fails(files.plan_revision(5).await, "its oldest moment is 1970-01-02");
     assert_fails(files.plan_revision(newest + 1).await, "no later change is archived");
+}
+
+/// Adds a symbolic link to itself, so that each listing of its hour fails.
+async fn forbid_listing(files: &Files, minute: u64) {
+    let path = files.target.url_of(Files::new().backup(minute));
+    std::os::unix::fs::symlink(&path, &path).unwrap();
+    assert!(files.scan().list(Some).await.is_err());
+}
+
+#[tokio::test]
+async fn files_of_a_segment_need_only_its_hour() {
+    let files = Files::new();
+    let names = files.archives(130..=135);
+    let segments = files.listing().await.archives_in_order();
+    forbid_listing(&files, 119).await;
+    forbid_listing(&files, 180).await;
+    let found = files.scan().files_of(&segments).await.unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(|file| file.name)), names);
+}
+
+#[tokio::test]
+async fn recent_history_lists_no_old_files() {
+    let files = Files::new();
+    files.backup(9000);
+    // The history reports this gap before it reads the backup, which has no real content.
+    files.write(files.archives(9000..=9002)[1], "");
+    announce_newest(&files, 9002).await;
+    forbid_listing(&files, 10).await;
+    let fetch = Fetch { cluster_id: Some(cluster_id()), ..files.fetch(None) };
+    let location = files.location();
+    let mut changes = pin!(fetch.changes(&location, Some(Moment::Revision(9000)), &|_| true));
+    assert!(matches!(changes.try_next().await.unwrap(), Some(Archived::Gap { first: 9002, last: 9002 })));
+}
+
+#[tokio::test]
+async fn last_time_before_a_lost_file_is_restored() {
+    let files = Files::new();
+    files.backup(10);
+    let lost = files.archives(10..=13)[1];
+    files.remove(lost);
+    let plan = async |millis| files.plan(files.fetch(Some(Moment::UnixMillis(millis)))).await;
+    assert_eq!(plan(11 * MINUTE).await.unwrap(), [10, 11]);
+    assert_fails(plan(11 * MINUTE + 1).await, format!("{lost} is missing"));
+}
+
+/// Changes to users do not raise the revision.
+#[tokio::test]
+async fn lost_file_without_a_new_revision_is_noticed() {
+    let files = Files::new();
+    files.backup(10);
+    let [first, second] = [11, 12].map(|minute| JournalPosition { revision: 10, ..at(minute) });
+    let lost = files.archive(at(10), first, None);
+    files.archive(first, second, Some(lost));
+    files.remove(lost);
+    assert_fails(files.plan_newest().await, format!("{lost} is missing"));
 }
 
 #[tokio::test]
