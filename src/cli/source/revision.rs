@@ -164,3 +164,20 @@ async fn visit_history(client: &Client, range: &Range, since: u64, mut visit: im
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A range from the first key to the last may contain the whole store.
+    #[test]
+    fn only_many_keys_are_read_as_one_range() {
+        let few = SINGLE_READS_MAX.normal;
+        for (count, ranges) in [(few, few), (few + 1, 1)] {
+            let keys = (0..count).map(|nth| (nth.to_string().into_bytes(), ChangedKey::default())).collect();
+            let range = Range::Prefix(Vec::new());
+            let revision = Revision { number: 2, range, keys, is_from_history: true, has_gap: false, read_until: 2 };
+            assert_eq!(revision.key_ranges().len(), ranges);
+        }
+    }
+}

@@ -88,6 +88,8 @@ fn rollback_needs_no_question_and_deletes_nothing() {
     assert_eq!(shell.must_run("get owner --from backups --timeline 00000000"), "abandoned");
     let (code, _, status) = Shell::new(&copy).run("status");
     assert!(code == Some(0) && status.contains("also has timeline 00000000"), "{status}");
+    let (_, _, warnings) = shell.run("list-backups backups");
+    assert!(warnings.contains("from several histories"), "{warnings}");
 
     for path in abandoned.iter().filter(|path| !text(path).ends_with(".timelines")) {
         fs::remove_file(path).unwrap();

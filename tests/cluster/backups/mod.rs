@@ -322,6 +322,23 @@ fn corrupt_newest_backup_names_the_one_before() {
 }
 
 #[test]
+fn backup_with_the_name_of_another_is_rejected() {
+    let cluster = Cluster::start(1);
+    let (target, restored) = (cluster.root.path().join("backups"), cluster.root.path().join("new"));
+    fs::create_dir(&target).unwrap();
+    must_run(&["backup", text(&target), "--endpoints", &cluster.nodes[0].endpoint()]);
+    let name = Name::parse(files(&target).first().unwrap()).unwrap();
+    let original = target.join(name.to_string());
+    let report = must_run(&["inspect", text(&original)]);
+    assert!(report.contains("intact: 0 keys") && !report.contains("archive files"), "{report}");
+
+    let renamed = target.join(Name { revision: name.revision + 1, ..name }.to_string());
+    fs::rename(original, &renamed).unwrap();
+    let (code, _, why) = run(&["restore", text(&renamed), "--data-dir", text(&restored)]);
+    assert!(code == Some(1) && why.contains("renamed or replaced"), "{why}");
+}
+
+#[test]
 fn invalid_backup_settings_exit_with_2() {
     for (args, message) in [
         (&["--backup-to=s3://id:hunter2@bucket"][..], "--backup-to: an S3 URL must not contain credentials"),
