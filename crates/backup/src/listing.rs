@@ -95,7 +95,7 @@ impl Listing {
         self.backups.iter().map(|file| file.name)
     }
 
-    /// Like [`Listing::backup_names`], without the manual backups.
+    /// Returns the usable backups of the schedule, from old to new.
     pub fn scheduled_backups(&self) -> impl DoubleEndedIterator<Item = Name> {
         self.backup_names().filter(|name| name.kind != Kind::Manual)
     }
