@@ -1,17 +1,17 @@
 //! Selects, downloads and decrypts the files that restore a given time or revision.
 
-mod audit;
 mod download;
 mod history;
+mod verification;
 
 use std::path::Path;
 
 use raftkv_kv::moment::{self, Moment};
 use raftkv_log::ClusterId;
 
-pub use self::audit::Audit;
 pub use self::download::progress;
 pub use self::history::Archived;
+pub use self::verification::Verification;
 use super::bucket::Bucket;
 use super::catalog::{Catalog, Choice};
 use super::encryption::Identities;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::fetch::Audit;
+use raftkv_backup::fetch::Verification;
 use raftkv_backup::inspect::{Findings, inspect};
 use raftkv_backup::restore::summarize;
 use raftkv_backup::{Coverage, Damage, LocalBackup, Location, Name};
@@ -63,8 +63,9 @@ impl Inspect {
     async fn inspect_backups(&self, location: &Location) -> Result<Findings> {
         let directory = env::temp_dir();
         let fetch = self.access.prepare(None, &directory)?;
-        let Some(audit) = fetch.audit(location).await? else { return replay(&fetch.run(location).await?) };
-        let Audit { coverage: Coverage { spans, gaps, damaged }, files, size_bytes, unverified_files, newest } = audit;
+        let Some(verification) = fetch.verify_all(location).await? else { return replay(&fetch.run(location).await?) };
+        let Verification { coverage: Coverage { spans, gaps, damaged }, files, size_bytes, unverified_files, newest } =
+            verification;
         let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0;
         let mut lines = vec![format!("files read: {files}, {}", ByteSize(size_bytes))];
         lines.extend(spans.iter().map(ToString::to_string));

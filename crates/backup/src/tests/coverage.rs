@@ -44,8 +44,8 @@ async fn spans_are_exactly_the_moments_that_restore() {
                 _ => files.flip_bit(*name),
             }
         }
-        let audit = files.fetch(None).audit(&files.location()).await.unwrap().unwrap();
-        let Coverage { spans, gaps, .. } = audit.coverage;
+        let verification = files.fetch(None).verify_all(&files.location()).await.unwrap().unwrap();
+        let Coverage { spans, gaps, .. } = verification.coverage;
         let minutes = minutes_of_spans(&spans);
         for minute in 55..=67 {
             let has_revision = minutes.iter().any(|(from, to)| (*from..=*to).contains(&minute));

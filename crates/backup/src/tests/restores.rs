@@ -141,19 +141,19 @@ async fn damaged_newest_file_never_means_an_older_state() {
 }
 
 #[tokio::test]
-async fn audit_counts_what_it_cannot_verify() {
+async fn inspect_counts_what_it_cannot_verify() {
     let files = Files::new();
     let name = Name { is_encrypted: true, ..Files::new().backup(10) };
     files.add_backup(name);
-    let audit = async || files.fetch(None).audit(&files.location()).await.unwrap().unwrap();
-    let first = audit().await;
+    let verification = async || files.fetch(None).verify_all(&files.location()).await.unwrap().unwrap();
+    let first = verification().await;
     assert!(first.newest.is_none() && first.coverage.damaged.is_empty());
     assert_eq!((first.files, first.size_bytes, first.unverified_files), (1, 6, 0));
 
     // Version 0.1 wrote no checksums, and these lack the format of their names, too.
     files.write(Name { index: 11, ..name }, "not age");
     files.write(Name { index: 12, is_encrypted: false, ..name }, "not a snapshot");
-    let second = audit().await;
+    let second = verification().await;
     assert_eq!((second.files, second.unverified_files, second.coverage.damaged.len()), (3, 1, 2));
 }
 
@@ -179,6 +179,6 @@ async fn marker_that_an_old_leader_has_left_is_no_loss() {
     let files = Files::new();
     files.remove(files.backup(10));
     files.backup(20);
-    let audit = files.fetch(None).audit(&files.location()).await.unwrap().unwrap();
-    assert!(audit.coverage.gaps.is_empty() && audit.coverage.damaged.is_empty());
+    let verification = files.fetch(None).verify_all(&files.location()).await.unwrap().unwrap();
+    assert!(verification.coverage.gaps.is_empty() && verification.coverage.damaged.is_empty());
 }

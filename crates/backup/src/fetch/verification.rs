@@ -8,7 +8,7 @@ use crate::file::Condition;
 use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Scan, Target, verify};
 
 /// The result of reading all files of one cluster and timeline.
-pub struct Audit {
+pub struct Verification {
     pub coverage: Coverage,
     pub files: u64,
     pub size_bytes: u64,
@@ -20,11 +20,11 @@ pub struct Audit {
 
 impl Fetch<'_> {
     /// Verifies all files of a directory or a prefix. Returns `None` if `location` is one file.
-    pub async fn audit(&self, location: &Location) -> Result<Option<Audit>, Error> {
+    pub async fn verify_all(&self, location: &Location) -> Result<Option<Verification>, Error> {
         let Source::Target(target) = &Source::resolve(location).await? else { return Ok(None) };
         let mut catalog = self.open_catalog(target).await?;
-        let mut audit =
-            Audit { coverage: Coverage::default(), files: 0, size_bytes: 0, unverified_files: 0, newest: None };
+        let mut verification =
+            Verification { coverage: Coverage::default(), files: 0, size_bytes: 0, unverified_files: 0, newest: None };
         let lacks_key = |file: &ListedFile| file.name.is_encrypted && self.identities.is_empty();
 
         let progress = progress("verifying", 0);
@@ -38,21 +38,21 @@ impl Fetch<'_> {
                 if let Some(damage) = damage {
                     catalog.add_damage(file.name, damage);
                 }
-                audit.files += 1;
-                audit.size_bytes += file.size_bytes;
-                audit.unverified_files += u64::from(file.needs_key() && self.identities.is_empty());
+                verification.files += 1;
+                verification.size_bytes += file.size_bytes;
+                verification.unverified_files += u64::from(file.needs_key() && self.identities.is_empty());
                 progress.inc(file.size_bytes);
             }
         }
         drop(progress);
 
         catalog.complete().await?;
-        audit.coverage = catalog.coverage();
+        verification.coverage = catalog.coverage();
         let base = catalog.listing.base(None).map(|base| catalog.listing.backup(base));
         if !base.as_ref().is_some_and(lacks_key) {
-            audit.newest = Some(self.listed_files(&mut catalog).await);
+            verification.newest = Some(self.listed_files(&mut catalog).await);
         }
-        Ok(Some(audit))
+        Ok(Some(verification))
     }
 
     async fn find_damage(&self, target: &Target, file: ListedFile) -> Result<(ListedFile, Option<Damage>), Error> {
