@@ -17,6 +17,7 @@ use super::budget::{Account, Budget};
 use super::encrypted::{self, Encrypted};
 use super::limits::PortLimits;
 use super::socket::Socket;
+use super::socket_buffers;
 
 /// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;
@@ -84,8 +85,14 @@ impl Connection {
 
     /// Makes the peer see an error instead of EOF when the connection is dropped.
     pub fn reset(&self) {
-        if let Err(error) = self.socket().stream.set_zero_linger() {
-            debug!(%error, "cannot reset a connection");
+        socket_buffers::reset(&self.socket().stream);
+    }
+
+    /// Resets the connection if the peer has left bytes unread. Call it after a timeout. A peer that
+    /// was only idle still sees EOF.
+    pub fn discard_unsent(&self) {
+        if self.account().socket_buffers().has_unsent() {
+            self.reset();
         }
     }
 
@@ -154,15 +161,6 @@ impl Connection {
         let until_end = async { while matches!(self.read(&mut dropped).await, Ok(1..)) {} };
         if timeout(linger_timeout, until_end).await.is_err() {
             debug!("the peer is still sending after the linger timeout; disconnecting");
-        }
-    }
-}
-
-impl Drop for Connection {
-    /// A client that reads until EOF must not mistake an eviction for the end of a response.
-    fn drop(&mut self) {
-        if self.account().is_evicted() {
-            self.reset();
         }
     }
 }

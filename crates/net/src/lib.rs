@@ -26,6 +26,9 @@ pub mod rare_paths;
 mod route;
 mod serve;
 mod socket;
+mod socket_buffers;
+#[cfg(all(test, target_os = "linux"))]
+mod tests;
 mod tls;
 
 pub use raftkv_tls::{Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, Sources as TlsSources, explain};

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use super::acceptor::Acceptor;
+use super::budget::Account;
 use super::limits::PortLimits;
 use super::open_connections::OpenConnections;
 use super::protocol::{ConnectionRejection, Protocol};
@@ -68,6 +69,7 @@ pub async fn serve<P: Protocol>(
                 }
                 if is_served || connections.len() < connections_max + REJECTIONS_MAX {
                     let (acceptor, protocol, stopping) = (acceptor.clone(), protocol.clone(), shutdown.child_token());
+                    let shutdown = shutdown.clone();
                     connections.spawn(async move {
                         let run = pin!(async {
                             let accepted = acceptor.accept(stream, account.clone(), &protocol, &stopping).await;
@@ -83,6 +85,7 @@ pub async fn serve<P: Protocol>(
                             }
                         });
                         account.until_evicted(run).await;
+                        deliver(&account, &shutdown).await;
                         account.id()
                     });
                 }
@@ -106,6 +109,16 @@ pub async fn serve<P: Protocol>(
     while let Some(ended) = connections.join_next().await {
         forget(ended, &mut served);
         open.set(connections.len() as i64);
+    }
+}
+
+/// Waits until the client has received what the protocol has written. Until then, the connection
+/// counts toward the limits. A shutdown leaves the delivery to the kernel.
+async fn deliver(account: &Account, shutdown: &CancellationToken) {
+    let buffers = account.socket_buffers();
+    shutdown.run_until_cancelled(account.until_evicted(pin!(buffers.deliver()))).await;
+    if account.is_evicted() {
+        buffers.discard();
     }
 }
 

@@ -13,14 +13,20 @@ use tokio::time::{Sleep, sleep};
 use tracing::debug;
 
 use crate::Account;
+use crate::socket_buffers::reset;
+
+/// Writes block while the kernel holds this many unsent bytes. Unlike the size of the send buffer,
+/// this does not limit the bytes in flight, so a long link stays full.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
 const COALESCED_BYTES_MAX: usize = 1 << 10;
 
 /// A socket whose writes time out if the peer stops reading.
 #[derive(Debug)]
-pub struct Socket<S = TcpStream> {
-    pub stream: S,
+pub struct Socket {
+    pub stream: TcpStream,
     pub write_timeout: Duration,
     /// Measures the peer's transfer rate.
     pub account: Account,
@@ -30,15 +36,13 @@ pub struct Socket<S = TcpStream> {
 
 impl Socket {
     pub fn new(stream: TcpStream, write_timeout: Duration, account: Account) -> Self {
-        // Small messages would otherwise wait for up to a round trip.
-        if let Err(error) = stream.set_nodelay(true).and_then(|()| keep_alive(&stream)) {
+        if let Err(error) = set_options(&stream) {
             debug!(%error, "cannot set a socket option");
         }
+        account.socket_buffers().track(&stream);
         Socket { stream, write_timeout, account, stalled: None }
     }
-}
 
-impl<S> Socket<S> {
     /// Returns the result of a write, or an error if it has been blocked for the write timeout.
     fn or_stalled(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(result) = &written {
@@ -48,11 +52,25 @@ impl<S> Socket<S> {
         }
         let write_timeout = self.write_timeout;
         let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(write_timeout)));
-        stalled.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        ready!(stalled.as_mut().poll(cx));
+        reset(&self.stream);
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
+impl Drop for Socket {
+    fn drop(&mut self) {
+        // A client that reads until EOF must not mistake an eviction for the end of a response.
+        if self.account.is_evicted() {
+            reset(&self.stream);
+        }
+        if let Err(error) = self.account.socket_buffers().release(&self.stream, self.write_timeout) {
+            debug!(%error, "cannot wait for the unsent bytes of a connection");
+        }
+    }
+}
+
+impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let filled = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
@@ -61,7 +79,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
+impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.or_stalled(written, cx)
@@ -97,33 +115,36 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
     }
 }
 
-/// Enables TCP keepalive, which detects a dead peer after about 2 minutes.
-fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+fn set_options(stream: &TcpStream) -> io::Result<()> {
+    // Small messages would otherwise wait for up to a round trip.
+    stream.set_nodelay(true)?;
+    // Keepalive detects a dead peer after about 2 minutes.
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(15))?;
     sockopt::set_tcp_keepcnt(stream, 4)?;
-    Ok(sockopt::set_socket_keepalive(stream, true)?)
+    sockopt::set_socket_keepalive(stream, true)?;
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+    use std::future::poll_fn;
+
+    use tokio::net::TcpListener;
     use tokio::time::timeout;
 
     use super::*;
 
-    /// The write timeout applies to each stall, not to their sum.
     #[tokio::test(start_paused = true)]
-    async fn client_that_reads_slowly_gets_everything() {
-        let (stream, mut client) = duplex(100);
-        let account = crate::Budget::unlimited().open();
-        let mut socket = Socket { stream, write_timeout: Duration::from_secs(30), account, stalled: None };
-        let sending = tokio::spawn(async move { socket.write_all(&[7; 1000]).await });
-        for _ in 0..10 {
-            // Nothing else happens for 20 s.
-            assert!(timeout(Duration::from_secs(20), std::future::pending::<()>()).await.is_err());
-            client.read_exact(&mut [0; 100]).await.unwrap();
+    async fn write_timeout_applies_to_each_stall() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut socket = crate::connection::dial(listener.local_addr().unwrap()).await.unwrap();
+        for (seconds, times_out) in [(20, false), (20, false), (40, true)] {
+            let blocked = poll_fn(|cx| socket.or_stalled(Poll::Pending, cx));
+            assert_eq!(timeout(Duration::from_secs(seconds), blocked).await.is_ok(), times_out);
+            poll_fn(|cx| socket.or_stalled(Poll::Ready(Ok(1)), cx)).await.unwrap();
         }
-        sending.await.unwrap().unwrap();
     }
 }

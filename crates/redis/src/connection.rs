@@ -53,7 +53,12 @@ pub async fn serve(port: &RedisPort, client: Client, mut connection: Connection,
     };
     match outcome {
         Ok(()) => connection.linger().await,
-        Err(error) => debug!(%error, "client connection closed"),
+        Err(error) => {
+            debug!(%error, "client connection closed");
+            if error.kind() == io::ErrorKind::TimedOut {
+                connection.discard_unsent();
+            }
+        }
     }
 }
 

@@ -84,7 +84,10 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         Ok(()) => unread.load(Ordering::Relaxed),
         Err(error) if !open_ended.load(Ordering::Relaxed) => {
             debug!(%error, "client connection failed");
-            !error.is_timeout()
+            if error.is_timeout() {
+                return connection.discard_unsent();
+            }
+            true
         }
         // An HTTP/1.0 client such as nginx reads until the connection closes. It would mistake a
         // graceful close for a complete response.

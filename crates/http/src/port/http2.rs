@@ -117,6 +117,9 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
             outcome = drive(served.as_mut(), &socket, &activity) => {
                 if let Err(error) = outcome {
                     debug!(%error, "client connection failed");
+                    if error.downcast::<hyper::Error>().is_ok_and(|error| error.is_timeout()) {
+                        socket.discard_unsent();
+                    }
                 }
                 return;
             }
@@ -124,6 +127,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
             _ = idle.tick() => activity.was_idle(),
             _ = stuck.tick() => {
                 if activity.is_stuck() {
+                    socket.discard_unsent();
                     return debug!("client is not reading its response; disconnecting");
                 }
                 false

@@ -65,6 +65,11 @@ impl Socket {
         self.0.lock().received.consumption.clone()
     }
 
+    /// See [`Connection::discard_unsent`].
+    pub fn discard_unsent(&self) {
+        self.0.lock().connection.discard_unsent();
+    }
+
     /// Returns the stream for hyper.
     pub fn io(&self) -> TokioIo<Join<AuthorityFilter<Socket>, Socket>> {
         TokioIo::new(tokio::io::join(AuthorityFilter::new(self.clone()), self.clone()))

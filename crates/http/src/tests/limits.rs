@@ -277,6 +277,19 @@ async fn client_that_does_not_read_is_disconnected() {
     timeout(TIMEOUT, closed).await.unwrap();
 }
 
+/// The response fits the send buffer, so no write blocks, and the connection looks idle.
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "only Linux reports the size of a socket's buffers")]
+async fn idle_timeout_discards_an_unread_response() {
+    let server = Server::with(Limits { header_timeout: Duration::from_millis(500), ..Limits::default() }).await;
+    server.other_client().put(b"k", &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(4096).unwrap();
+    let mut client = socket.connect(server.address).await.unwrap();
+    client.write_all(b"GET /k HTTP/1.1\r\nhost: localhost\r\n\r\n").await.unwrap();
+    timeout(TIMEOUT, client.ready(tokio::io::Interest::ERROR)).await.expect("the server sends a reset").unwrap();
+}
+
 /// nginx uses HTTP/1.0 by default, where a list ends with the connection. A graceful close would
 /// make the list look complete.
 #[tokio::test]

@@ -114,7 +114,7 @@ impl Account {
     }
 
     fn is_granted_now(&self, queue: &Queue, bytes: usize) -> bool {
-        queue.len.load(Relaxed) == 0 && self.budget().used_bytes() + bytes <= queue.used_bytes_max
+        queue.len.load(Relaxed) == 0 && self.budget().charged_bytes() + bytes <= queue.used_bytes_max
     }
 }
 

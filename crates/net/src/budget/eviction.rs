@@ -9,7 +9,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Weak;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
 
@@ -48,14 +47,21 @@ impl Budget {
     /// Enforces the budget. Call it regularly. If the process is near its memory limit,
     /// `allowed_bytes` is what clients may keep instead.
     pub fn enforce(&self, allowed_bytes: Option<usize>) {
+        if allowed_bytes.is_some() || self.now_millis() >= self.next_measurement_millis.load(Relaxed) {
+            self.measure_sockets();
+        }
+        let used_bytes_max = self.bytes_max.saturating_mul(2);
+        if self.used_bytes() > used_bytes_max {
+            Eviction::new(self, Account::used_bytes).heaviest_users(used_bytes_max, used_bytes_max);
+        }
         let pause_bytes = allowed_bytes.unwrap_or(usize::MAX).min(self.bytes_max);
         self.pause_bytes.store(pause_bytes, Relaxed);
-        if self.used_bytes() > self.bytes_max {
+        if self.charged_bytes() > self.bytes_max {
             self.evict_excess();
         }
         match allowed_bytes {
             Some(allowed_bytes) => self.shed(allowed_bytes),
-            None if self.used_bytes() < self.bytes_max / 2 => self.evicted_users.lock().clear(),
+            None if self.charged_bytes() < self.bytes_max / 2 => self.evicted_users.lock().clear(),
             None => {}
         }
     }
@@ -72,8 +78,8 @@ impl Budget {
     /// A connection weighs the most that it was ever charged, because buffers and tables in the
     /// protocol libraries keep their largest size.
     fn shed(&self, allowed_bytes: usize) {
-        let mut eviction = Eviction::new(self, |account| account.0.peak_bytes.load(Relaxed));
-        if self.used_bytes() <= eviction.left_bytes + allowed_bytes {
+        let mut eviction = Eviction::new(self, |account| account.0.peak_bytes.load(Relaxed).max(account.used_bytes()));
+        if self.charged_bytes() <= eviction.left_bytes + allowed_bytes {
             let target_bytes = allowed_bytes.max(eviction.left_bytes / 4 * 3);
             eviction.heaviest_users(target_bytes, target_bytes);
         }
@@ -112,7 +118,7 @@ impl Account {
                 since = Instant::now();
             }
             let (mut eviction, target) = (Eviction::new(budget, Account::bytes), used_bytes_max.saturating_sub(bytes));
-            let has_fitted = budget.used_bytes() + bytes <= budget.eviction_target();
+            let has_fitted = budget.charged_bytes() + bytes <= budget.eviction_target();
             let open_bytes = eviction.left_bytes;
             eviction.unauthenticated(target);
             if self.user().is_none() {
@@ -180,8 +186,7 @@ struct Eviction<'a> {
 
 impl<'a> Eviction<'a> {
     fn new(budget: &'a Budget, weight: fn(&Account) -> usize) -> Self {
-        let accounts = Vec::from_iter(budget.accounts.lock().iter().filter_map(Weak::upgrade).map(Account));
-        let open = accounts.into_iter().filter(|account| !account.is_evicted());
+        let open = budget.accounts().into_iter().filter(|account| !account.is_evicted());
         let mut open = Vec::from_iter(open.map(|account| (weight(&account), account)));
         let opened = budget.opened.load(Relaxed);
         open.sort_by_cached_key(|(bytes, account)| {

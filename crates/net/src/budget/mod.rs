@@ -36,6 +36,7 @@ use self::charge::Queue;
 pub use self::charge::{Charge, OverBudget};
 pub use self::fair_semaphore::FairSemaphore;
 use crate::LogThrottle;
+use crate::socket_buffers::SocketBuffers;
 
 /// An allocation or a connection up to this size is small.
 pub const SMALL_BYTES_MAX: usize = 128 << 10;
@@ -44,11 +45,18 @@ pub const SMALL_BYTES_MAX: usize = 128 << 10;
 /// recommends, so a client can send its first requests while it logs in.
 const UNAUTHENTICATED_SHARE_BYTES: usize = 1 << 20;
 
+/// The rate at which sockets are measured, unless memory is short. Each takes a system call.
+const SOCKETS_PER_MILLI: u64 = 20;
+
 /// The memory limit that the connections of one or more ports share.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
+    /// The sum of all charges.
     used: AtomicUsize,
+    /// The memory of all sockets at the last measurement.
+    socket_bytes: AtomicUsize,
+    next_measurement_millis: AtomicU64,
     /// While `used` is above this, the connections of `evicted_users` are not read. Evicted
     /// connections free their memory only when all their tasks have run, and a flood is faster.
     pause_bytes: AtomicUsize,
@@ -70,6 +78,8 @@ impl Budget {
         Arc::new(Budget {
             bytes_max,
             used: AtomicUsize::new(0),
+            socket_bytes: AtomicUsize::new(0),
+            next_measurement_millis: AtomicU64::new(0),
             pause_bytes: AtomicUsize::new(usize::MAX),
             evicted_users: Mutex::default(),
             requests: Queue::new(bytes_max / 4),
@@ -95,6 +105,8 @@ impl Budget {
             id,
             user: OnceLock::new(),
             bytes: AtomicUsize::new(0),
+            socket_buffers: SocketBuffers::default(),
+            socket_bytes: AtomicUsize::new(0),
             peak_bytes: AtomicUsize::new(0),
             last_used: AtomicU64::new(id),
             transfers: AtomicUsize::new(0),
@@ -118,8 +130,17 @@ impl Budget {
         self.bytes_max
     }
 
-    /// Returns the sum of all charges.
+    /// Returns the memory of all clients: their charges, and the buffers of their sockets.
     pub fn used_bytes(&self) -> usize {
+        self.charged_bytes() + self.socket_bytes()
+    }
+
+    /// Returns the part of [`Budget::used_bytes`] that is in the kernel.
+    pub fn socket_bytes(&self) -> usize {
+        self.socket_bytes.load(Relaxed)
+    }
+
+    fn charged_bytes(&self) -> usize {
         self.used.load(Relaxed)
     }
 
@@ -140,6 +161,22 @@ impl Budget {
         self.responses.wake();
     }
 
+    fn accounts(&self) -> Vec<Account> {
+        self.accounts.lock().iter().filter_map(Weak::upgrade).map(Account).collect()
+    }
+
+    fn measure_sockets(&self) {
+        let (accounts, mut total_bytes) = (self.accounts(), 0);
+        for Account(usage) in &accounts {
+            let sizes = usage.socket_buffers.sizes();
+            let bytes = sizes.receive_bytes + sizes.send_bytes;
+            usage.socket_bytes.store(bytes, Relaxed);
+            total_bytes += bytes;
+        }
+        self.socket_bytes.store(total_bytes, Relaxed);
+        self.next_measurement_millis.store(self.now_millis() + accounts.len() as u64 / SOCKETS_PER_MILLI, Relaxed);
+    }
+
     fn now_millis(&self) -> u64 {
         self.created.elapsed().as_millis() as u64
     }
@@ -155,6 +192,9 @@ struct Usage {
     id: u64,
     user: OnceLock<Box<str>>,
     bytes: AtomicUsize,
+    socket_buffers: SocketBuffers,
+    /// Their size at the last measurement.
+    socket_bytes: AtomicUsize,
     /// The highest value of `bytes` so far.
     peak_bytes: AtomicUsize,
     /// [`Budget::opened`] at the last request.
@@ -179,6 +219,15 @@ impl Account {
         self.0.bytes.load(Relaxed)
     }
 
+    /// Returns the charges plus the buffers of the socket.
+    fn used_bytes(&self) -> usize {
+        self.bytes() + self.0.socket_bytes.load(Relaxed)
+    }
+
+    pub(crate) fn socket_buffers(&self) -> &SocketBuffers {
+        &self.0.socket_buffers
+    }
+
     /// Returns the user that the connection counts toward, or `None` before it has authenticated.
     pub fn user(&self) -> Option<&str> {
         self.0.user.get().map(|user| &**user)
@@ -194,12 +243,12 @@ impl Account {
     /// Returns how much memory a burst of requests may take. It is 0 without a user, so that a
     /// flood of such requests adds few tasks before those of users.
     pub fn room_bytes(&self) -> usize {
-        self.user().map_or(0, |_| self.budget().bytes_max.saturating_sub(self.budget().used_bytes()))
+        self.user().map_or(0, |_| self.budget().bytes_max.saturating_sub(self.budget().charged_bytes()))
     }
 
     /// Returns whether the connection must not be read at the moment.
     pub(crate) fn is_paused(&self) -> bool {
-        let is_exceeded = self.budget().used_bytes() > self.budget().pause_bytes.load(Relaxed);
+        let is_exceeded = self.budget().charged_bytes() > self.budget().pause_bytes.load(Relaxed);
         let is_flooding = is_exceeded && self.budget().evicted_users.lock().contains(&self.user().map(str::to_owned));
         is_flooding || self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES
     }

@@ -1,0 +1,129 @@
+//! Bounds and measures what the kernel holds for a socket. A cgroup counts it toward its limit.
+//!
+//! The kernel keeps the unsent bytes of a closed socket for minutes, where the process can neither
+//! measure nor discard them. So such a socket stays open until it has delivered them.
+
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rustix::net::{Shutdown, shutdown, sockopt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+
+/// A send buffer up to this size is left to the kernel. The socket itself takes about as much.
+const NEGLIGIBLE_BYTES_MAX: usize = 4 << 10;
+
+/// How often a closing socket checks its send buffer. The kernel has no event for an empty one.
+const DELIVERY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Lets any thread measure the socket of a connection.
+#[derive(Debug, Default)]
+pub struct SocketBuffers(Mutex<State>);
+
+#[derive(Debug, Default)]
+enum State {
+    /// The owner of the descriptor leaves this state before it closes the descriptor.
+    Open(RawFd),
+    /// The protocol has finished, but the peer has not received everything.
+    Closing { socket: OwnedFd, write_timeout: Duration },
+    #[default]
+    Closed,
+}
+
+impl SocketBuffers {
+    /// Starts to measure `stream`. Call [`SocketBuffers::release`] before dropping it.
+    pub fn track(&self, stream: &TcpStream) {
+        *self.0.lock() = State::Open(stream.as_raw_fd());
+    }
+
+    /// Returns the memory of the receive buffer and the send buffer.
+    pub fn sizes(&self) -> Sizes {
+        match &*self.0.lock() {
+            State::Open(socket) => measure(*socket),
+            State::Closing { socket, .. } => measure(socket.as_raw_fd()),
+            State::Closed => Sizes::default(),
+        }
+    }
+
+    /// Returns whether the peer has yet to receive more than a few bytes.
+    pub fn has_unsent(&self) -> bool {
+        self.sizes().send_bytes > NEGLIGIBLE_BYTES_MAX
+    }
+
+    /// Stops measuring `stream`. If it has bytes to deliver and was not reset, a duplicate stays open.
+    pub fn release(&self, stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
+        let has_unsent = self.has_unsent();
+        *self.0.lock() = State::Closed;
+        if has_unsent && sockopt::socket_linger(stream)?.is_none() {
+            let socket = stream.as_fd().try_clone_to_owned()?;
+            shutdown(&socket, Shutdown::Write)?;
+            *self.0.lock() = State::Closing { socket, write_timeout };
+        }
+        Ok(())
+    }
+
+    /// Waits until a released socket has delivered its bytes. Discards them if the peer reads
+    /// nothing for the write timeout.
+    pub async fn deliver(&self) {
+        let State::Closing { write_timeout, .. } = *self.0.lock() else { return };
+        let (mut left_bytes, mut last_progress) = (usize::MAX, Instant::now());
+        while self.has_unsent() {
+            let send_bytes = self.sizes().send_bytes;
+            if send_bytes < left_bytes {
+                (left_bytes, last_progress) = (send_bytes, Instant::now());
+            } else if last_progress.elapsed() >= write_timeout {
+                return self.discard();
+            }
+            sleep(DELIVERY_INTERVAL).await;
+        }
+        *self.0.lock() = State::Closed;
+    }
+
+    /// Discards what a released socket has not delivered.
+    pub fn discard(&self) {
+        if let State::Closing { socket, .. } = std::mem::take(&mut *self.0.lock()) {
+            reset(socket);
+        }
+    }
+}
+
+/// Makes closing the socket discard its buffers. The peer sees an error instead of EOF.
+pub fn reset(socket: impl AsFd) {
+    if let Err(error) = sockopt::set_socket_linger(socket, Some(Duration::ZERO)) {
+        debug!(%error, "cannot reset a connection");
+    }
+}
+
+/// The memory of a socket's buffers, including the kernel's overhead for each packet.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct Sizes {
+    pub receive_bytes: usize,
+    pub send_bytes: usize,
+}
+
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "SO_MEMINFO has no safe interface")]
+fn measure(socket: RawFd) -> Sizes {
+    let mut values = [0_u32; libc::SK_MEMINFO_WMEM_QUEUED as usize + 1];
+    let mut len = size_of_val(&values) as libc::socklen_t;
+    // SAFETY: The kernel writes at most `len` bytes, which is the size of `values`.
+    let status = unsafe {
+        libc::getsockopt(socket, libc::SOL_SOCKET, libc::SO_MEMINFO, values.as_mut_ptr().cast(), &raw mut len)
+    };
+    if status != 0 {
+        tracing::trace!(error = %io::Error::last_os_error(), "cannot measure a socket");
+    }
+    Sizes {
+        receive_bytes: values[libc::SK_MEMINFO_RMEM_ALLOC as usize] as usize,
+        send_bytes: values[libc::SK_MEMINFO_WMEM_QUEUED as usize] as usize,
+    }
+}
+
+/// Other systems do not count sockets toward the memory of a process.
+#[cfg(not(target_os = "linux"))]
+fn measure(_: RawFd) -> Sizes {
+    Sizes::default()
+}

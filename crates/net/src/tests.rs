@@ -1,0 +1,114 @@
+//! Tests what the kernel holds for the connections of a port.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::yield_now;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::{Budget, Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls, serve};
+
+/// The kernel accepts a response of this size at once, so the protocol finishes.
+const SHORT_BYTES: usize = 32 << 10;
+const LONG_BYTES: usize = 8 << 20;
+const NEVER: Duration = Duration::from_secs(3600);
+
+/// Sends this many bytes and closes the connection. It never reads.
+#[derive(Clone)]
+struct Respond(usize);
+
+impl Protocol for Respond {
+    const PORT: Port = Port::Client;
+
+    async fn serve(self, mut connection: Connection, _: CancellationToken) {
+        connection.account().set_user("app");
+        if let Err(error) = connection.write_all(&vec![7; self.0]).await {
+            assert_eq!(error.kind(), ErrorKind::TimedOut);
+        }
+    }
+
+    async fn reject(self, _: Connection, why: ConnectionRejection) {
+        panic!("{why:?}");
+    }
+}
+
+/// A port with one client, which has not read its response yet.
+struct Unread {
+    client: TcpStream,
+    budget: Arc<Budget>,
+    open: Gauge,
+    shutdown: CancellationToken,
+}
+
+impl Unread {
+    async fn new(bytes: usize, budget: Arc<Budget>, write_timeout: Duration) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(4096).unwrap();
+        let client = socket.connect(listener.local_addr().unwrap()).await.unwrap();
+        let limits = PortLimits { budget: budget.clone(), write_timeout, ..PortLimits::default() };
+        let (open, shutdown) = (Gauge::default(), CancellationToken::new());
+        tokio::spawn(serve(vec![listener], Tls::default(), Respond(bytes), limits, open.clone(), shutdown.clone()));
+        client.readable().await.unwrap();
+        Unread { client, budget, open, shutdown }
+    }
+
+    async fn until(&self, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while !condition() {
+            assert!(Instant::now() < deadline, "{} bytes in {} sockets", self.budget.used_bytes(), self.open.get());
+            self.budget.enforce(None);
+            yield_now().await;
+        }
+    }
+
+    async fn until_closed(&self) {
+        self.until(|| self.open.get() == 0 && self.budget.used_bytes() == 0).await;
+    }
+
+    async fn read(&mut self) -> Result<usize, ErrorKind> {
+        self.client.read_to_end(&mut Vec::new()).await.map_err(|error| error.kind())
+    }
+}
+
+#[tokio::test]
+async fn unsent_bytes_are_bounded_and_all_delivered() {
+    for bytes in [SHORT_BYTES, LONG_BYTES] {
+        let mut port = Unread::new(bytes, Budget::unlimited(), NEVER).await;
+        port.until(|| port.budget.used_bytes() > SHORT_BYTES / 2).await;
+        assert!(port.budget.used_bytes() < 256 << 10, "{}", port.budget.used_bytes());
+        assert_eq!(port.read().await, Ok(bytes));
+        port.until_closed().await;
+    }
+}
+
+#[tokio::test]
+async fn unread_requests_are_measured() {
+    let mut port = Unread::new(SHORT_BYTES, Budget::unlimited(), NEVER).await;
+    port.client.write_all(&vec![7; 60 << 10]).await.unwrap();
+    port.until(|| port.budget.used_bytes() > (60 << 10) + SHORT_BYTES / 2).await;
+}
+
+#[tokio::test]
+async fn timeout_and_eviction_discard_unsent_bytes() {
+    for bytes in [SHORT_BYTES, LONG_BYTES] {
+        for (budget, write_timeout) in [(Budget::unlimited(), Duration::from_millis(50)), (Budget::new(4096), NEVER)] {
+            let mut port = Unread::new(bytes, budget, write_timeout).await;
+            port.until_closed().await;
+            assert_eq!(port.read().await, Err(ErrorKind::ConnectionReset), "{bytes} {write_timeout:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn shutdown_leaves_the_delivery_to_the_kernel() {
+    let mut port = Unread::new(SHORT_BYTES, Budget::unlimited(), NEVER).await;
+    port.shutdown.cancel();
+    port.until_closed().await;
+    assert_eq!(port.read().await, Ok(SHORT_BYTES));
+}
