@@ -57,7 +57,8 @@ jobs:
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       - run: cargo build --locked --release
-      - run: scripts/overload --binary target/release/raftkv --minutes 30 --seconds 15 --first "${SEED}000"
+      # Root may create cgroups.
+      - run: sudo scripts/overload --binary target/release/raftkv --minutes 30 --seconds 15 --first "${SEED}000"
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:

@@ -1,7 +1,12 @@
-"""Tests one member under generated mixes of hostile clients. `scripts/overload` runs it.
+"""Tests members with a memory limit under generated loads. `scripts/overload` runs it.
 
-`mix` turns a seed into groups of clients. `requests`, `sessions` and `http2` produce their bytes,
-and `load` sends them to the `member`. Meanwhile, `honest` checks another user's requests.
+A seed selects hostile or ordinary clients:
+
+- `mix` turns it into groups of hostile clients. `requests`, `sessions` and `http2` produce their
+  bytes, and `load` sends them.
+- `workload` turns it into the steps of an ordinary `application`.
+
+Meanwhile, `honest` checks a user's requests, and `limit` measures each `member`.
 """
 
 

@@ -23,6 +23,11 @@ class Unavailable(Exception):
     """The member was too busy to finish a request within its request timeout."""
 
 
+def redis_error(request, reply):
+    error = Unavailable if reply.startswith((b"-TRYAGAIN", b"-UNKNOWN")) else Failed
+    return error(f"{request} returned {bytes(reply)}")
+
+
 class Http:
     NAME = "HTTP"
 
@@ -53,10 +58,10 @@ class Watch:
 
     NAME = "watch"
 
-    def __init__(self, endpoint, token):
+    def __init__(self, endpoint, token, prefix=f"honest/{NAME}/"):
         self.writer = Http(endpoint, token)
         self.watcher = Http(endpoint, token)
-        self.events = self.watcher.request("GET", f"/v1/watch?prefix=honest/{self.NAME}/")
+        self.events = self.watcher.request("GET", f"/v1/watch?prefix={prefix}")
         self.last_value = None
 
     def put(self, key, value):
@@ -65,6 +70,8 @@ class Watch:
     def get(self, key):
         for line in self.events:
             event = json.loads(line.removeprefix(b"data:")) if line.startswith(b"data:") else {}
+            if "code" in event:
+                raise Failed(f"the member canceled the watch: {event}")
             # A retried put may have been applied twice.
             if event.get("key") == key and event["value"] != self.last_value:
                 self.last_value = event["value"]
@@ -86,15 +93,28 @@ class Redis:
             self.request(b"AUTH", b"honest", PASSWORD.encode())
 
     def request(self, *words):
-        self.socket.sendall(redis_command(*words))
+        return self.pipeline([words])[0]
+
+    def pipeline(self, commands):
+        """Returns the replies. It reads them all before it raises an error, to allow a retry."""
+        self.socket.sendall(b"".join(redis_command(*words) for words in commands))
+        replies = [self.read_reply(words[0]) for words in commands]
+        for kind in (Failed, Unavailable):
+            for reply in replies:
+                if isinstance(reply, kind):
+                    raise reply
+        return replies
+
+    def read_reply(self, command):
         line = self.replies.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionError("the member closed the connection")
         if line in (b"+OK\r\n", b"$-1\r\n"):
             return None
+        if line.startswith(b":"):
+            return int(line[1:])
         if not line.startswith(b"$"):
-            error = Unavailable if line.startswith((b"-TRYAGAIN", b"-UNKNOWN")) else Failed
-            raise error(f"{words[0].decode()} returned {line}")
+            return redis_error(command.decode(), line)
         value = self.replies.read(int(line[1:]))
         if self.replies.read(2) != b"\r\n":
             raise ConnectionError("the member closed the connection within a reply")
@@ -114,14 +134,13 @@ class Redis:
 class Client(threading.Thread):
     """Runs rounds of one put and one get. `protocol` is one of the classes above."""
 
-    def __init__(self, protocol, kind, endpoint, token):
+    def __init__(self, protocol, kind, endpoint, token, may_reconnect):
         super().__init__(name=f"honest client ({protocol.NAME}, {kind.value})", daemon=True)
         self.kind = kind
         self.key = f"honest/{protocol.NAME}/{kind.name}"
         self.connect = lambda: protocol(endpoint, token)
         self.connection = None
-        # The member can protect only the connections that it knows to be this user's.
-        self.may_reconnect = kind == Kind.NEW or not token
+        self.may_reconnect = may_reconnect
         self.stopping = threading.Event()
         self.rounds = 0
         self.retries = 0

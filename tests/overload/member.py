@@ -1,4 +1,4 @@
-"""Starts a real member with users and values, and kills it if it exceeds its memory limit."""
+"""Starts real members with users and values, and records the peak of their memory."""
 
 import contextlib
 import http.client
@@ -9,22 +9,23 @@ import ssl
 import subprocess
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 from . import Failed
+from .limit import LIMIT_BYTES, MIB
 from .mix import Security
 from .requests import LARGE_BYTES, LARGE_VALUE
 
 HOST = "127.0.0.1"
 PASSWORD = "overload-password"
-MIB = 1 << 20
-LIMIT_BYTES = 256 * MIB
 
 # Generous, because CI runs a debug build on two busy cores. It is below the 75 s after which the
 # member closes an idle connection.
 DEADLINE_SECONDS = 60
 POLL_SECONDS = 0.02
+SAMPLE_SECONDS = 0.01
 
 # The rest of the quota is for the clients' writes.
 FULL_SHARE = 0.8
@@ -64,53 +65,99 @@ def free_ports(count):
         return [listener.getsockname()[1] for listener in listeners]
 
 
-class Member:
-    def __init__(self, binary, security, directory, log_path):
-        http_port, redis_port, peer_port = free_ports(3)
-        command = [binary, "--id=1", f"--cluster=http://{HOST}:{peer_port}", f"--port={http_port}"]
-        command += [f"--listen-redis={HOST}:{redis_port}", f"--data-dir={directory}/data"]
-        command += [f"--memory-bytes={LIMIT_BYTES}", "--wal-segment-bytes=16MiB"]
-        ca = ""
-        if security == Security.TLS:
-            secret = directory / "secret"
-            secret.touch(mode=0o600)
-            secret.write_bytes(subprocess.check_output([binary, "secret", "new"]))
-            flag = f"--secret-file={secret}"
-            ca = subprocess.check_output([binary, "cert", "ca", flag], text=True)
-            subprocess.check_output([binary, "cert", "user", "root", flag, f"--dir={directory}"])
-            command.append(flag)
-        self.endpoint = Endpoint(http_port, redis_port, ca)
-        self.root_tls = self.endpoint.tls_context()
-        if self.root_tls:
-            self.root_tls.load_cert_chain(directory / "root.crt", directory / "root.key")
+@dataclass(frozen=True)
+class Setup:
+    """What all seeds have in common."""
 
-        with open(log_path, "wb") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
+    binary: str
+    new_limit: Callable
+    log_directory: Path
+
+    def log_path(self, seed, member_id):
+        return self.log_directory / f"{seed}-{member_id}.log"
+
+
+def start_members(setup, seed, count, security, directory):
+    """Yields the members of a new cluster as it starts them. The first is the preferred leader."""
+    binary = setup.binary
+    free = free_ports(3 * count)
+    ports = [free[start::count] for start in range(count)]
+    urls = ",".join(f"http://{HOST}:{peer_port}" for _, _, peer_port in ports)
+    flags = [f"--cluster={urls}", "--wal-segment-bytes=16MiB"]
+    if count > 1:
+        flags += [f"--backup-to={directory}/backups", "--backup-interval=5s", "--backup-keep=2"]
+        # An election on a busy machine could end the watches.
+        flags += ["--election-ticks=50", "--snapshot-log-bytes=16MiB"]
+    ca = ""
+    if security == Security.TLS:
+        secret = directory / "secret"
+        secret.touch(mode=0o600)
+        secret.write_bytes(subprocess.check_output([binary, "secret", "new"]))
+        flag = f"--secret-file={secret}"
+        ca = subprocess.check_output([binary, "cert", "ca", flag], text=True)
+        subprocess.check_output([binary, "cert", "user", "root", flag, f"--dir={directory}"])
+        flags.append(flag)
+
+    for member_id, (http_port, redis_port, _) in enumerate(ports, start=1):
+        command = [binary, *flags, f"--id={member_id}", f"--data-dir={directory}/{member_id}"]
+        command += [f"--port={http_port}", f"--listen-redis={HOST}:{redis_port}"]
+        command.append(f"--leader-priority={1 if member_id == 1 else 0}")
+        endpoint = Endpoint(http_port, redis_port, ca)
+        root_tls = endpoint.tls_context()
+        if root_tls:
+            root_tls.load_cert_chain(directory / "root.crt", directory / "root.key")
+        limit = setup.new_limit()
+        with open(setup.log_path(seed, member_id), "wb") as log:
+            process = subprocess.Popen(limit.wrap(command), stdout=log, stderr=log)
+        yield Member(member_id, process, limit, endpoint, root_tls)
+
+
+class Member:
+    def __init__(self, member_id, process, limit, endpoint, root_tls):
+        self.id = member_id
+        self.process = process
+        self.limit = limit
+        self.endpoint = endpoint
+        self.root_tls = root_tls
         self.peak_bytes = 0
-        self.watchdog = threading.Thread(target=self.enforce_limit, daemon=True)
+        self.socket_bytes_at_peak = 0
+        self.failure = None
+        self.watchdog = threading.Thread(target=self.watch, daemon=True)
         self.watchdog.start()
 
-    def enforce_limit(self):
-        """Kills the member above the limit. The kernel records the peak, so no spike is missed."""
-        status = Path(f"/proc/{self.process.pid}/status")
-        # The line disappears when the process exits, and the file when the process is reaped.
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            while peak := re.search(r"VmHWM:\s*(\d+) kB", status.read_text()):
-                self.peak_bytes = max(self.peak_bytes, int(peak[1]) << 10)
-                if self.peak_bytes > LIMIT_BYTES:
-                    self.process.kill()
-                time.sleep(POLL_SECONDS)
+    def watch(self):
+        """Records the peak, and why the member ended."""
+        ports = (self.endpoint.http_port, self.endpoint.redis_port)
+        while self.process.poll() is None:
+            process_bytes, socket_bytes = self.limit.used_bytes(self.process.pid, ports)
+            if process_bytes + socket_bytes > self.peak_bytes:
+                self.peak_bytes = process_bytes + socket_bytes
+                self.socket_bytes_at_peak = socket_bytes
+            if self.limit.NEEDS_WATCHDOG and self.peak_bytes > LIMIT_BYTES:
+                self.failure = f"exceeded {LIMIT_BYTES // MIB} MiB, and the watchdog killed it"
+                self.process.kill()
+                return
+            time.sleep(SAMPLE_SECONDS)
+        self.failure = f"exited with status {self.process.returncode}"
 
     def check(self):
-        if self.peak_bytes > LIMIT_BYTES:
-            raise Failed(f"the member exceeded {LIMIT_BYTES // MIB} MiB, and was killed")
-        if self.process.poll() is not None:
-            raise Failed(f"the member exited with status {self.process.returncode}")
+        if self.limit.has_killed():
+            self.peak_bytes = max(self.peak_bytes, LIMIT_BYTES)
+            raise Failed(f"member {self.id} ran out of memory, and the kernel killed it")
+        if self.failure or not self.watchdog.is_alive():
+            raise Failed(f"member {self.id} {self.failure or 'could not be measured'}")
 
     def stop(self):
         self.process.kill()
         self.watchdog.join()
         self.process.wait()
+        self.limit.remove()
+
+    def __str__(self):
+        return (
+            f"member {self.id}: peak of {self.peak_bytes / MIB:.0f} MiB, "
+            f"with {self.socket_bytes_at_peak / MIB:.0f} MiB in sockets"
+        )
 
     def call(self, method, path, body=None):
         """Returns the body of a successful response. It retries while the member is unavailable."""
@@ -133,7 +180,7 @@ class Member:
             except CONNECTION_ERRORS as error:
                 problem = repr(error)
             time.sleep(POLL_SECONDS)
-        raise Failed(f"{method} {path} failed without load: {problem}")
+        raise Failed(f"{method} {path} failed: {problem}")
 
     def metric(self, name):
         samples = re.findall(rf"^{name}\b.* (\S+)$", self.call("GET", "/metrics"), re.MULTILINE)
@@ -156,7 +203,7 @@ class Member:
         """Turns authentication on, and returns the tokens of the honest and the hostile user."""
         users = ("honest", "hostile")
         self.call("POST", "/v1/roles", {"name": "app"})
-        for prefix in ("data/", "honest/", "hostile/"):
+        for prefix in ("data/", "honest/", "hostile/", "k"):
             permission = {"access": "readwrite", "prefix": prefix}
             self.call("POST", "/v1/roles/app/permissions", permission)
         for user in users:

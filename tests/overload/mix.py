@@ -7,10 +7,6 @@ import random
 from dataclasses import dataclass
 from enum import Enum
 
-# Together, these cover every protocol and every kind of security. They have few busy connections,
-# because thousands of those saturate the CPU of a debug build for minutes.
-SHORT_SEEDS = (540, 667, 670, 1625, 1976)
-
 
 class Security(Enum):
     TLS = "TLS and authentication"
