@@ -154,13 +154,17 @@ class Application(threading.Thread):
         self.wait_until_caught_up(follower)
         received_bytes = follower.metric("raftkv_peer_snapshot_received_bytes_total")
         began = time.time()
-        follower.process.send_signal(signal.SIGSTOP)
-        for _ in range(2):
-            self.clear()
-            self.fill(FILLER_BYTES)
-        follower.process.send_signal(signal.SIGCONT)
-        self.wait_until_caught_up(follower)
-        if follower.metric("raftkv_peer_snapshot_received_bytes_total") == received_bytes:
+        # How much log the leader keeps depends on the timing of its snapshots.
+        for refills in (1, 4):
+            follower.process.send_signal(signal.SIGSTOP)
+            for _ in range(refills):
+                self.clear()
+                self.fill(FILLER_BYTES)
+            follower.process.send_signal(signal.SIGCONT)
+            self.wait_until_caught_up(follower)
+            if follower.metric("raftkv_peer_snapshot_received_bytes_total") > received_bytes:
+                break
+        else:
             raise Failed("the follower caught up without a snapshot")
         last_backup = "raftkv_backup_last_success_timestamp_seconds"
         wait_for(lambda: leader.metric(last_backup) > began, "a backup")

@@ -108,7 +108,7 @@ def generate(seed):
     ]
     steps = rng.sample(choices, 2)
     if members > 1:
-        steps.append(LaggingFollower())
+        steps[-1] = LaggingFollower()
     return Workload(seed, security, members, tuple(steps))
 
 
