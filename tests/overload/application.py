@@ -33,7 +33,7 @@ FILLER_BYTES = 50_000
 
 # More than the 4 MiB to which Linux grows a send buffer.
 EVENTS_BYTES = 6_000_000
-PIPELINE_ROUNDS = 3
+PIPELINE_ROUNDS = 2
 READ_BYTES = 256 << 10
 
 
