@@ -53,10 +53,12 @@ async fn make_room_for_log(scheduler: &Scheduler, cluster_id: ClusterId) -> Resu
     let is_own = |name: &Name| name.timeline == record.timeline.id && !timelines.is_inherited(name);
     let scan = Scan { is_background: true, ..Scan::all(target, cluster_id) };
     let listing = scan.list(|file| is_own(&file.name).then_some(file)).await?;
-    // The listing may have taken minutes.
+    // The listing may have taken minutes, in which a clone may have started from one of these files.
     let room = measure().await?;
-    let segments = Retention::new(&listing, record.timeline.id).files_to_free(&room, &record.receipts);
-    if segments.is_empty() {
+    let timelines = Timelines::read(target, cluster_id).await?;
+    let mut segments = Retention::new(&listing, record.timeline.id).files_to_free(&room, &record.receipts);
+    segments.retain(|segment| !timelines.is_inherited(&segment.first));
+    if segments.is_empty() || timelines.is_taken(record.timeline.id, &scheduler.read_record().tokens) {
         return Ok(());
     }
     warn!(files = count(&segments), "the disk of the log is short of space: deleting the oldest backups early");
