@@ -129,6 +129,12 @@ impl<'a> Catalog<'a> {
         Catalog::list_recent(self.scan, self.timelines.clone(), selection).await
     }
 
+    /// Returns the newest manual backup that a selection from this catalog leaves out.
+    pub(crate) fn manual_backup_outside(&self, selected: &Self) -> Option<Name> {
+        let manual = self.listing.names().filter(|name| name.kind == Kind::Manual);
+        manual.filter(|name| !selected.selection.includes(name)).max_by_key(|name| name.time)
+    }
+
     async fn list_recent(scan: Scan<'a>, timelines: Timelines, selection: Selection) -> Result<Self, Error> {
         let claim = selection.claim(&timelines);
         // Without a claim, only a full listing finds the newest file.

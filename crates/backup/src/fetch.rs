@@ -94,7 +94,14 @@ impl Fetch<'_> {
                 return Ok(catalog);
             }
         }
-        catalog.select(timeline).await
+        let selected = catalog.select(timeline).await?;
+        if let Some(manual) = catalog.manual_backup_outside(&selected) {
+            (self.notify)(format!(
+                "ignoring manual backups such as {}, because their timeline is unknown; to use one, pass its file",
+                target.url_of(manual)
+            ));
+        }
+        Ok(selected)
     }
 
     /// Returns a backup from the target, and the archive files that lead from it to the moment. It

@@ -43,7 +43,9 @@ async fn timeline_that_ended_first_needs_no_question() {
 async fn concurrent_timelines_need_the_flag() {
     let (files, second_files) = with_copy(6).await;
     // Either cluster may have written it.
-    files.manual(30);
+    let manual = files.manual(30);
+    let all = crate::Catalog::open(&files.target, cluster_id()).await.unwrap();
+    assert_eq!(all.manual_backup_outside(&all.select(FIRST).await.unwrap()), Some(manual));
     assert_fails(files.plan_newest().await, "--timeline 00000000   1970-01-01T00:14:00.000Z, 6 B, revision 14");
     assert_fails(files.plan_before(11).await, "--timeline 00000007   1970-01-01T00:21:00.000Z, 6 B, revision 12");
     let plan = async |id| files.plan(Fetch { timeline: Some(id), ..files.fetch(None) }).await;
