@@ -1,5 +1,6 @@
 //! Orders leases, stored results and tokens by their deadlines on the store's clock.
 
+use super::defragment::Defragment;
 use super::key::Key;
 use super::tree::Tree;
 
@@ -37,6 +38,10 @@ impl Deadlines {
         if self.first == Some(deadline) {
             self.first = self.items.iter().next().map(|(key, ())| split(key).0);
         }
+    }
+
+    pub fn tree(&mut self) -> &mut dyn Defragment {
+        &mut self.items
     }
 
     /// Returns the earliest deadline.

@@ -12,6 +12,7 @@ use std::cmp::Reverse;
 
 use raftkv_net::rare_paths::{Threshold, mark_reached};
 
+use super::defragment::Defragment;
 use super::key::Key;
 use super::tree::Tree;
 use crate::command::KeyRange;
@@ -36,6 +37,10 @@ pub struct Span<'k> {
 }
 
 impl Deletions {
+    pub fn tree(&mut self) -> &mut dyn Defragment {
+        &mut self.spans
+    }
+
     /// Records a deletion. Revisions must not decrease.
     pub fn add(&mut self, key: &[u8], revision: u64) {
         let covering = self.range(key).next().filter(|span| span.first <= key).map(|span| Key::from(span.last));

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::deadlines::{Deadlines, prefixed};
+use super::defragment::Defragment;
 use super::key::Key;
 use super::tree::{Count, Countable, Seek, Tree};
 
@@ -247,6 +248,11 @@ impl Leases {
     /// Returns the overdue leases, each followed by its keys.
     pub fn overdue(&self, now: u64) -> impl Iterator<Item = &[u8]> {
         self.deadlines.overdue(now).flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
+    }
+
+    /// Returns the trees that grow with the number of leases.
+    pub(super) fn trees(&mut self) -> [&mut dyn Defragment; 4] {
+        [&mut self.leases, &mut self.keys, &mut self.owners, self.deadlines.tree()]
     }
 
     pub fn deadlines(&self) -> &Deadlines {

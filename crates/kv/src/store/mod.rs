@@ -8,13 +8,14 @@
 //! slow_entries.rs  detects slow writes   result.rs  results       deletions.rs       older deletions
 //! snapshot.rs      the snapshot format   auth/      users, roles  observer.rs        side effects
 //! expiry.rs        the store's clock     steps.rs   test counter  past.rs            who and when
-//! journal.rs       unarchived changes    replay.rs  restores them
+//! journal.rs       unarchived changes    replay.rs  restores them defragment.rs      frees pages
 //! ```
 
 mod apply;
 mod auth;
 mod cost;
 mod deadlines;
+mod defragment;
 mod deletions;
 mod expiry;
 #[cfg(any(test, feature = "testing"))]
@@ -46,6 +47,7 @@ pub use self::auth::role::{Permissions, Role};
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::cost::{Cost, WorkLimit};
+pub use self::defragment::Defragmentation;
 #[cfg(feature = "testing")]
 pub use self::expiry::EXPIRED_MAX;
 pub use self::history::{Author, Change, Origin, Version};

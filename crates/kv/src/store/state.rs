@@ -80,6 +80,8 @@ pub struct State {
     pub(super) applied: u64,
     pub(super) content_hash: u64,
     pub(super) log_hash: u64,
+    /// Not replicated. Its reference count tells whether a copy of this state exists.
+    pub(super) copies: Arc<()>,
 }
 
 impl State {
@@ -102,6 +104,7 @@ impl State {
             stored_results: StoredResults::default(),
             auth: self.auth.clone(),
             compacted: self.revision,
+            copies: self.copies.clone(),
             ..*self
         }
     }
@@ -334,8 +337,17 @@ impl State {
     /// Returns the approximate memory usage of all keys, values and leases, plus the history that
     /// compaction can free.
     pub fn size_bytes(&self) -> u64 {
-        let live_bytes = self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES;
-        live_bytes + self.leases.size_bytes() + self.history.bytes().saturating_sub(self.history_bytes_min())
+        self.live_memory_bytes() + self.history.bytes().saturating_sub(self.history_bytes_min())
+    }
+
+    /// Returns the approximate memory usage of all keys, values and leases.
+    pub fn live_memory_bytes(&self) -> u64 {
+        self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES + self.leases.size_bytes()
+    }
+
+    /// Returns the approximate memory usage of the history, its index of deleted keys, and the journal.
+    pub fn history_memory_bytes(&self) -> u64 {
+        self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES + self.journal.size_bytes()
     }
 
     /// Returns the approximate memory usage of the results that are stored for retries.

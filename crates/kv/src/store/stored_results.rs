@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::deadlines::Deadlines;
+use super::defragment::Defragment;
 use super::key::Key;
 use super::tree::Tree;
 
@@ -85,6 +86,10 @@ impl StoredResults {
 
     pub fn iter(&self) -> impl Iterator<Item = (&Key, &StoredResult)> {
         self.by_id.iter().map(|(id, stored)| (id, stored))
+    }
+
+    pub fn trees(&mut self) -> [&mut dyn Defragment; 2] {
+        [&mut self.by_id, self.deadlines.tree()]
     }
 
     pub fn deadlines(&self) -> &Deadlines {

@@ -112,6 +112,11 @@ impl Value {
         unpack(self.packed())
     }
 
+    /// Returns whether the history, a reader or a copy of the state also points to this value.
+    pub(super) fn is_shared(&self) -> bool {
+        !self.0.with_arc(|packed| packed.is_unique())
+    }
+
     /// Touches each of the value's cache lines.
     pub(super) fn touch(&self) {
         let packed = self.0.slice.as_flattened();

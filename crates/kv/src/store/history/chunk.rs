@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use integer_encoding::VarIntWriter;
 use raftkv_net::rare_paths::Threshold;
 
-use super::{Change, Version};
+use super::{Change, Side, Version};
 use crate::store::steps::count_step;
 use crate::store::value::{Value, take_number, try_unpack};
 
@@ -208,6 +208,17 @@ impl Chunk {
             }
         }
         None
+    }
+
+    /// Returns where `large` has a value of the change of `key` at this revision.
+    pub(super) fn large_index(&self, revision: u64, key: &[u8], side: Side) -> Option<usize> {
+        let change = self.find(revision, key)?;
+        let version = match side {
+            Side::Before => change.before,
+            Side::After => change.after,
+        };
+        let Version::Shared(value) = version else { return None };
+        Some((std::ptr::from_ref(value).addr() - self.large.as_ptr().addr()) / size_of::<Value>())
     }
 
     /// Returns the `nth` change, and the bytes after it.

@@ -26,6 +26,7 @@ use raftkv_net::rare_paths::Threshold;
 pub(super) use self::chunk::Start;
 pub use self::chunk::{Author, Chunk, Origin};
 use super::cost::WorkLimit;
+use super::defragment::Defragment;
 use super::result::ApplyError;
 use super::tree::{Seek, Tree};
 use super::value::{KeyValue, Revisions, Value, unpack};
@@ -66,6 +67,13 @@ pub struct Change<'a> {
     pub before: Version<'a>,
     /// The key after the change.
     pub after: Version<'a>,
+}
+
+/// Selects one of the two versions of a change.
+#[derive(Debug, Clone, Copy)]
+pub enum Side {
+    Before,
+    After,
 }
 
 /// The state of a key before or after a change.
@@ -203,6 +211,19 @@ impl History {
     /// Returns the change of `key` at this revision.
     pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
         self.chunks_from(revision).next()?.find(revision, key)
+    }
+
+    /// Returns a [shared](Version::Shared) value of the change of `key` at this revision. The caller
+    /// may replace it by an equal one.
+    pub fn value_mut(&mut self, revision: u64, key: &[u8], side: Side) -> Option<&mut Value> {
+        let chunk = self.chunks_from(revision).next()?;
+        let (last, index) = (chunk.last(), chunk.large_index(revision, key, side)?);
+        let chunk = self.older.get_mut(&last.to_be_bytes()).or(self.newest.as_mut())?;
+        Some(&mut Arc::get_mut(chunk)?.large[index])
+    }
+
+    pub fn tree(&mut self) -> &mut dyn Defragment {
+        &mut self.older
     }
 
     /// Returns how many of these keys were created after a revision, minus how many were deleted.

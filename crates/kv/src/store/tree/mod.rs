@@ -8,6 +8,7 @@
 //! loads can overlap. So [`Tree::get`] touches all cache lines of a node before searching it, and
 //! [`Tree::prefetch`] descends for all writes of an entry together.
 
+mod defragment;
 mod node;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,208 @@
+//! Active defragmentation: copies each part of the state to a new allocation, in short steps.
+//!
+//! An allocator returns a page to the system only when all its blocks are free. If a client deletes
+//! nine in ten values, each survivor pins a page. The allocator fills one page after another with
+//! the copies, so the other pages become empty:
+//!
+//! ```text
+//! before: [a . . .] [. . b .] [. c . .]
+//! after:  [. a b c]
+//! ```
+//!
+//! A pass changes nothing that a reader or a command can see, so each member runs it on its own.
+//! It skips whatever a copy of the state shares, because moving that would double its memory.
+
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::history::{Chunk, Side};
+use super::key::Key;
+use super::leases::Lease;
+use super::state::State;
+use super::stored_results::StoredResult;
+use super::value::Value;
+
+/// A larger allocation has pages of its own.
+const MOVED_BYTES_MAX: usize = 512 << 10;
+
+/// Visiting an entry takes as long as copying this many bytes, because it misses the CPU cache.
+const VISIT_BYTES: usize = 512;
+
+/// The progress of one pass over a state. The state may change between its steps.
+#[derive(Debug, Default)]
+pub struct Defragmentation {
+    /// The number of finished trees.
+    trees: usize,
+    /// The next key of the current tree.
+    pub(super) key: Vec<u8>,
+    /// The first revision of the current chunk, and the number of its finished changes.
+    revision: u64,
+    changes: usize,
+    /// The work that is left in this step.
+    left_bytes: usize,
+}
+
+impl Defragmentation {
+    /// Counts the visit of an entry, or ends the step before it.
+    pub(super) fn visit(&mut self) -> ControlFlow<()> {
+        if self.left_bytes == 0 {
+            return Break(());
+        }
+        self.count(VISIT_BYTES);
+        Continue(())
+    }
+
+    /// Counts copied bytes.
+    fn count(&mut self, bytes: usize) {
+        self.left_bytes = self.left_bytes.saturating_sub(bytes);
+    }
+
+    /// Moves a value, and returns another pointer to it. A large one stays in place.
+    fn move_value(&mut self, value: &mut Value) -> Option<Value> {
+        let (revisions, bytes) = value.parts();
+        if bytes.len() > MOVED_BYTES_MAX {
+            return None;
+        }
+        self.count(bytes.len());
+        *value = Value::new(bytes, revisions);
+        Some(value.clone())
+    }
+}
+
+/// A tree with any type of values.
+pub trait Defragment {
+    /// Relocates the entries from the pass' next key on. Breaks at the end of the step.
+    fn defragment(&mut self, pass: &mut Defragmentation) -> ControlFlow<()>;
+}
+
+/// A key or a value in a tree.
+pub trait Relocate {
+    /// Replaces each allocation that is not shared by a copy. By default there is none.
+    fn relocate(&mut self, _pass: &mut Defragmentation) {}
+}
+
+impl State {
+    /// Returns whether a snapshot, a backup, a long read or a script holds a copy of this state.
+    pub fn has_copies(&self) -> bool {
+        Arc::strong_count(&self.copies) > 1
+    }
+
+    /// Continues a pass for about as long as it takes to copy `step_bytes`. Returns whether the pass
+    /// is complete.
+    pub fn defragment(&mut self, pass: &mut Defragmentation, step_bytes: usize) -> bool {
+        pass.left_bytes = step_bytes;
+        self.defragment_trees(pass).is_continue() && self.defragment_changes(pass).is_continue()
+    }
+
+    fn defragment_trees(&mut self, pass: &mut Defragmentation) -> ControlFlow<()> {
+        let mut trees: Vec<&mut dyn Defragment> =
+            vec![&mut self.keys, &mut self.deleted, self.history.tree(), self.deletions.tree()];
+        trees.extend(self.leases.trees());
+        trees.extend(self.stored_results.trees());
+        while let Some(tree) = trees.get_mut(pass.trees) {
+            tree.defragment(pass)?;
+            pass.trees += 1;
+            pass.key.clear();
+        }
+        Continue(())
+    }
+
+    /// Relocates the values that the history points to.
+    fn defragment_changes(&mut self, pass: &mut Defragmentation) -> ControlFlow<()> {
+        while !self.has_copies() {
+            let Some(chunk) = self.history.chunks_from(pass.revision).next() else { break };
+            pass.visit()?;
+            if chunk.first != pass.revision {
+                (pass.revision, pass.changes) = (chunk.first, 0);
+            }
+            if chunk.large.is_empty() || pass.changes >= chunk.len() {
+                (pass.revision, pass.changes) = (chunk.last() + 1, 0);
+                continue;
+            }
+            let change = chunk.nth(pass.changes);
+            self.relocate_change(change.revision, &Key::from(change.key), change.previous, pass);
+            pass.changes += 1;
+        }
+        Continue(())
+    }
+
+    /// Relocates the two values of a change, and keeps them shared.
+    ///
+    /// A value has up to two owners: the change that wrote it, and either the key's next change or
+    /// the map of keys.
+    fn relocate_change(&mut self, revision: u64, key: &[u8], previous: u64, pass: &mut Defragmentation) {
+        if let Some(before) = self.history.value_mut(revision, key, Side::Before)
+            && let Some(moved) = pass.move_value(before)
+            && let Some(written) = self.history.value_mut(previous, key, Side::After)
+            && *written == moved
+        {
+            *written = moved;
+        }
+        let Some(after) = self.history.value_mut(revision, key, Side::After) else { return };
+        match self.keys.get_mut(key).filter(|current| *current == after) {
+            Some(current) => {
+                if let Some(moved) = pass.move_value(after) {
+                    *current = moved;
+                }
+            }
+            None => after.relocate(pass),
+        }
+    }
+}
+
+impl Relocate for () {}
+impl Relocate for u64 {}
+impl Relocate for Lease {}
+
+impl Relocate for Key {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        pass.count(self.len());
+        *self = Key::from(&self[..]);
+    }
+}
+
+impl Relocate for (Key, u64) {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        self.0.relocate(pass);
+    }
+}
+
+impl Relocate for Value {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        if !self.is_shared() {
+            pass.move_value(self);
+        }
+    }
+}
+
+impl Relocate for Arc<str> {
+    fn relocate(&mut self, _: &mut Defragmentation) {
+        if Arc::strong_count(self) == 1 {
+            *self = Arc::from(&**self);
+        }
+    }
+}
+
+impl Relocate for Arc<Chunk> {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        let bytes = self.bytes.len() + self.large.len() * VISIT_BYTES;
+        if Arc::strong_count(self) == 1 && bytes <= MOVED_BYTES_MAX {
+            pass.count(bytes);
+            *self = Arc::new(Chunk::clone(self));
+        }
+    }
+}
+
+impl Relocate for StoredResult {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        if self.result.is_unique() && self.result.len() <= MOVED_BYTES_MAX {
+            pass.count(self.result.len());
+            self.result = Bytes::copy_from_slice(&self.result);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
