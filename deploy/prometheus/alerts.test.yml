@@ -270,6 +270,23 @@ tests:
           - {value: 1, labels: '{alertname="RaftkvStoreFull", job="raftkv"}'}
           - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv", instance="a"}'}
 
+  - name: another process fills the container
+    interval: 1m
+    input_series:
+      - series: 'process_resident_memory_bytes{job="raftkv", instance="a"}'
+        values: 30x12
+      - series: 'raftkv_memory_bytes{job="raftkv", instance="a", part="store"}'
+        values: 30x12
+      - series: 'raftkv_memory_bytes{job="raftkv", instance="a", part="others"}'
+        values: 61x12
+      - series: 'raftkv_memory_limit_bytes{job="raftkv", instance="a"}'
+        values: 100x12
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvMemoryHigh", job="raftkv", instance="a"}'}
+
   - name: disks fail and a member lags
     interval: 1m
     input_series:

@@ -135,7 +135,7 @@ groups:
           runbook_url: docs/monitoring.md#raftkvstorefilling
 
       - alert: RaftkvMemoryHigh
-        expr: process_resident_memory_bytes / raftkv_memory_limit_bytes > 0.9
+        expr: (sum without (part) (raftkv_memory_bytes) or process_resident_memory_bytes) / raftkv_memory_limit_bytes > 0.9
         for: 10m
         labels:
           severity: warning

@@ -17,6 +17,7 @@ use tracing::info;
 
 pub use self::limits::raise_open_files_limit;
 pub use self::signals::Signals;
+use crate::server::{Shares, allocator};
 use crate::{Config, Error, Server, logging};
 
 /// Runs a member until it receives SIGTERM or SIGINT, or fails. A second signal exits the process
@@ -64,7 +65,7 @@ fn own_process(config: &Config, serve: impl AsyncFnOnce(CancellationToken) -> Re
         info!(file = %file.display(), "read the configuration");
     }
     raise_open_files_limit();
-    limits::tune_allocator(config);
+    allocator::tune(Shares::new(config).memory_bytes);
     // Signals have their own thread, so that they work whatever the member waits for.
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
     runtime.map_err(Error::Runtime)?.block_on(async {

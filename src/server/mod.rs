@@ -30,7 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub use self::advertise::Addresses;
 use self::certificates::Reloader;
 pub use self::error::Error;
-pub(crate) use self::memory::Shares;
+pub(crate) use self::memory::{Shares, allocator};
 use self::parts::Parts;
 use self::supervisor::Supervisor;
 use crate::config::Config;

@@ -126,8 +126,7 @@ impl Setup {
             .map_err(Error::Runtime)?;
 
         let limits = self.limits(ports.count());
-        let memory_limit = self.config.owns_process.then_some(self.shares.memory_bytes);
-        memory::enforce_limits(memory_limit, &limits.net.budget).map_err(Error::Runtime)?;
+        memory::start(&self.config, &store, &limits.net.budget, &self.metrics).map_err(Error::Runtime)?;
         let api = Api::new(store.clone(), Availability::track(store), self.metrics, limits);
         let origins = OriginPolicy::new(self.config.allow_origin.clone().unwrap_or_default(), advertised.host_names());
         let backup_status = Box::new(move || serde_json::json!(self.backup_metrics.status()));

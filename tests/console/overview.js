@@ -178,4 +178,10 @@ story(async ({ page, see, click, check }) => {
   await see('Capped by the memory of member 99');
   await see(/2GiB on member 98, 1GiB on member 99/);
   await check('settings');
+
+  await see('Overhead');
+  status.memory.is_nearly_exhausted = true;
+  await see('is nearly exhausted');
+  status.is_full = true;
+  await see('The store fills the memory of member 99');
 }, /status of 404/);

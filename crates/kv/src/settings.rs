@@ -79,6 +79,12 @@ impl SettingStatus {
         })
     }
 
+    /// Lowers a size to what the memory of a voter holds at the moment.
+    pub(crate) fn cap(&mut self, voter: u64, cap_bytes: u64) {
+        self.value = bytes(cap_bytes);
+        self.capped_by = Some(voter);
+    }
+
     /// Returns the flag with its value in effect, and the voter that caps it.
     pub fn describe(&self) -> String {
         let SettingStatus { name, value, .. } = self;

@@ -1,4 +1,5 @@
-//! What the applier, the node and the handles share about the integrity of the local state.
+//! What the applier, the node and the handles share about the integrity and the size of the local
+//! state.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,6 +21,10 @@ pub struct StateChecks {
     recent: Mutex<RecentHashes>,
     /// The memory usage of the state, which a new member must be able to hold.
     pub state_bytes: Arc<AtomicU64>,
+    /// The largest state that the member's memory can hold now, if the service reports it.
+    pub capacity_bytes: Mutex<Option<u64>>,
+    /// The memory usage of the log entries at the last tick.
+    pub log_bytes: AtomicU64,
     /// The state has failed its check while it was written.
     pub needs_verification: AtomicBool,
     /// The member has just restarted, and no leader has compared its log yet.

@@ -211,6 +211,10 @@ pub struct Position {
     pub round_trip_seconds: Option<f64>,
     /// The members that a leader has heard from within the last election timeout.
     pub followers: Vec<u64>,
+    /// The largest state that its memory can hold now, from
+    /// [`Handle::report_capacity`](crate::Handle::report_capacity). Version 0.1 does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capacity_bytes: Option<u64>,
 }
 
 /// How the leader sends entries to a member.

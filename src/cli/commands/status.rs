@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::Args;
 use raftkv_backup::Record;
 use raftkv_client::{Client, Error};
+use raftkv_kv::MemoryStatus;
 use raftkv_kv::moment::Time;
 use raftkv_kv::settings::{BACKUP_TO, QUOTA_BYTES, SettingStatus};
 use raftkv_log::status::Finding;
@@ -29,12 +30,13 @@ const COLUMNS: &[&str] = &[
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
-/// unreachable member, no open finding and no full store. It also exits with 1 if the backups fail,
-/// lack the newest moment, or have a second writer.
+/// unreachable member, no open finding and no full store. It also exits with 1 if an endpoint has
+/// less than 10% of its memory left, or if the backups fail, lack the newest moment, or have a second
+/// writer.
 ///
-/// On stderr, it reports what the backups can restore, and the shared settings in effect. It also
-/// names the repaired findings of the last day, files that were set aside, and the members that an
-/// upgrade waits for.
+/// On stderr, it reports how each endpoint's memory divides, what the backups can restore, and the
+/// shared settings in effect. It also names the repaired findings of the last day, files that were
+/// set aside, and the members that an upgrade waits for.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
@@ -83,6 +85,7 @@ impl Request for ShowStatus {
                 Err(error) => problems.push(error.to_string()),
             }
         }
+        report_memory(&statuses, &mut problems);
         report_findings(&statuses, &mut problems);
         report_set_aside(&statuses);
         report_backups(&statuses, &mut problems);
@@ -107,6 +110,25 @@ fn summarize(status: &Value) -> String {
     };
     let [id, role, term, revision, keys] = ["id", "role", "term", "revision", "keys"].map(field);
     format!("member {id}\t{role}\tterm {term}\trevision {revision}\t{keys} keys")
+}
+
+/// Prints how each member's memory divides to stderr, and adds a shortage to `problems`.
+fn report_memory(statuses: &[Value], problems: &mut Vec<String>) {
+    let mebibytes = |bytes: u64| (bytes + (1 << 19)) >> 20;
+    for status in statuses {
+        // Version 0.1 and embedded members do not report it.
+        let Ok(memory) = MemoryStatus::deserialize(&status["memory"]) else { continue };
+        let (id, used, limit) = (&status["id"], mebibytes(memory.used_bytes), mebibytes(memory.limit_bytes));
+        let parts = memory.parts().map(|(name, bytes)| format!("{name} {}", mebibytes(bytes))).join(", ");
+        let others = match mebibytes(memory.others_bytes) {
+            0 => String::new(),
+            others => format!("; other processes and in-memory files use {others} MiB"),
+        };
+        warn(format_args!("member {id} uses {used} of {limit} MiB of memory: {parts}{others}"));
+        if memory.is_nearly_exhausted {
+            problems.push(format!("the memory of member {id} is nearly exhausted"));
+        }
+    }
 }
 
 /// Adds the open findings to `problems`, and prints the repaired ones to stderr.

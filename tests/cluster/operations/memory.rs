@@ -1,9 +1,13 @@
 //! A member with little memory stays within it, with a full store and a careless client.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use crate::harness::{Cluster, DEADLINE, request, request_with, wait_for};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::shared_settings::wait_reported;
+use crate::harness::{Cluster, DEADLINE, Node, agent, request, request_with, wait_for, wait_for_or};
 
 const LIMIT_BYTES: u64 = 256 << 20;
 
@@ -45,29 +49,87 @@ fn full_store_stays_within_256_mib() {
     }
 }
 
-/// The quota and the client budget are far too large for the second member's limit.
+/// Sends a request that must succeed, and returns the revision in its response.
+fn write(node: &Node, method: &str, path: &str, body: &str) -> Value {
+    let response = request(method, node.port, path, body.as_bytes()).unwrap();
+    assert_eq!(response.status, 200, "{}", response.text());
+    response.json()["revision"].clone()
+}
+
+fn compact(node: &Node, revision: Value) {
+    assert_eq!(request("POST", node.port, &format!("/v1/compact?revision={revision}"), b"").unwrap().status, 204);
+}
+
+#[cfg_attr(not(target_os = "linux"), ignore = "macOS compresses memory, which then is not resident")]
+#[test]
+fn memory_shrinks_after_scattered_deletions() {
+    let mut cluster = Cluster::with_flags(1, &["--memory-bytes=4GiB", "--worker-threads=4"]);
+    cluster.start_all();
+    let (node, value) = (&cluster.nodes[0], "v".repeat(20_000));
+    for batch in 0..80 {
+        let key = |number| format!("{}/{batch}/{number}", if number % 10 == 0 { "kept" } else { "deleted" });
+        let puts = Vec::from_iter((0..100).map(|number| json!({ "put": { "key": key(number), "value": value } })));
+        write(node, "POST", "/v1/txn", &json!({ "then": puts }).to_string());
+    }
+    let memory = || node.status().unwrap()["memory"].clone();
+    let mebibytes = |field: &str| memory()[field].as_u64().unwrap() >> 20;
+    wait_for("the measurement", || (mebibytes("store_bytes") > 150).then_some(()));
+
+    compact(node, write(node, "DELETE", "/v1/kv?prefix=deleted/", ""));
+    // The code of a debug build takes half of this overhead.
+    let has_shrunk = || mebibytes("store_bytes") == 15 && mebibytes("overhead_bytes") < 90;
+    wait_for_or(|| format!("less overhead than in {}", memory()), || has_shrunk().then_some(()));
+    assert_eq!(wait_reported(node, "of 4096 MiB of memory: store 15, history "), Some(0));
+    assert_eq!(request("GET", node.port, "/v1/kv/kept/7/10", b"").unwrap().text(), value);
+}
+
+#[test]
+fn voter_without_memory_stops_growing_writes() {
+    let mut cluster = Cluster::with_flags(3, &["--quota-bytes=1GiB"]);
+    cluster.nodes[2].set_flags(&["--quota-bytes=1GiB", "--memory-bytes=128MiB", "--leader-priority=0"]);
+    cluster.start_all();
+    let (large, small) = (&cluster.nodes[0], &cluster.nodes[2]);
+    assert_eq!(wait_reported(large, "iB (capped by the memory of member 3), --history-bytes"), Some(0));
+    let put = |key: u32| request("PUT", large.port, &format!("/v1/kv/k{key}"), &vec![b'v'; 500_000]).unwrap();
+    let rejection = (0..200).map(put).find(|response| response.status == 507).expect("100 MB do not fit");
+    assert!(rejection.text().contains("not applied: the store fills the memory of member 3"), "{}", rejection.text());
+    assert!(large.status().unwrap()["keys"].as_u64() > Some(50), "more than the default quota fits");
+
+    // A voter that is down must not block the others.
+    small.signal(Signal::STOP);
+    for key in 200..220 {
+        wait_for("the report to expire", || (put(key).status < 300).then_some(()));
+    }
+    small.signal(Signal::CONT);
+    assert_eq!(wait_reported(large, "the store is full, and rejects new values"), Some(1));
+    large.wait_logged("the store fills the memory of member 3", 1);
+
+    assert_eq!(request("GET", large.port, "/v1/kv/k0", b"").unwrap().status, 200);
+    compact(large, write(large, "DELETE", "/v1/kv?prefix=k", ""));
+    wait_for("writes to resume", || (put(0).status < 300).then_some(()));
+    assert!(!small.log().contains("closing a connection"), "{}", small.log());
+}
+
+/// The client budget is far too large for the member's limit.
 #[cfg_attr(not(target_os = "linux"), ignore = "macOS compresses memory, which then is not resident")]
 #[test]
 fn member_at_its_limit_closes_only_heavy_clients() {
-    let mut cluster = Cluster::new(2);
-    let flags = ["--memory-bytes=256MiB", "--quota-bytes=1GiB", "--client-memory-bytes=1GiB"];
-    cluster.nodes[1].set_flags(&flags);
+    let mut cluster = Cluster::with_flags(1, &["--memory-bytes=128MiB", "--client-memory-bytes=4GiB"]);
     cluster.start_all();
-    let (large, small) = (&cluster.nodes[0], &cluster.nodes[1]);
-    let mut heavy = TcpStream::connect(small.address()).unwrap();
-    heavy.set_read_timeout(Some(DEADLINE)).unwrap();
-    let body = format!("{{}}{}", " ".repeat(7_000_000));
-    write!(heavy, "POST /v1/txn HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
-    heavy.peek(&mut [0]).unwrap();
+    let node = &cluster.nodes[0];
+    let watch = agent().get(format!("{}/v1/watch?key=key", node.endpoint())).call().unwrap();
 
-    let value = "v".repeat(1 << 20);
-    for key in 0..LIMIT_BYTES >> 20 {
-        large.put_with_retries(&format!("k{key}"), &value);
-    }
-    small.wait_logged("memory is nearly exhausted", 1);
-    assert_eq!(heavy.read_to_end(&mut Vec::new()).unwrap_err().kind(), ErrorKind::ConnectionReset);
-    small.wait_ready();
-    let delete = || request("DELETE", small.port, "/v1/kv?prefix=k", b"").expect("the connection stays open");
-    wait_for("the deletion", || (delete().status == 200).then_some(()));
-    cluster.must_agree();
+    let head = "POST /v1/txn HTTP/1.1\r\nhost: localhost\r\ncontent-length: 7000001\r\n\r\n";
+    let unfinished = [head.as_bytes(), &vec![b' '; 7_000_000]].concat();
+    let mut heavy = Vec::new();
+    wait_for("an eviction", || {
+        let mut stream = TcpStream::connect(node.address()).unwrap();
+        heavy.extend(stream.write_all(&unfinished).is_ok().then_some(stream));
+        node.log().contains("closing a connection").then_some(())
+    });
+    node.wait_logged("memory is nearly exhausted: closing connections", 1);
+
+    node.must_put("key", "still served");
+    let mut events = BufReader::new(watch.into_body().into_reader()).lines();
+    assert!(events.any(|line| line.unwrap().contains("still served")));
 }

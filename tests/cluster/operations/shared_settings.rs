@@ -20,7 +20,7 @@ fn restart(node: &mut Node, flags: &[&str]) {
 }
 
 /// Waits until `raftkv status` reports this text, and returns its exit code.
-fn wait_reported(node: &Node, text: &str) -> Option<i32> {
+pub(super) fn wait_reported(node: &Node, text: &str) -> Option<i32> {
     let status = || run(&["status", "--endpoints", &node.endpoint()]);
     wait_for_or(|| format!("{text:?} in {:?}", status()), || Some(status()).filter(|(.., err)| err.contains(text))).0
 }

@@ -17,7 +17,7 @@ use raftkv_kv::{AuditEvent, AuditOutcome, Service};
 use raftkv_log::metrics::{self as log, add};
 use raftkv_net::PlainConnections;
 
-pub use self::process::resident_bytes;
+pub use self::process::{ProcessMemory, process_memory};
 pub use self::requests::{Measurement, Operation, Outcome, Protocol, Requests};
 use crate::Api;
 
@@ -32,6 +32,7 @@ pub struct Metrics {
     pub log: Arc<log::Metrics>,
     pub requests: Requests,
     pub memory_limit_bytes: Gauge,
+    pub defragmentations: Counter,
     pub client_connections: Gauge,
     pub plain_connections: PlainConnections,
     certificate_expiry: Labeled,
@@ -52,6 +53,7 @@ impl Metrics {
             log: Arc::new(log::Metrics::new(to)),
             requests,
             memory_limit_bytes: add(to, "memory_limit_bytes", "The detected memory limit, or --memory-bytes"),
+            defragmentations: add(to, "memory_defragmentations", "Completed passes of the active defragmentation"),
             client_connections: add(to, "client_connections", "Open client connections"),
             plain_connections: PlainConnections {
                 open: add(to, "tls_plain_connections", "Open plain connections that --allow-plain permits"),
@@ -111,6 +113,13 @@ fn sample_service(to: &mut Registry, service: &Service) {
     gauge(to, "leases", "Leases in the store", stats.leases);
     gauge(to, "watchers", "Watchers that this member serves", stats.watchers);
     counter(to, "watchers_canceled", "Watchers that needed changes beyond --history-bytes", stats.canceled_watchers);
+
+    let parts: Labeled = add(to, "memory_bytes", "Memory that counts toward the limit, by its use");
+    if let Some(memory) = service.memory() {
+        for (part, bytes) in memory.parts().into_iter().chain([("others", memory.others_bytes)]) {
+            parts.get_or_create(&[("part", part)]).set(bytes.cast_signed());
+        }
+    }
 
     let audit_events: Family<[(&str, &str); 2], Counter> =
         add(to, "audit_events", "Events of the audit log, by kind and outcome");

@@ -22,23 +22,36 @@ pub fn sample(to: &mut Registry) {
     let cpu = clock_gettime(ClockId::ProcessCPUTime);
     let cpu_seconds: Counter<f64, AtomicU64> = add(to, "process_cpu_seconds", "User and system CPU time");
     cpu_seconds.inc_by(cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9);
-    gauge(to, "process_resident_memory_bytes", "Memory in use, or 0 if unknown", resident_bytes().unwrap_or(0));
+    let resident_bytes = process_memory().unwrap_or_default().resident_bytes;
+    gauge(to, "process_resident_memory_bytes", "Memory in use, or 0 if unknown", resident_bytes);
     gauge(to, "process_open_fds", "Open file descriptors, or 0 if unknown", open_files().unwrap_or(0));
     let files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     gauge(to, "process_max_fds", "Limit on open file descriptors", files_max);
 }
 
-/// Returns the resident memory of this process.
-#[cfg(target_os = "linux")]
-pub fn resident_bytes() -> Option<i64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(size.trim().strip_suffix(" kB")?.parse::<i64>().ok()? * 1024)
+/// The memory of this process.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ProcessMemory {
+    pub resident_bytes: u64,
+    /// The part of that which no file backs. Outside of Linux, it is all of it.
+    pub anonymous_bytes: u64,
 }
 
-/// Returns the resident memory of this process.
+/// Measures the memory of this process.
+#[cfg(target_os = "linux")]
+pub fn process_memory() -> Option<ProcessMemory> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let get = |name: &str| {
+        let size = status.lines().find_map(|line| line.strip_prefix(name))?;
+        Some(size.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
+    };
+    let resident_bytes = get("VmRSS:")?;
+    Some(ProcessMemory { resident_bytes, anonymous_bytes: get("RssAnon:").unwrap_or(resident_bytes) })
+}
+
+/// Measures the memory of this process.
 #[cfg(not(target_os = "linux"))]
-pub fn resident_bytes() -> Option<i64> {
+pub fn process_memory() -> Option<ProcessMemory> {
     use std::sync::{LazyLock, Mutex};
 
     use sysinfo::{ProcessRefreshKind, ProcessesToUpdate, System};
@@ -49,7 +62,8 @@ pub fn resident_bytes() -> Option<i64> {
     let memory = ProcessRefreshKind::nothing().with_memory();
     let mut system = SYSTEM.lock().ok()?;
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), false, memory);
-    Some(system.process(pid)?.memory().cast_signed())
+    let resident_bytes = system.process(pid)?.memory();
+    Some(ProcessMemory { resident_bytes, anonymous_bytes: resident_bytes })
 }
 
 /// Returns the number of open file descriptors.
@@ -73,8 +87,8 @@ mod tests {
     #[test]
     fn resident_memory_counts_written_pages_in_bytes() {
         let written = black_box(vec![1_u8; 32 << 20]);
-        let resident = resident_bytes().unwrap();
-        assert!((32 << 20..1 << 30).contains(&resident), "{resident}");
+        let memory = process_memory().unwrap();
+        assert!([32 << 20, memory.anonymous_bytes, memory.resident_bytes, 1 << 30].is_sorted(), "{memory:?}");
         drop(written);
     }
 

@@ -7,6 +7,7 @@ import { button, confirm, download, facts, h, notice, patch } from './dom.js';
 import { clock, count, dateTime, duration, integer, size } from './format.js';
 import { assess } from './health.js';
 import { logStrip, logWindow } from './log.js';
+import { memory } from './memory.js';
 import { monitor } from './monitor.js';
 import { session } from './session.js';
 import { settings } from './settings.js';
@@ -41,6 +42,7 @@ export function clusterView(_parameters, signal) {
         ),
         h('div.columns', {}, charts(cluster.self.name)),
         h('div.columns', {}, timeline(), backup(cluster.status, results.backup?.cloneNode(true), reportBackup)),
+        memory(cluster),
         settings(cluster),
       ),
     );

@@ -56,8 +56,20 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
   if (status.wal.full) {
     return verdict('error', `The disk of ${self.name} is full.`, 'Free disk space, or delete keys and compact.');
   }
+  const cappedBy = status.settings?.find(({ name }) => name === 'quota-bytes')?.capped_by;
+  if (status.is_full && cappedBy) {
+    const name = members.find(({ id }) => id === cappedBy)?.name ?? `member ${cappedBy}`;
+    return verdict(
+      'error',
+      `The store fills the memory of ${name}, and rejects writes.`,
+      'Delete keys and compact the history, or give that member more memory.',
+    );
+  }
   if (usage >= 1) {
     return verdict('error', 'The store has reached its quota, and rejects writes.', QUOTA_ADVICE);
+  }
+  if (status.memory?.is_nearly_exhausted) {
+    return verdict('error', `The memory of ${self.name} is nearly exhausted.`, 'Its memory card shows what uses it.');
   }
   if (down.length > 0) {
     return verdict(

@@ -41,6 +41,7 @@ const FILES: &[(&str, &str)] = files![
     "log.js",
     "login.js",
     "mask.js",
+    "memory.js",
     "monitor.js",
     "paths.js",
     "session.js",

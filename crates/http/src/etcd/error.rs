@@ -69,7 +69,7 @@ pub fn status(error: Error) -> Status {
     let mut status = match error {
         Error::EmptyKey => invalid("key is not provided"),
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
-        Error::StoreFull => rejection(Rejection::DiskFull),
+        Error::StoreFull | Error::MemoryFull { .. } => rejection(Rejection::DiskFull),
         Error::BackupRuns | Error::TooManyLogins => busy(),
         Error::EmptyRange => invalid("invalid auth management"),
         Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),

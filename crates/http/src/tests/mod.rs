@@ -259,6 +259,7 @@ fn status(commit: u64) -> NodeStatus {
             committed: commit,
             applied: commit,
             log_terms: Vec::new(),
+            capacity_bytes: None,
             round_trip_seconds: None,
             followers: Vec::new(),
         },

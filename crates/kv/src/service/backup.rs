@@ -10,6 +10,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::lists::PinnedState;
+use super::quota::Quota;
 use super::{AuditEvent, AuditOutcome, Caller, Error, Result, Revisioned, Service, Session};
 use crate::store::{Requirement, State, write_snapshot};
 
@@ -69,7 +70,7 @@ impl Service {
 
     /// Memory sizing allows for one backup of a store that changes by this much meanwhile.
     pub(super) fn backup_bytes_max(&self) -> u64 {
-        self.quota_bytes() / 2
+        Quota::setting_bytes(&self.log) / 2
     }
 }
 

@@ -27,6 +27,12 @@ pub enum Error {
     /// The store is larger than its quota.
     #[error("not applied: the store is full; delete keys and compact the history, or raise --quota-bytes")]
     StoreFull,
+    /// The store is below its quota, but a voter's memory cannot hold more.
+    #[error(
+        "not applied: the store fills the memory of member {member}; delete keys and compact the history, or give \
+         that member more memory"
+    )]
+    MemoryFull { member: u64 },
     #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]
     OverBudget { max: usize },
     #[error("another backup of this member is in progress; use another member, or retry later")]
@@ -82,6 +88,7 @@ impl Error {
         match self {
             Error::Unknown => Outcome::Unknown,
             Error::StoreFull
+            | Error::MemoryFull { .. }
             | Error::BackupRuns
             | Error::TooManyLogins
             | Error::NotApplied(_)

@@ -11,7 +11,7 @@
 //! audit.rs     who did what                   history.rs     who changed what, and when
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
-//! backup_source.rs  serves scheduled backups
+//! backup_source.rs  serves scheduled backups memory.rs      how the memory divides
 //! ```
 
 mod audit;
@@ -25,6 +25,7 @@ mod leases;
 mod lists;
 mod lock;
 mod members;
+mod memory;
 mod pipeline;
 mod quota;
 mod reads;
@@ -41,11 +42,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftkv_net::FairSemaphore;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use crate::settings::SettingStatus;
+use crate::settings::{QUOTA_BYTES, SettingStatus};
 use crate::state_machine::{Claims, Store};
 use crate::store::State;
 use raftkv_log::Handle;
@@ -65,6 +67,7 @@ pub use self::lists::{Parts, rest_after};
 pub use self::lock::LockKey;
 use self::members::PeerReports;
 pub use self::members::{ListedMember, Membership};
+pub use self::memory::{DataMemory, MemoryStatus};
 pub use self::pipeline::{Pipeline, PipelineError};
 use self::quota::Quota;
 pub use self::reads::List;
@@ -120,10 +123,13 @@ pub struct ServiceStatus {
     pub keys: usize,
     /// The number of leases.
     pub leases: usize,
-    /// Whether the store exceeds its quota, or an operator has raised the `NOSPACE` alarm.
+    /// Whether the store has too little room for a large value, or has the `NOSPACE` alarm.
     pub is_full: bool,
     /// How much the store can grow before it reaches its quota.
     pub quota_room_bytes: u64,
+    /// How this member's memory divides. An embedded member does not measure it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory: Option<MemoryStatus>,
     /// The shared settings in effect.
     pub settings: Vec<SettingStatus>,
 }
@@ -147,6 +153,7 @@ pub struct Service {
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
+    memory: Arc<Mutex<Option<MemoryStatus>>>,
     claims: Arc<Claims>,
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
@@ -177,6 +184,7 @@ impl Service {
             value_bytes_max,
             watchers: Arc::default(),
             quota: Arc::default(),
+            memory: Arc::default(),
             claims,
             logins: Logins::new(u64::MAX),
             may_bootstrap_auth: Arc::default(),
@@ -193,7 +201,7 @@ impl Service {
     /// Returns a service with a fixed quota of its own.
     #[cfg(any(test, feature = "testing"))]
     pub fn quota(self, bytes_max: u64) -> Self {
-        Service { log: self.log.with_setting(crate::settings::QUOTA_BYTES, bytes_max), quota: Arc::default(), ..self }
+        Service { log: self.log.with_setting(QUOTA_BYTES, bytes_max), quota: Arc::default(), ..self }
     }
 
     /// Limits the memory of concurrent password hashes. Each takes 19 MiB, and one can always run.
@@ -245,9 +253,11 @@ impl Service {
     }
 
     /// Returns the member that the `NOSPACE` alarm names: the one that an operator has raised it for,
-    /// or this one if the store exceeds its quota.
+    /// or else, if the store exceeds its quota, the voter that caps the quota or this member.
     pub fn alarm(&self) -> Option<u64> {
-        self.log.read_stale(|store| store.alarm()).or((self.size_bytes() > self.quota_bytes()).then_some(self.id))
+        let limit = self.quota.limit(&self.log);
+        let full = (self.size_bytes() > limit.bytes).then_some(limit.capped_by.unwrap_or(self.id));
+        self.log.read_stale(|store| store.alarm()).or(full)
     }
 
     /// Returns whether writes that take space are rejected.
@@ -257,7 +267,7 @@ impl Service {
 
     /// Returns the size at which the store is full.
     pub fn quota_bytes(&self) -> u64 {
-        Quota::bytes_max(&self.log)
+        self.quota.limit(&self.log).bytes
     }
 
     /// Returns how much the history can grow before it drops a change after `revision`.
@@ -328,12 +338,17 @@ impl Service {
     /// Like [`Service::status`], with the hashes if the caller may see them.
     async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<ServiceStatus, Error> {
         let node = self.node_status().await?;
-        let settings = self.log.read_settings(SettingStatus::list);
-        let is_full = self.is_full();
-        let quota_bytes = Quota::bytes_max(&self.log);
+        let limit = self.quota.limit(&self.log);
+        let mut settings = self.log.read_settings(SettingStatus::list);
+        if let Some(voter) = limit.capped_by
+            && let Some(quota) = settings.iter_mut().find(|setting| setting.name == QUOTA_BYTES)
+        {
+            quota.cap(voter, limit.bytes);
+        }
         Ok(self.log.read_stale(|state| ServiceStatus {
-            is_full,
-            quota_room_bytes: quota_bytes.saturating_sub(state.size_bytes()),
+            is_full: state.alarm().is_some() || limit.is_reached(state.size_bytes()),
+            quota_room_bytes: limit.bytes.saturating_sub(state.size_bytes()),
+            memory: self.memory(),
             node,
             settings,
             applied: state.applied(),

@@ -2,12 +2,18 @@
 //!
 //! The quota is a shared setting, and the member that receives a request checks it. The store never
 //! does, because members learn of a new quota at different times, and must apply the same writes.
+//!
+//! Each voter also measures its *capacity*, the largest store that its memory can hold now. The lowest
+//! capacity caps the quota. It is a size and not an alarm, so it takes effect at exactly that size,
+//! although the members exchange it only once per second.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftkv_log::{Handle, Space};
-use tokio::time::{MissedTickBehavior, interval};
+use parking_lot::Mutex;
+use raftkv_log::status::{Positions, Role};
+use raftkv_log::{COMMAND_BYTES_MAX, Handle, Space};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
 use super::Error;
@@ -17,6 +23,10 @@ use crate::state_machine::Store;
 use crate::store::{ApplyError, added_bytes};
 
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
+const CAPACITY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A store counts as full only if its room is below the quota divided by this.
+const FULL_DIVISOR: u64 = 50;
 
 /// With less free space than this, each write reads the store's exact size. With more, writes skip
 /// the check, so that they do not wait for the lock while entries are applied.
@@ -37,6 +47,28 @@ pub struct Quota {
     reserved_bytes: AtomicU64,
     /// Whether the results that are stored for retries exceed their share.
     has_too_many_results: AtomicBool,
+    /// The lowest capacity in the voters' last reports.
+    capacity: Mutex<Option<Limit>>,
+}
+
+/// The size at which the store rejects growing writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Limit {
+    pub bytes: u64,
+    /// The voter that has this capacity, or `None` if this is the shared setting.
+    pub capped_by: Option<u64>,
+}
+
+impl Limit {
+    /// Returns whether a store of this size is full. It rarely exceeds the limit, because the write that
+    /// would do so is rejected.
+    pub fn is_reached(&self, size_bytes: u64) -> bool {
+        size_bytes + (self.bytes / FULL_DIVISOR).min(COMMAND_BYTES_MAX as u64) > self.bytes
+    }
+
+    fn error(&self) -> Error {
+        self.capped_by.map_or(Error::StoreFull, |member| Error::MemoryFull { member })
+    }
 }
 
 /// The space of a write in flight. Dropping it releases the space.
@@ -51,15 +83,21 @@ impl Drop for Reservation<'_> {
 }
 
 impl Quota {
-    /// Returns the quota in effect.
-    pub fn bytes_max(log: &Handle<Store>) -> u64 {
+    /// Returns the limit in effect.
+    pub fn limit(&self, log: &Handle<Store>) -> Limit {
+        let setting = Limit { bytes: Quota::setting_bytes(log), capped_by: None };
+        self.capacity.lock().filter(|capacity| capacity.bytes < setting.bytes).unwrap_or(setting)
+    }
+
+    /// Returns the value of the shared setting.
+    pub fn setting_bytes(log: &Handle<Store>) -> u64 {
         log.read_settings(|settings| settings.value(QUOTA_BYTES)).unwrap_or(UNLIMITED)
     }
 
     /// Reserves the space that a command may take. Keep the reservation until the command is
     /// applied, so that concurrent writes cannot exceed the quota together.
     ///
-    /// Fails with [`Error::StoreFull`] if the store has no space for it.
+    /// Fails with [`Error::StoreFull`] or [`Error::MemoryFull`] if the store has no space for it.
     pub fn reserve(&self, log: &Handle<Store>, command: &Command<'_>) -> Result<Reservation<'_>, Error> {
         if self.has_margin.load(Ordering::Relaxed) || command.space() != Space::Takes {
             return Ok(Reservation(None));
@@ -68,10 +106,12 @@ impl Quota {
         let reserved_bytes = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let reservation = Reservation(Some((&self.reserved_bytes, bytes)));
         let total_bytes = log.read_stale(|store| store.size_bytes()) + reserved_bytes;
-        // Only the current quota rejects a write, because it may have risen since the last tick.
-        let is_full =
-            total_bytes > self.cached_bytes_max.load(Ordering::Relaxed) && total_bytes > Quota::bytes_max(log);
-        if is_full { Err(Error::StoreFull) } else { Ok(reservation) }
+        if total_bytes <= self.cached_bytes_max.load(Ordering::Relaxed) {
+            return Ok(reservation);
+        }
+        // Only the current limit rejects a write, because it may have risen since the last tick.
+        let limit = self.limit(log);
+        if total_bytes > limit.bytes { Err(limit.error()) } else { Ok(reservation) }
     }
 
     /// Fails if the store has no space for the result of a write with an `Idempotency-Key`.
@@ -87,26 +127,59 @@ impl Quota {
         loop {
             ticks.tick().await;
             let bytes = log.read_stale(|store| store.size_bytes());
-            let quota = Quota::bytes_max(log);
+            let limit = self.limit(log);
+            let quota = limit.bytes;
             self.cached_bytes_max.store(quota, Ordering::Relaxed);
             self.has_margin.store(bytes + MARGIN_BYTES <= quota, Ordering::Relaxed);
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
             let has_too_many_results = log.read_stale(|store| store.stored_results_bytes()) > results_bytes_max;
             self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);
-            let is_full = bytes > quota;
-            if is_full && !was_full {
-                warn!(bytes, quota, "the store is full: delete keys and compact the history, or raise --quota-bytes");
-            } else if was_full && !is_full {
-                info!(bytes, quota, "the store is below its quota again");
+            // A capacity varies a little, which must not fill the log.
+            let is_full = limit.is_reached(if was_full { bytes + bytes / FULL_DIVISOR } else { bytes });
+            match (was_full, is_full, limit.capped_by) {
+                (false, true, None) => {
+                    warn!(
+                        bytes,
+                        quota, "the store is full: delete keys and compact the history, or raise --quota-bytes"
+                    );
+                }
+                (false, true, Some(member)) => {
+                    warn!(bytes, quota, "the store fills the memory of member {member}: delete keys, or give it more");
+                }
+                (true, false, _) => info!(bytes, quota, "the store is below its quota again"),
+                (false, false, _) | (true, true, _) => {}
             }
             was_full = is_full;
         }
     }
+
+    /// Asks all members for their capacities regularly. A report counts only until the next round.
+    pub async fn follow_capacities(&self, log: &Handle<Store>) {
+        let mut applied_before = log.read_stale(|store| store.applied());
+        loop {
+            let applied = log.read_stale(|store| store.applied());
+            // A node that is too busy to ask also rejects writes.
+            if let Ok(positions) = log.positions().await {
+                *self.capacity.lock() = lowest_capacity(&positions, applied_before);
+            }
+            applied_before = applied;
+            sleep(CAPACITY_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the lowest capacity among the voters that have applied the log up to `applied`. A member
+/// that is further behind holds other data, or is loading a snapshot.
+fn lowest_capacity(positions: &Positions, applied: u64) -> Option<Limit> {
+    let voters = positions.iter().filter(|(_, position)| position.role != Role::Learner && position.applied >= applied);
+    let limits = voters.filter_map(|(id, voter)| Some(Limit { bytes: voter.capacity_bytes?, capped_by: Some(*id) }));
+    limits.min_by_key(|limit| limit.bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::future::join;
+    use raftkv_log::status::Position;
 
     use super::*;
     use crate::testing::{Member, caller};
@@ -133,6 +206,31 @@ mod tests {
             let (service, txn) = (member.service.clone(), vec![Block { or_else: vec![op], ..Block::default() }]);
             let written = member.serve(service.session(&caller).transact(txn, None), Member::commit).await;
             assert_eq!(written.map_err(Error::from), Err(Error::StoreFull));
+        }
+    }
+
+    #[test]
+    fn only_a_caught_up_voter_caps_the_quota() {
+        let position = |role, applied, capacity_bytes| Position {
+            role,
+            term: 1,
+            leader: 1,
+            stored: 9,
+            committed: 9,
+            applied,
+            log_terms: Vec::new(),
+            round_trip_seconds: None,
+            followers: Vec::new(),
+            capacity_bytes,
+        };
+        for (other, member, bytes) in [
+            (position(Role::Follower, 7, Some(100)), 2, 100),
+            (position(Role::Follower, 6, Some(100)), 1, 500),
+            (position(Role::Learner, 9, Some(100)), 1, 500),
+            (position(Role::Follower, 9, None), 1, 500),
+        ] {
+            let positions = Positions::from([(1, position(Role::Leader, 9, Some(500))), (2, other)]);
+            assert_eq!(lowest_capacity(&positions, 7), Some(Limit { bytes, capped_by: Some(member) }));
         }
     }
 

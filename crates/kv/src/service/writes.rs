@@ -105,9 +105,15 @@ impl Session<'_> {
         let mut envelope = Envelope { idempotency_key: key.as_deref(), is_long, ..self.envelope([command].into()) };
         let applied = match (self.propose_one(&mut envelope).await, &key) {
             // A write that this member turns away may be a retry, which must get its first result.
-            (Err(error @ (Error::StoreFull | Error::NotApplied(Rejection::DiskFull) | Error::Apply(_))), Some(key)) => {
-                self.stored_result(key, &envelope.commands[0]).await.ok_or(error)
-            }
+            (
+                Err(
+                    error @ (Error::StoreFull
+                    | Error::MemoryFull { .. }
+                    | Error::NotApplied(Rejection::DiskFull)
+                    | Error::Apply(_)),
+                ),
+                Some(key),
+            ) => self.stored_result(key, &envelope.commands[0]).await.ok_or(error),
             (outcome, _) => outcome,
         };
         applied.map_err(|error| self.reject(error))?.split()

@@ -451,11 +451,12 @@ impl<A: Send + 'static> Node<A> {
         self.check_integrity()
     }
 
-    /// Updates what this member knows about the time, its disk and its peers.
+    /// Updates what this member knows about the time, its memory, its disk and its peers.
     fn observe(&mut self) {
         if self.core.is_leader() {
             self.clock.synchronize(self.peers.system_clocks());
         }
+        self.integrity.checks.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
         self.wal.latency.tick();
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
         self.peer_table.note_health(self.settings.id, self.health(), self.now);

@@ -138,6 +138,7 @@ impl<A: Send + 'static> Node<A> {
             log_terms: self.log_terms(),
             round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
             followers: followers.map(|(id, _)| id).collect(),
+            capacity_bytes: *self.integrity.checks.capacity_bytes.lock(),
         }
     }
 

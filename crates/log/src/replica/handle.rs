@@ -84,6 +84,25 @@ impl<S: StateMachine> Handle<S> {
         read(&self.view.state())
     }
 
+    /// Changes how the local state is laid out in memory, for example to defragment it.
+    ///
+    /// `change` must not alter anything that a command, a reader or a snapshot can see. Otherwise the
+    /// members diverge. Reads and writes wait while it runs.
+    pub fn reorganize<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
+        change(&mut self.view.state_mut())
+    }
+
+    /// Returns the memory usage of the log entries at the last tick.
+    pub fn memory_bytes(&self) -> u64 {
+        self.view.checks.log_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Sets the largest [`StateMachine::size_bytes`] that this member's memory can hold now. All members
+    /// see it in [`Handle::positions`]. The log does not enforce it.
+    pub fn report_capacity(&self, bytes: u64) {
+        *self.view.checks.capacity_bytes.lock() = Some(bytes);
+    }
+
     /// Whether this member has joined a cluster, and has not yet applied the entry or snapshot that
     /// lists it. Until then, [`Handle::read_stale`] may see an empty state.
     pub fn is_joining(&self) -> bool {

@@ -65,7 +65,7 @@ pub fn memory(api: &Api) -> Fields {
         ("maxmemory_human", human(max)),
         ("maxmemory_policy", "noeviction".to_owned()),
     ];
-    fields.extend(metrics::resident_bytes().map(|bytes| ("used_memory_rss", bytes.to_string())));
+    fields.extend(metrics::process_memory().map(|memory| ("used_memory_rss", memory.resident_bytes.to_string())));
     fields
 }
 

@@ -1,0 +1,95 @@
+//! Lets a server that measures its memory defragment the store, and limit its growth.
+
+use serde::{Deserialize, Serialize};
+
+use super::Service;
+use crate::store::Defragmentation;
+
+/// One step of a defragmentation holds the store's lock for as long as it takes to copy this much.
+const STEP_BYTES: usize = 64 << 10;
+
+/// The estimated memory of a member's data.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DataMemory {
+    /// The keys, values, leases, and results that are stored for retries.
+    pub store_bytes: u64,
+    /// The changes that are kept for watchers, historical reads and the backup archive. A value that
+    /// they share with the store counts for both, as it does after a restart.
+    pub history_bytes: u64,
+    /// The log entries in memory.
+    pub log_bytes: u64,
+    /// The size that counts for the quota.
+    pub size_bytes: u64,
+    /// Whether a snapshot, a backup, a long read or a script holds a copy of the store.
+    pub has_copies: bool,
+}
+
+/// How a member's memory divides. The total is measured, and its five parts are estimated.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryStatus {
+    /// The lowest limit on the member's memory.
+    pub limit_bytes: u64,
+    /// What the member uses of that limit.
+    pub used_bytes: u64,
+    /// The part for keys, values and leases.
+    pub store_bytes: u64,
+    /// The part for recent changes.
+    pub history_bytes: u64,
+    /// The part for log entries.
+    pub log_bytes: u64,
+    /// The part for connections, requests, responses and watchers.
+    pub clients_bytes: u64,
+    /// The rest: the program, fragmentation, and snapshots in progress.
+    pub overhead_bytes: u64,
+    /// What other processes and in-memory files use of the same limit.
+    pub others_bytes: u64,
+    /// Whether less than a tenth of a limit is free, so that the member may close connections.
+    pub is_nearly_exhausted: bool,
+}
+
+impl MemoryStatus {
+    /// Returns the name and the size of each part of `used_bytes`.
+    pub fn parts(&self) -> [(&'static str, u64); 5] {
+        [
+            ("store", self.store_bytes),
+            ("history", self.history_bytes),
+            ("log", self.log_bytes),
+            ("clients", self.clients_bytes),
+            ("overhead", self.overhead_bytes),
+        ]
+    }
+}
+
+impl Service {
+    /// Estimates the memory of this member's data.
+    pub fn data_memory(&self) -> DataMemory {
+        self.log.read_stale(|store| DataMemory {
+            store_bytes: store.live_memory_bytes() + store.stored_results_bytes(),
+            history_bytes: store.history_memory_bytes() + store.backlog.bytes(),
+            log_bytes: self.log.memory_bytes(),
+            size_bytes: store.size_bytes(),
+            has_copies: store.has_copies(),
+        })
+    }
+
+    /// Publishes a measurement, and the largest store that this member's memory can hold now.
+    pub fn report_memory(&self, status: MemoryStatus, size_bytes_max: u64) {
+        *self.memory.lock() = Some(status);
+        self.log.report_capacity(size_bytes_max);
+    }
+
+    /// Returns the last measurement. An embedded member has none.
+    pub fn memory(&self) -> Option<MemoryStatus> {
+        *self.memory.lock()
+    }
+
+    /// Keeps the quota within the capacity that each voter reports, until the member stops.
+    pub async fn follow_capacities(self) {
+        self.quota.follow_capacities(&self.log).await;
+    }
+
+    /// Runs one step of a pass, which takes about 50 µs. Returns whether the pass is complete.
+    pub fn defragment(&self, pass: &mut Defragmentation) -> bool {
+        self.log.reorganize(|store| store.state.defragment(pass, STEP_BYTES))
+    }
+}

@@ -1,0 +1,144 @@
+//! Reads the memory limit and the usage of this process' cgroup, in cgroup v1 or v2.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// cgroup v1 shows a missing limit as a number above this.
+const LIMIT_BYTES_MAX: u64 = 1 << 62;
+
+/// A cgroup that contains this process.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Cgroup {
+    dir: PathBuf,
+    version: Version,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    V1,
+    V2,
+}
+
+/// The memory of a cgroup that the kernel cannot reclaim.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Counters {
+    /// The anonymous memory of all its processes, and their in-memory files.
+    pub user_bytes: u64,
+    /// Socket buffers, page tables and the like. Only cgroup v2 reports them.
+    pub kernel_bytes: u64,
+}
+
+impl Cgroup {
+    /// Returns this process' cgroup and its ancestors.
+    pub fn own() -> Vec<Cgroup> {
+        Cgroup::find(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").unwrap_or_default())
+    }
+
+    /// systemd sets `MemoryMax=` on the service or on a slice above it. A container sees its own cgroup
+    /// at the root, whatever the path says.
+    fn find(root: &Path, own_cgroups: &str) -> Vec<Cgroup> {
+        let mut found = Vec::new();
+        for line in own_cgroups.lines().chain(["0::/", "1:memory:/"]) {
+            let (mount, version, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+                [_, "", path] => (root.to_owned(), Version::V2, path),
+                [_, controllers, path] if controllers.split(',').any(|name| name == "memory") => {
+                    (root.join("memory"), Version::V1, path)
+                }
+                _ => continue,
+            };
+            for ancestor in Path::new(path.trim_start_matches('/')).ancestors() {
+                let cgroup = Cgroup { dir: mount.join(ancestor), version };
+                if cgroup.dir.is_dir() && !found.contains(&cgroup) {
+                    found.push(cgroup);
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns the cgroup with the lowest limit, and that limit. An operator can change it at any time.
+    pub fn lowest_limit(cgroups: &[Cgroup]) -> Option<(&Cgroup, u64)> {
+        // Of two with the same limit, the ancestor reaches it first.
+        let limited = cgroups.iter().rev().filter_map(|cgroup| Some((cgroup, cgroup.limit_bytes()?)));
+        limited.min_by_key(|(_, limit_bytes)| *limit_bytes)
+    }
+
+    fn limit_bytes(&self) -> Option<u64> {
+        match self.version {
+            Version::V1 => self.read_number("memory.limit_in_bytes").filter(|bytes| *bytes < LIMIT_BYTES_MAX),
+            Version::V2 => ["memory.max", "memory.high"].iter().filter_map(|file| self.read_number(file)).min(),
+        }
+    }
+
+    /// Returns the usage without the page cache, or `None` if a sandbox does not report it.
+    ///
+    /// It adds up the statistics. Subtracting the cache from `memory.current` would mix two moments,
+    /// between which the member may have deleted a large file.
+    pub fn counters(&self) -> Option<Counters> {
+        let text = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
+        let get =
+            |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok());
+        let sum = |names: &[&str]| names.iter().filter_map(|name| get(name)).sum::<u64>();
+        Some(match self.version {
+            Version::V1 => Counters { user_bytes: get("total_rss")? + sum(&["total_shmem"]), kernel_bytes: 0 },
+            Version::V2 => Counters {
+                user_bytes: get("anon")? + sum(&["shmem"]),
+                kernel_bytes: sum(&["sock", "slab_unreclaimable", "kernel_stack", "pagetables", "percpu", "vmalloc"]),
+            },
+        })
+    }
+
+    fn read_number(&self, file: &str) -> Option<u64> {
+        fs::read_to_string(self.dir.join(file)).ok()?.trim().parse().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn mount(files: &[(&str, &str)]) -> TempDir {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in files.iter().map(|(path, text)| (root.path().join(path), text)) {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        root
+    }
+
+    #[test]
+    fn lowest_cgroup_limit_applies() {
+        let service = "0::/system.slice/raftkv.service";
+        for (own, files, limit) in [
+            (service, &[("system.slice/raftkv.service/memory.max", "300\n"), ("memory.max", "900")][..], Some(300)),
+            (
+                service,
+                &[("system.slice/raftkv.service/memory.max", "max"), ("system.slice/memory.high", "400")],
+                Some(400),
+            ),
+            (service, &[("system.slice/other.service/memory.max", "100")], None),
+            ("0::/../host/path", &[("memory.max", "500")], Some(500)),
+            ("3:cpu:/x\n2:blkio,memory:/a/b", &[("memory/a/memory.limit_in_bytes", "600")], Some(600)),
+            ("2:memory:/", &[("memory/memory.limit_in_bytes", "9223372036854771712")], None),
+        ] {
+            let root = mount(files);
+            let cgroups = Cgroup::find(root.path(), own);
+            assert_eq!(Cgroup::lowest_limit(&cgroups).map(|(_, bytes)| bytes), limit, "{files:?}");
+        }
+    }
+
+    #[test]
+    fn usage_has_the_sockets_but_not_the_cache() {
+        let v1 = "rss 1\ntotal_cache 9000\ntotal_rss_huge 7\ntotal_rss 100\ntotal_shmem 20\n";
+        let v2 = "anon_thp 7\nanon 100\nfile 9000\npagetables 4\nsock 50\nshmem 20\nslab_reclaimable 800\n";
+        for (version, text, expected) in
+            [(Version::V1, v1, Some((120, 0))), (Version::V2, v2, Some((120, 54))), (Version::V2, "", None)]
+        {
+            let root = mount(&[("memory.stat", text)]);
+            let counters = Cgroup { dir: root.path().to_owned(), version }.counters();
+            assert_eq!(counters.map(|counters| (counters.user_bytes, counters.kernel_bytes)), expected);
+        }
+    }
+}

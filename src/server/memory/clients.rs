@@ -1,0 +1,55 @@
+//! Closes connections while memory is nearly exhausted, unless that would be in vain.
+
+use raftkv_net::{Budget, LogThrottle};
+use tracing::warn;
+
+use super::measurement::Usage;
+
+/// Clients always keep this much, so that probes and deletions work.
+const KEPT_BYTES_MIN: u64 = 8 << 20;
+
+/// Limits the clients to what the memory allows.
+pub fn enforce(usage: Usage, budget: &Budget, log_throttle: &LogThrottle) {
+    let clients_bytes = budget.used_bytes() as u64;
+    let allowed_bytes = allowed_bytes(usage);
+    budget.enforce(allowed_bytes.map(|bytes| bytes as usize));
+    if let Some(allowed_bytes) = allowed_bytes
+        && log_throttle.is_due()
+    {
+        let Usage { limit_bytes, own_bytes: used_bytes, others_bytes } = usage;
+        let remedy = if clients_bytes > allowed_bytes { "closing connections" } else { "clients are not the cause" };
+        warn!(limit_bytes, used_bytes, clients_bytes, others_bytes, "memory is nearly exhausted: {remedy}");
+    }
+}
+
+/// Returns how much the clients may keep, or `None` if enough memory is free.
+fn allowed_bytes(usage: Usage) -> Option<u64> {
+    let headroom_bytes = usage.headroom_bytes();
+    if !usage.is_nearly_exhausted() {
+        return None;
+    }
+    // If other processes hold the memory, closing clients that hold less than the headroom would not
+    // restore it. Otherwise the clients may hold much more than they are charged for.
+    let allowed_bytes = if usage.others_bytes > headroom_bytes { headroom_bytes } else { usage.free_bytes() / 2 };
+    Some(allowed_bytes.max(KEPT_BYTES_MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_give_way_only_if_that_helps() {
+        for (own, others, allowed) in [
+            (900, 0, None),
+            (920, 0, Some(40)),
+            (910, 10, Some(40)),
+            (1100, 0, Some(8)),
+            (50, 850, None),
+            (50, 945, Some(100)),
+        ] {
+            let usage = Usage { limit_bytes: 1000 << 20, own_bytes: own << 20, others_bytes: others << 20 };
+            assert_eq!(allowed_bytes(usage).map(|bytes| bytes >> 20), allowed, "{usage:?}");
+        }
+    }
+}

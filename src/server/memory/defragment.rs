@@ -1,0 +1,157 @@
+//! Decides when to defragment the store, and paces the work.
+//!
+//! The *fragmentation ratio* is the measured memory divided by the estimated memory. A pass starts
+//! when it has risen by a quarter. The estimate may also be too low, so while the ratio only stays
+//! high, passes become ever rarer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_api::metrics::Metrics;
+use raftkv_kv::store::Defragmentation;
+use raftkv_kv::{DataMemory, Service};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+
+use super::allocator;
+use super::measurement::Measurement;
+
+/// The memory of a member without data or clients, with the buffers of a recent load.
+const BASE_BYTES: u64 = 16 << 20;
+
+/// The delay between passes doubles within these bounds while the ratio stays high.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
+
+/// A pass leaves its thread to the clients for at least this long, and takes it for at most this long.
+const PAUSE: Duration = Duration::from_millis(1);
+const SLICE_MAX: Duration = Duration::from_millis(5);
+
+/// How eagerly a member defragments.
+#[derive(Debug, Clone, Copy)]
+struct Effort {
+    /// The factor by which the ratio must rise.
+    threshold: f64,
+    /// The shortest time between two passes.
+    interval: Duration,
+    /// The time that a pass works, as a share of the time that it has just paused.
+    work_share: f64,
+    /// Whether a pass waits for copies of the store. Otherwise it skips what they share.
+    waits_for_copies: bool,
+}
+
+const NORMAL: Effort = Effort { threshold: 1.25, interval: RETRY_DELAY_MIN, work_share: 0.2, waits_for_copies: true };
+const URGENT: Effort =
+    Effort { threshold: 1.05, interval: Duration::from_millis(100), work_share: 1.0, waits_for_copies: false };
+
+impl Effort {
+    fn new(measurement: &Measurement) -> Self {
+        let usage = measurement.tightest();
+        if usage.free_bytes() < usage.own_bytes / 2 { URGENT } else { NORMAL }
+    }
+
+    fn may_work(&self, data: &DataMemory) -> bool {
+        !(data.has_copies && self.waits_for_copies)
+    }
+}
+
+/// Decides when the next pass is due.
+#[derive(Debug)]
+struct Schedule {
+    /// The lowest ratio since the last pass began.
+    lowest_ratio: f64,
+    retry_delay: Duration,
+}
+
+impl Schedule {
+    fn new() -> Self {
+        Schedule { lowest_ratio: 1.0, retry_delay: RETRY_DELAY_MIN }
+    }
+
+    /// Records a ratio, `idle` after the last pass. Returns whether a pass begins now.
+    fn record(&mut self, ratio: f64, idle: Duration, effort: Effort) -> bool {
+        self.lowest_ratio = self.lowest_ratio.min(ratio).max(1.0);
+        self.retry_delay = if ratio > self.lowest_ratio * effort.threshold && idle >= effort.interval {
+            RETRY_DELAY_MIN
+        } else if ratio > effort.threshold && idle >= self.retry_delay {
+            (2 * self.retry_delay).min(RETRY_DELAY_MAX)
+        } else {
+            return false;
+        };
+        self.lowest_ratio = ratio;
+        true
+    }
+}
+
+/// Runs a pass whenever one is due, until the measurements end.
+pub async fn run(service: Service, mut measurements: watch::Receiver<Measurement>, metrics: Arc<Metrics>) {
+    let mut schedule = Schedule::new();
+    let mut idle_since = Instant::now();
+    while measurements.changed().await.is_ok() {
+        let (measurement, data) = (*measurements.borrow_and_update(), service.data_memory());
+        let (ratio, effort) = (ratio(&measurement, &data), Effort::new(&measurement));
+        if effort.may_work(&data) && schedule.record(ratio, idle_since.elapsed(), effort) {
+            let started = Instant::now();
+            run_pass(&service, &measurements).await;
+            allocator::release_empty_pages().await;
+            debug!(ratio, "defragmented the store in {:.1?}", started.elapsed());
+            metrics.defragmentations.inc();
+            idle_since = Instant::now();
+            measurements.mark_unchanged();
+        }
+    }
+}
+
+fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
+    let estimated_bytes =
+        BASE_BYTES + data.store_bytes + data.history_bytes + data.log_bytes + measurement.clients_bytes;
+    measurement.heap_bytes as f64 / estimated_bytes as f64
+}
+
+/// Works in slices that are proportional to the pauses. A busy member makes the pauses longer, and the
+/// pass must still keep up with its clients.
+async fn run_pass(service: &Service, measurements: &watch::Receiver<Measurement>) {
+    let mut pass = Defragmentation::default();
+    loop {
+        let paused = Instant::now();
+        sleep(PAUSE).await;
+        let effort = Effort::new(&measurements.borrow());
+        let end = Instant::now() + paused.elapsed().mul_f64(effort.work_share).min(SLICE_MAX);
+        while Instant::now() < end && effort.may_work(&service.data_memory()) {
+            if service.defragment(&mut pass) {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds at which passes begin, given the ratio at each second.
+    fn passes(effort: Effort, ratio_at: fn(u64) -> f64) -> Vec<u64> {
+        let mut schedule = Schedule::new();
+        let mut passes = Vec::new();
+        for now in 1..=100 {
+            let idle = Duration::from_secs(now - passes.last().unwrap_or(&0));
+            if schedule.record(ratio_at(now), idle, effort) {
+                passes.push(now);
+            }
+        }
+        passes
+    }
+
+    #[test]
+    fn slight_rise_matters_only_near_the_limit() {
+        let ratio_at = |now| if now == 50 { 1.2 } else { 0.6 };
+        assert_eq!([NORMAL, URGENT].map(|effort| passes(effort, ratio_at)), [vec![], vec![50]]);
+    }
+
+    #[test]
+    fn futile_passes_back_off_until_the_ratio_rises() {
+        let ratio_at = |now| if now < 95 { 1.5 } else { 2.0 };
+        assert_eq!(passes(NORMAL, ratio_at), [1, 2, 4, 8, 16, 32, 64, 95, 96, 98]);
+    }
+}

@@ -1,0 +1,77 @@
+//! Keeps a member within its memory limit. `docs/design/limits.md` explains the rules.
+//!
+//! One thread measures the memory, and each remedy acts on its measurements:
+//!
+//! ```text
+//! shares.rs       divides the limit at startup
+//! measurement.rs  what the kernel counts          cgroup.rs     its files
+//! clients.rs      closes connections, if clients hold the memory
+//! defragment.rs   frees pages, if the allocator holds it       allocator.rs  its settings
+//! store.rs        lowers the quota, if the store holds it
+//! ```
+
+pub mod allocator;
+mod cgroup;
+mod clients;
+mod defragment;
+mod measurement;
+mod shares;
+mod store;
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{io, thread};
+
+use raftkv_api::metrics::Metrics;
+use raftkv_kv::Service;
+use raftkv_net::{Budget, LogThrottle};
+use tokio::sync::watch;
+
+pub use self::measurement::HEADROOM_DIVISOR;
+use self::measurement::{Measurement, Meter};
+pub use self::shares::Shares;
+use crate::config::Config;
+
+/// The next measurement is due before the process could reach the headroom or the limit at this rate.
+const GROWTH_BYTES_PER_MILLI: u64 = 2 << 20;
+const INTERVAL_MIN: Duration = Duration::from_millis(10);
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// Starts the memory control. An embedded member cannot tell its memory from its host's, so it only
+/// enforces the client budget and the capacities of the other voters.
+pub fn start(config: &Config, service: &Service, budget: &Arc<Budget>, metrics: &Arc<Metrics>) -> io::Result<()> {
+    if config.owns_process {
+        let meter = Meter::new(config.memory_bytes);
+        let (sender, measurements) = watch::channel(meter.measure(budget));
+        tokio::spawn(store::report(service.clone(), measurements.clone(), metrics.clone()));
+        tokio::spawn(defragment::run(service.clone(), measurements, metrics.clone()));
+        let budget = Arc::downgrade(budget);
+        // A task would not do, because a flood delays all tasks.
+        thread::Builder::new().name("memory".to_owned()).spawn(move || measure(&meter, &budget, &sender))?;
+    } else {
+        let budget = budget.clone();
+        tokio::spawn(async move {
+            loop {
+                budget.enforce(None);
+                tokio::time::sleep(INTERVAL_MAX).await;
+            }
+        });
+    }
+    tokio::spawn(service.clone().follow_capacities());
+    Ok(())
+}
+
+/// Measures the memory and limits the clients, for as long as their budget exists.
+fn measure(meter: &Meter, budget: &Weak<Budget>, measurements: &watch::Sender<Measurement>) {
+    let log_throttle = LogThrottle::default();
+    while let Some(budget) = budget.upgrade() {
+        let measurement = meter.measure(&budget);
+        clients::enforce(measurement.tightest(), &budget, &log_throttle);
+        drop(budget);
+        measurements.send_replace(measurement);
+
+        let usage = measurement.tightest();
+        let room_bytes = usage.free_bytes().checked_sub(usage.headroom_bytes()).unwrap_or(usage.free_bytes());
+        thread::sleep(Duration::from_millis(room_bytes / GROWTH_BYTES_PER_MILLI).clamp(INTERVAL_MIN, INTERVAL_MAX));
+    }
+}
