@@ -297,11 +297,14 @@ impl<'a> Runner<'a> {
                     if call_replies.len() == 0 {
                         self.flush().await?;
                         let calls = calls.as_ref().expect("a script has its call");
-                        call_replies =
-                            script::run(&mut self.pipeline, &self.port.scripts, calls, replied_calls).await.into_iter();
+                        let replies = script::run(&mut self.pipeline, &self.port.scripts, calls, replied_calls).await;
+                        // A reply waits here while the client does not read the earlier ones.
+                        let charged = |reply: Frame| (self.kv.account().charge(reply.memory_bytes()), reply);
+                        call_replies = Vec::from_iter(replies.into_iter().map(charged)).into_iter();
                     }
                     replied_calls += 1;
-                    call_replies.next().expect("at least one call has run")
+                    let (_charge, reply) = call_replies.next().expect("at least one call has run");
+                    reply
                 }
             };
             match (self.exec_database.take_if(|_| all_pending.len() == 0), &reply) {

@@ -12,6 +12,7 @@
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
 //! backup_source.rs  serves scheduled backups memory.rs      how the memory divides
+//! results.rs   memory for results
 //! ```
 
 mod audit;
@@ -29,6 +30,7 @@ mod memory;
 mod pipeline;
 mod quota;
 mod reads;
+mod results;
 mod revisioned;
 mod script;
 mod session;

@@ -4,15 +4,15 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_net::Charge;
 use raftkv_net::rare_paths::{Threshold, mark_reached};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::audit;
 use super::quota::Reservation;
 use super::session::{Guarded, attach_to_result};
-use super::{Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session};
+use super::{Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit, results};
 use crate::command::{
     Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
     size_bytes, to_bytes,
@@ -174,11 +174,10 @@ impl Session<'_> {
         if self.service.claims.exist() && !matches!(envelope.commands[..], [Command::Script(_), ..]) {
             Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
         }
+        let result_bytes = results::bytes_max(envelope);
         // Boxed, so that these rare branches do not enlarge every request's future.
-        if envelope.is_long {
-            return Box::pin(self.propose_long(envelope)).await;
-        } else if envelope.commands.iter().any(|command| audit::event_of(command).is_some()) {
-            return Box::pin(self.propose_detached(envelope, None)).await;
+        if envelope.is_long || result_bytes > results::UNRESERVED_BYTES_MAX || is_audited(envelope) {
+            return Box::pin(self.propose_reserved(envelope, result_bytes)).await;
         }
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if encoded.len() >= LARGE_WRITE_BYTES.get() {
@@ -187,28 +186,39 @@ impl Session<'_> {
         Ok(self.service.log.write(encoded).await?)
     }
 
-    /// Replicates a long envelope after this member's earlier ones.
-    async fn propose_long(&self, envelope: &Envelope<'_>) -> Proposed {
-        // Commands that free space must succeed, however many long commands other clients send.
-        let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
-        let acquired = timeout(permit_timeout, self.service.long_writes.acquire(self.account())).await;
-        let permit = acquired.map_err(|_| Error::NotApplied(Rejection::Busy))?;
-        // The results of earlier long commands may still be in memory.
-        let result_bytes = if envelope.commands.iter().any(returns_entries) { Cost::LONG.bytes } else { 0 };
-        let mut charge = self.account().charge(0);
-        charge.grow(result_bytes.min(self.account().budget().bytes_max() / 4)).await?;
-        charge.resize(0);
-        let mut applied = self.propose_detached(envelope, Some(permit)).await?;
-        charge.resize(all_entries(&mut applied.output).map(|entry| entry.size_bytes()).sum());
-        attach_to_result(charge, all_entries(&mut applied.output).last());
+    /// Replicates an envelope once there is memory for its results.
+    async fn propose_reserved(&self, envelope: &Envelope<'_>, result_bytes: usize) -> Proposed {
+        // Only one envelope at a time may return more than it has reserved.
+        let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
+        let permit = if runs_alone { Some(self.wait_for_turn(envelope).await?) } else { None };
+        let reservation = results::reserve(self.account(), result_bytes).await?;
+        let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
+        if runs_alone || is_audited(envelope) {
+            return self.propose_detached(encoded, reservation, permit).await;
+        }
+        // If the client leaves, the log drops the results as soon as they are built.
+        let mut applied = self.service.replicate(encoded).await?;
+        results::attach(reservation, &mut applied.output);
         Ok(applied)
     }
 
+    /// Waits until this member's earlier long envelopes are applied.
+    async fn wait_for_turn(&self, envelope: &Envelope<'_>) -> std::result::Result<OwnedSemaphorePermit, Error> {
+        // Commands that free space must succeed, however many long commands other clients send.
+        let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
+        let acquired = timeout(permit_timeout, self.service.long_writes.acquire(self.account())).await;
+        acquired.map_err(|_| Error::NotApplied(Rejection::Busy))
+    }
+
     /// Replicates an envelope in its own task. If the client leaves, the commands still run, so the
-    /// task still keeps the permit and records their outcome.
-    async fn propose_detached(&self, envelope: &Envelope<'_>, permit: Option<OwnedSemaphorePermit>) -> Proposed {
+    /// task still keeps the reservation and the permit, and records their outcome.
+    async fn propose_detached(
+        &self,
+        encoded: Bytes,
+        reservation: Charge,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Proposed {
         let (service, caller) = (self.service.clone(), self.caller.clone());
-        let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         let charge = self.account().charge(encoded.len());
         let task = tokio::spawn(async move {
             let proposed = service.replicate(encoded.clone()).await;
@@ -216,7 +226,9 @@ impl Session<'_> {
             // The task cannot borrow the commands of the request.
             let commands = Envelope::decode(&encoded).expect("it was encoded above").commands;
             service.session(&caller).record_commands(&commands, proposed.as_ref().map(|applied| &applied.output[..]));
-            proposed
+            let mut applied = proposed?;
+            results::attach(reservation, &mut applied.output);
+            Ok(applied)
         });
         task.await.unwrap_or(Err(Error::Unknown))
     }
@@ -306,22 +318,13 @@ pub(super) fn unexpected(output: &Output) -> ! {
     unreachable!("the result belongs to another command: {output:?}")
 }
 
-/// Returns whether a command is a transaction whose result may contain many keys.
-fn returns_entries(command: &Command<'_>) -> bool {
-    let reads = |op: &Op<'_>| matches!(op, Op::Get(_) | Op::Delete { prev: true, .. });
-    command.blocks().iter().flat_map(Block::ops).any(reads)
+#[inline]
+fn is_audited(envelope: &Envelope<'_>) -> bool {
+    envelope.commands.iter().any(|command| audit::event_of(command).is_some())
 }
 
 pub(super) fn is_read_only(txn: &[Block<'_>]) -> bool {
     !txn.iter().flat_map(Block::ops).any(Op::is_write)
-}
-
-/// Returns the entries that the transactions of an envelope have read or deleted.
-fn all_entries(results: &mut Results) -> impl Iterator<Item = &mut KeyEntry> {
-    results.iter_mut().flat_map(|done| match &mut done.result {
-        Ok(Output::Txn(txn)) => entries(&mut txn.results),
-        _ => entries(&mut []),
-    })
 }
 
 /// Returns the entries that a transaction has read or deleted.

@@ -50,7 +50,7 @@ impl State {
     pub(crate) fn apply(&mut self, position: LogPosition, envelope: &Envelope<'_>, observer: &dyn Observer) -> Results {
         let Envelope { identity, idempotency_key, is_long, ref commands } = *envelope;
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
-        let work_limit = &WorkLimit::new(if is_long { Cost::LONG } else { Cost::ordinary(envelope.operations()) });
+        let work_limit = &WorkLimit::new(Cost::limit_of(envelope));
         let context = Context { position, identity, idempotency_key, work_limit, observer };
         self.expire_named(envelope);
         let mut results = Results::new();

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use raftkv_net::rare_paths::Threshold;
 
 use super::result::ApplyError;
+use crate::command::Envelope;
 
 /// Comparing or parsing this many bytes of a value counts as visiting one key.
 const SCANNED_BYTES_PER_KEY: usize = 256;
@@ -27,13 +28,19 @@ pub struct Cost {
 }
 
 impl Cost {
-    /// The limit of a [long envelope](crate::command::Envelope::is_long).
+    /// The limit of a [long envelope](Envelope::is_long).
     pub const LONG: Cost = Cost { keys: 100_000, bytes: 32 << 20 };
 
     /// Returns the limit of any other command with this many conditions and operations.
     pub fn ordinary(operations: usize) -> Cost {
         let bytes = Cost::LONG.bytes.min((64 << 10) + (2 << 10) * operations);
         Cost { keys: ORDINARY_KEYS.get() + 4 * operations, bytes }
+    }
+
+    /// Returns the limit that the commands of an envelope share.
+    #[inline]
+    pub(crate) fn limit_of(envelope: &Envelope<'_>) -> Cost {
+        if envelope.is_long { Cost::LONG } else { Cost::ordinary(envelope.operations()) }
     }
 }
 

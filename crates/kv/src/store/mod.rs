@@ -63,4 +63,5 @@ pub use self::result::{
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::state::{HISTORY_BYTES_MIN, KEY_OVERHEAD_BYTES, State, added_bytes};
 pub use self::stored_results::KEPT_MILLIS;
+pub(crate) use self::value::COPIED_VALUE_BYTES_MAX;
 pub use self::value::{KeyValue, Revisions};

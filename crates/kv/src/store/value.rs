@@ -18,7 +18,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::tree::{CACHE_LINE_BYTES, Countable};
 
 /// Readers get a copy of a value up to this size, and share larger ones.
-const SMALL_BYTES_MAX: Threshold = Threshold { normal: 4 << 10, tiny: 2 };
+pub(crate) const COPIED_VALUE_BYTES_MAX: usize = 4 << 10;
+const SMALL_BYTES_MAX: Threshold = Threshold { normal: COPIED_VALUE_BYTES_MAX, tiny: 2 };
 
 /// Allocators round sizes up to a multiple of this, and a small value keeps the padding. So it
 /// can grow a little in place.

@@ -252,7 +252,10 @@ impl<S: StateMachine> Applier<S> {
                 }
                 let mut replies = replies.into_iter();
                 apply_entry(state, &entry, commands, |output| {
-                    if let Some(Some(reply)) = replies.next() {
+                    // Outputs that no client waits for must not accumulate until the slice ends.
+                    if let Some(Some(reply)) = replies.next()
+                        && !reply.is_closed()
+                    {
                         responses.push(Response::Write(reply, Applied { index, term, output }));
                     }
                 });
@@ -526,5 +529,44 @@ mod tests {
         applier.run(receiver).await.unwrap();
         assert_eq!(view.state().commands, 2);
         assert_eq!(view.cluster_id(), ClusterId::new(7));
+    }
+
+    /// A state whose outputs are references to it.
+    struct Referenced(Arc<()>);
+
+    impl StateMachine for Referenced {
+        type Command<'a> = ();
+        type Output = Arc<()>;
+
+        fn initial(_: u64) -> Self {
+            Referenced(Arc::default())
+        }
+
+        fn decode(_: &[u8]) -> Result<(), Error> {
+            Ok(())
+        }
+
+        fn apply(&mut self, _: LogPosition, (): ()) -> Arc<()> {
+            assert_eq!(Arc::strong_count(&self.0), 1, "an earlier output is still in memory");
+            self.0.clone()
+        }
+
+        fn snapshot(&self) -> WriteSnapshot {
+            Box::new(|_| Ok(()))
+        }
+
+        fn restore(index: u64, _: &mut dyn Read) -> Result<Self, Error> {
+            Ok(Self::initial(index))
+        }
+    }
+
+    #[test]
+    fn output_without_a_client_is_dropped_at_once() {
+        let (disconnected, _) = oneshot::channel();
+        let commits = [(2, None), (3, Some(disconnected)), (4, None)].map(|(index, reply)| {
+            let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, Bytes::from_static(b"x"));
+            Commit::Apply { index, term: 1, writes, replies: vec![reply] }
+        });
+        Applier::new(Referenced::initial(1)).apply(commits).unwrap();
     }
 }

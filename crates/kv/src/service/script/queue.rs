@@ -158,7 +158,8 @@ impl Queue {
         for (position, effects) in batch.into_iter().enumerate() {
             let job = &mut self.jobs[position];
             job.count = job.results.len() + effects.len();
-            job.charge.resize(effects.iter().map(|effects| effects.size_bytes()).sum());
+            // After a conflict, the job still holds the outputs of its committed scripts.
+            job.charge.resize(job.charge.bytes().max(effects.iter().map(Effects::size_bytes).sum()));
             for Effects { mut script, has_read_overdue_key, .. } in effects {
                 if pending.is_empty() && script.block.then.is_empty() && !has_read_overdue_key {
                     // It has only read, and only what is committed.

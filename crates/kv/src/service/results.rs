@@ -1,0 +1,111 @@
+//! The memory for the results of commands.
+//!
+//! The store builds the results of many clients at once, and never waits for memory. So the
+//! proposer reserves the most that they can take, and keeps what they do take until a front end has
+//! encoded them. See `docs/design/limits.md`.
+
+use bytes::Bytes;
+use raftkv_net::{Account, Charge, OverBudget, SMALL_BYTES_MAX};
+
+use crate::command::{Envelope, KEY_BYTES_MAX, KeyRange, Op, VALUE_BYTES_MAX};
+use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Page, Results};
+
+/// Results up to this size count as part of their request. That covers one key with its value, as
+/// in a transaction of Kubernetes.
+pub(super) const UNRESERVED_BYTES_MAX: usize = 6 << 10;
+
+/// Returns the most memory that the store allocates for the keys and values that an envelope
+/// returns.
+#[inline]
+pub(super) fn bytes_max(envelope: &Envelope<'_>) -> usize {
+    // A result shares larger values with the store. But a stored result is a copy, and a long one
+    // can keep megabytes of replaced values in memory.
+    let counts_all = envelope.is_long || envelope.idempotency_key.is_some();
+    let entry_bytes = KeyEntry::OVERHEAD_BYTES + if counts_all { VALUE_BYTES_MAX } else { COPIED_VALUE_BYTES_MAX };
+    let mut bytes = 0;
+    for command in &envelope.commands {
+        for block in command.blocks() {
+            let branch_bytes = |ops: &[Op<'_>]| ops.iter().map(|op| op_bytes_max(op, entry_bytes)).sum::<usize>();
+            bytes += branch_bytes(&block.then).max(branch_bytes(&block.or_else));
+        }
+    }
+    if bytes <= UNRESERVED_BYTES_MAX { bytes } else { bytes.min(Cost::limit_of(envelope).bytes) }
+}
+
+/// `entry_bytes` is the size of an entry without its key.
+#[inline]
+fn op_bytes_max(op: &Op<'_>, entry_bytes: usize) -> usize {
+    let (keys, count, entry_bytes) = match op {
+        Op::Get(query) if query.keys_only => (&query.keys, query.limit, KeyEntry::OVERHEAD_BYTES),
+        Op::Get(query) => (&query.keys, query.limit, entry_bytes),
+        Op::Delete { keys, prev: true } => (keys, u64::MAX, entry_bytes),
+        Op::Put { prev: true, .. } => return entry_bytes,
+        Op::Put { .. } | Op::Delete { .. } | Op::Add { .. } | Op::Append { .. } | Op::Txn(_) | Op::Step(_) => return 0,
+    };
+    match keys {
+        KeyRange::One(key) => key.len() + entry_bytes,
+        _ => (count as usize).saturating_mul(KEY_BYTES_MAX + entry_bytes).min(Cost::LONG.bytes),
+    }
+}
+
+/// Returns the largest reservation. A larger one could wait for the memory of idle connections.
+pub(super) fn reservation_bytes_max(account: &Account) -> usize {
+    account.budget().bytes_max() / 4
+}
+
+/// Waits until the budget has room for results of this size.
+pub(super) async fn reserve(account: &Account, bytes: usize) -> Result<Charge, OverBudget> {
+    let mut charge = account.charge(0);
+    if bytes > UNRESERVED_BYTES_MAX {
+        let bytes = bytes.min(reservation_bytes_max(account));
+        // A small charge would not wait, but evict clients for memory that is rarely used.
+        charge.grow(bytes.max(SMALL_BYTES_MAX + 1)).await?;
+        charge.resize(bytes);
+    }
+    Ok(charge)
+}
+
+/// Resizes a reservation to the size of the results, and keeps it until the last one is dropped.
+pub(super) fn attach(mut reservation: Charge, results: &mut Results) {
+    let mut returned = Returned::default();
+    for done in results {
+        if let Ok(Output::Txn(txn)) = &mut done.result {
+            returned.add(&mut txn.results);
+        }
+    }
+    if let Some(last) = returned.last.filter(|_| returned.bytes > UNRESERVED_BYTES_MAX) {
+        reservation.resize(returned.bytes);
+        *last = reservation.attach(std::mem::take(last));
+    }
+}
+
+/// The keys and values in some results.
+#[derive(Default)]
+struct Returned<'r> {
+    bytes: usize,
+    last: Option<&'r mut Bytes>,
+}
+
+impl<'r> Returned<'r> {
+    fn add(&mut self, results: &'r mut [OpResult]) {
+        for result in results {
+            match result {
+                OpResult::Got(Page { entries, .. }) | OpResult::Deleted { prev: entries, .. } => {
+                    for entry in entries {
+                        self.bytes += entry.size_bytes();
+                        self.last = Some(&mut entry.key);
+                    }
+                }
+                OpResult::Put { prev: Some(prev) } => {
+                    self.bytes += prev.value.len();
+                    self.last = Some(&mut prev.value);
+                }
+                OpResult::Txn(inner) => self.add(&mut inner.results),
+                OpResult::Put { prev: None } | OpResult::Added { .. } | OpResult::Appended { .. } => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
