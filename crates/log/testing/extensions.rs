@@ -35,7 +35,17 @@ impl<S: StateMachine> Handle<S> {
         own_urls: Vec<PeerUrl>,
     ) -> Self {
         let (_, settings) = watch::channel(SharedSettings::default());
-        Handle { id: 1, requests, leadership, settings, view, own_urls: own_urls.into(), tls: Tls::default() }
+        let in_flight_bytes_max = crate::node::Policy::default().in_flight_bytes_max();
+        Handle {
+            id: 1,
+            requests,
+            leadership,
+            settings,
+            view,
+            own_urls: own_urls.into(),
+            tls: Tls::default(),
+            in_flight_bytes_max,
+        }
     }
 
     /// Returns a handle that sees only this shared setting.

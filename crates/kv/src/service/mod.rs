@@ -52,8 +52,8 @@ use tokio::sync::Semaphore;
 use crate::settings::{QUOTA_BYTES, SettingStatus};
 use crate::state_machine::{Claims, Store};
 use crate::store::State;
-use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
+use raftkv_log::{COMMAND_BYTES_MAX, Handle};
 
 use self::audit::Audit;
 pub use self::audit::{AuditCounts, AuditEvent, AuditOutcome};
@@ -100,8 +100,9 @@ const LONG_READS_MAX: usize = 2;
 /// Concurrent long commands. Every other write waits behind them on all members.
 const LONG_WRITES_MAX: usize = 1;
 
-/// The total size of the large writes in flight. Further ones wait.
-const LARGE_WRITE_BYTES_MAX: usize = 16 << 20;
+/// The large writes of this member may take the log's limit on writes in flight, divided by this.
+/// Further ones wait. The rest is for small writes, and for those of other members.
+const LARGE_WRITES_DIVISOR: usize = 4;
 
 /// Concurrent backups. Each holds a copy of the state.
 const BACKUPS_MAX: usize = 1;
@@ -180,6 +181,7 @@ impl Service {
     /// watches do not wake and leases do not expire.
     pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
+        let large_write_bytes = COMMAND_BYTES_MAX.max(log.in_flight_bytes_max() as usize / LARGE_WRITES_DIVISOR);
         Service {
             id,
             log,
@@ -194,7 +196,7 @@ impl Service {
             peer_reports: Arc::default(),
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
             long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
-            large_write_bytes: Arc::new(Semaphore::new(LARGE_WRITE_BYTES_MAX)),
+            large_write_bytes: Arc::new(Semaphore::new(large_write_bytes)),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             scheduler: Arc::default(),
         }

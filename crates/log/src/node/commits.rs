@@ -10,9 +10,6 @@ use super::notice::Notice;
 use crate::channel::{self, Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
 use crate::cluster::ClusterId;
 
-/// Apply backlog above which proposals are rejected.
-const BACKLOG_BYTES_MAX: usize = 64 << 20;
-
 /// The sending side of the commit channel.
 pub struct Commits<A> {
     channel: CommitSender<A>,
@@ -98,10 +95,6 @@ impl<A> Commits<A> {
     /// Bytes of commands that the service has not applied yet.
     pub fn backlog_bytes(&self) -> usize {
         self.channel.backlog_bytes()
-    }
-
-    pub fn is_congested(&self) -> bool {
-        self.backlog_bytes() > BACKLOG_BYTES_MAX
     }
 }
 
@@ -215,7 +208,7 @@ mod tests {
         commits.restore(9, None, Box::new(std::io::empty()));
         assert_eq!((commits.published(), commits.backlog_bytes()), (9, 0));
         assert!(commits.publish().unwrap() && !commits.publish().unwrap());
-        assert_eq!((commits.backlog_bytes(), commits.is_congested()), (100, false));
+        assert_eq!(commits.backlog_bytes(), 100);
         let mut batch = Vec::new();
         assert!(receiver.receive(&mut batch).await);
         let kinds: Vec<String> = batch.drain(..).map(|commit| format!("{commit:?}")).collect();
@@ -223,19 +216,6 @@ mod tests {
         commits.channel.publish(Vec::new()).unwrap();
         assert!(receiver.receive(&mut batch).await);
         assert_eq!(commits.backlog_bytes(), 0);
-    }
-
-    #[test]
-    fn backlog_is_congested_beyond_64_mib() {
-        let (sender, _receiver) = channel::commits::<()>();
-        let (mut commits, mut members) = (Commits::new(sender, 1), members());
-        let large = writes(1, BACKLOG_BYTES_MAX / 16);
-        let congested = [16, 1].map(|count| {
-            (0..count).for_each(|_| commits.add(large.clone(), &mut members, |_| None).unwrap());
-            commits.publish().unwrap();
-            commits.is_congested()
-        });
-        assert_eq!(congested, [false, true]);
     }
 
     fn read_is_immediate(commits: &mut Commits<()>) -> bool {

@@ -29,12 +29,10 @@ pub use self::tests::bootstrap;
 use super::logger;
 use super::memory_log::MemoryLog;
 use super::notice::Notice;
+use super::retention::IN_FLIGHT_BYTES_MAX;
 use crate::channel::{Rejection, Writes};
 use crate::cluster::LogPosition;
 use crate::status::{Progress, ProgressState, Role};
-
-/// Maximum size of the uncommitted commands in the leader's log.
-const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 
 /// The raft state machine of one node.
 pub struct Core {
@@ -131,7 +129,7 @@ impl Core {
             read_only_option: ReadOnlyOption::Safe,
             max_size_per_msg: message_bytes_max,
             max_inflight_msgs: APPENDS_MAX,
-            max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
+            max_uncommitted_size: IN_FLIGHT_BYTES_MAX,
             max_committed_size_per_ready: 8 << 20,
             skip_bcast_commit: true,
             ..Config::default()

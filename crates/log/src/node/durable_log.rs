@@ -17,9 +17,6 @@ use crate::transport::{DiskLatency, PeerCheck};
 use crate::wal::writer::{Event, Writer};
 use crate::wal::{Append, FreeSpace};
 
-/// Write queue size above which proposals and appends are rejected.
-const QUEUED_BYTES_MAX: u64 = 64 << 20;
-
 /// Log overhead per command, rounded up.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
 
@@ -198,16 +195,11 @@ impl DurableLog {
 
     fn reserve_beside(&mut self, kept_bytes: u64, bytes: usize) -> bool {
         let staged_bytes = self.staged_bytes + bytes as u64;
-        let fits = !self.is_congested() && self.writer.has_space_for(staged_bytes + kept_bytes);
+        let fits = self.writer.has_space_for(staged_bytes + kept_bytes);
         if fits {
             self.staged_bytes = staged_bytes;
         }
         fits
-    }
-
-    /// Whether the write queue is over its limit.
-    pub fn is_congested(&self) -> bool {
-        self.queued_bytes() > QUEUED_BYTES_MAX
     }
 
     /// Returns the size of the appends that wait for the disk.
@@ -358,17 +350,6 @@ mod tests {
         assert!(log.reserve(RESERVE_BYTES as usize - 1));
         log.write(Vec::new());
         assert!(log.reserve_commands([available].into_iter()));
-    }
-
-    #[test]
-    fn log_is_congested_beyond_64_mib() {
-        let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
-        let large = entry(2, 4 << 20);
-        let congested = (0..16).map(|_| {
-            log.append(Append { entries: vec![large.clone()], ..Append::default() }, OnDurable::Persisted(1));
-            log.is_congested()
-        });
-        assert_eq!(congested.filter(|congested| *congested).count(), 1, "only the last one is too much");
     }
 
     #[test]

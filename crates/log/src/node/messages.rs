@@ -55,7 +55,7 @@ impl<A: Send + 'static> Node<A> {
         Health {
             is_hung: self.hung_disk.is_left_behind(),
             is_full: self.wal.is_full(),
-            is_congested: self.commits.is_congested(),
+            is_congested: self.commits.backlog_bytes() as u64 > self.snapshotter.in_flight_bytes_max(),
             is_corrupt: self.integrity.is_corrupt(),
             is_on_probation: self.succession.is_on_probation(self.now),
             priority: self.settings.leader_priority,
@@ -287,8 +287,10 @@ impl<A: Send + 'static> Node<A> {
 
     fn has_space_for(&mut self, append: &Message) -> bool {
         // Uncommitted entries do not count, because only a later entry may be able to commit them.
-        let has_memory =
-            self.wal.queued_bytes() + self.commits.backlog_bytes() as u64 <= self.snapshotter.memory_bytes_max();
+        // The backlog may fill the log's memory, because it grows while a snapshot is installed.
+        let queued_bytes = self.wal.queued_bytes();
+        let has_memory = queued_bytes <= self.snapshotter.in_flight_bytes_max()
+            && queued_bytes + self.commits.backlog_bytes() as u64 <= self.snapshotter.memory_bytes_max();
         append.entries.is_empty() || has_memory && self.wal.reserve(append.entries.iter().map(entry_bytes).sum())
     }
 

@@ -605,19 +605,20 @@ impl<A: Send + 'static> Node<A> {
             Some(Rejection::DiskFull)
         } else if self.hung_disk.hangs() {
             Some(Rejection::DiskHung)
-        } else if self.commits.is_congested() || self.wal.is_congested() || self.exceeds_memory() {
+        } else if self.in_flight_bytes() > self.snapshotter.in_flight_bytes_max() {
             Some(Rejection::Busy)
         } else {
             None
         }
     }
 
-    /// Whether the writes that are not applied yet take all the memory that the log may use.
-    fn exceeds_memory(&self) -> bool {
-        // Pending writes share their memory with their entries.
+    /// Returns the size of the writes that this member has not yet stored and applied.
+    fn in_flight_bytes(&self) -> u64 {
+        let unapplied = self.commits.backlog_bytes() as u64;
+        // A write can be pending, in the log and queued for the disk at the same time.
         let unpublished =
             self.core.log_memory_bytes_after(self.commits.published()).max(self.proposals.pending.bytes() as u64);
-        unpublished + self.commits.backlog_bytes() as u64 > self.snapshotter.memory_bytes_max()
+        (unpublished + unapplied).max(self.wal.queued_bytes())
     }
 
     fn on_snapshot(&mut self, done: Result<Finished, JoinError>) -> Result<(), Stopped> {

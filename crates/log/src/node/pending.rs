@@ -18,9 +18,6 @@ use crate::channel::{self, Failure, Rejection, RequestId, Responder};
 /// Maximum number of pending writes. Further writes are rejected as busy.
 const WRITES_MAX: usize = 16_384;
 
-/// Maximum total size of pending commands. Further writes are rejected as busy.
-const BYTES_MAX: usize = 64 << 20;
-
 /// The writes that this process has accepted but not completed.
 pub struct Pending<A> {
     node: u64,
@@ -85,7 +82,7 @@ impl<A> Pending<A> {
     ///
     /// Deadlines must not decrease.
     pub fn accept(&mut self, command: Bytes, reply: Responder<A>, deadline: u64) {
-        if self.writes.len() >= WRITES_MAX || self.bytes + command.len() > BYTES_MAX {
+        if self.writes.len() >= WRITES_MAX {
             channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
             return;
         }
@@ -376,18 +373,12 @@ mod tests {
     }
 
     #[test]
-    fn bytes_beyond_limit_are_rejected() {
-        let (mut pending, half) = (pending(), Bytes::from(vec![7; BYTES_MAX / 2]));
-        // Expired writes release their bytes.
-        for deadline in 1..3 {
-            let mut accept = |command: &Bytes| {
-                let (reply, mut response) = oneshot::channel();
-                pending.accept(command.clone(), reply, deadline);
-                response.try_recv().is_err()
-            };
-            assert!(accept(&half) && accept(&half) && !accept(&Bytes::from_static(b"x")));
-            assert_eq!(pending.expire(deadline, Rejection::NoLeader), Expired { rejected: 2, unknown: 0 });
-        }
+    fn expired_writes_release_their_bytes() {
+        let mut pending = pending();
+        let _responses = [write(&mut pending, "one", 1), write(&mut pending, "other", 2)];
+        assert_eq!(pending.bytes(), 8);
+        assert_eq!(pending.expire(1, Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
+        assert_eq!(pending.bytes(), 5);
     }
 
     proptest! {

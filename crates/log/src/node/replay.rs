@@ -51,7 +51,7 @@ pub struct Replay {
     applied_hash: u64,
     /// Log growth since the snapshot. Only applied writes count.
     log: Growth,
-    policy: Policy,
+    pub(crate) policy: Policy,
 }
 
 impl Replay {

@@ -47,6 +47,10 @@ const MEMORY_BYTES_MAX: u64 = 64 << 20;
 /// Maximum size of the in-memory log for lagging members. One that needs more gets a snapshot.
 const SLOW_BYTES_MAX: u64 = 256 << 20;
 
+/// Maximum size of the writes in flight, however much memory the log has. More would only add
+/// latency.
+pub const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
+
 /// When a member takes snapshots, and how many it keeps.
 ///
 /// A snapshot is due as soon as any threshold is reached. To limit write amplification, a state
@@ -64,8 +68,8 @@ pub struct Policy {
     pub files: usize,
     /// Limit for the log entries in memory, at least 8 MiB. The default is 1 GiB.
     ///
-    /// A follower that needs more gets a snapshot. Writes are rejected while this much is waiting to
-    /// be applied.
+    /// A follower that needs more gets a snapshot. Writes are rejected while this much, or 64 MiB, is
+    /// waiting to be applied.
     pub memory_bytes_max: u64,
 }
 
@@ -76,6 +80,11 @@ impl Default for Policy {
 }
 
 impl Policy {
+    /// Returns the limit on the writes that a member has accepted, and not yet stored and applied.
+    pub(crate) fn in_flight_bytes_max(&self) -> u64 {
+        self.memory_bytes_max.min(IN_FLIGHT_BYTES_MAX)
+    }
+
     /// Returns the bytes of log kept in memory for members that are briefly offline.
     pub(crate) fn memory_bytes(&self) -> u64 {
         (self.log_bytes / 8).min(MEMORY_BYTES_MAX).min(self.memory_bytes_max)

@@ -174,6 +174,10 @@ impl Snapshotter {
         self.retention.policy().memory_bytes_max
     }
 
+    pub fn in_flight_bytes_max(&self) -> u64 {
+        self.retention.policy().in_flight_bytes_max()
+    }
+
     /// Returns the snapshot that a restart would load, or `None` while a repair replaces it.
     pub fn settled(&self) -> Option<LogPosition> {
         (self.replace_through.is_none() || self.taking.is_none()).then_some(self.newest)

@@ -34,6 +34,7 @@ pub struct Handle<S: StateMachine> {
     pub(crate) view: View<S>,
     pub(crate) own_urls: Arc<[PeerUrl]>,
     pub(crate) tls: Tls,
+    pub(crate) in_flight_bytes_max: u64,
 }
 
 impl<S: StateMachine> Clone for Handle<S> {
@@ -42,7 +43,7 @@ impl<S: StateMachine> Clone for Handle<S> {
         let leadership = self.leadership.clone();
         let settings = self.settings.clone();
         let own_urls = self.own_urls.clone();
-        Handle { id: self.id, requests, leadership, settings, view: self.view.clone(), own_urls, tls: self.tls.clone() }
+        Handle { requests, leadership, settings, view: self.view.clone(), own_urls, tls: self.tls.clone(), ..*self }
     }
 }
 
@@ -64,6 +65,12 @@ impl<S: StateMachine> Handle<S> {
         self.send(Request::Write { command, reply }).map_err(Failure::Rejected)?;
         // If the member stops first, the write may already be in a log.
         response.await.unwrap_or(Err(Failure::Unknown))
+    }
+
+    /// Returns the size of the writes in flight above which this member rejects further ones with
+    /// [`Rejection::Busy`].
+    pub fn in_flight_bytes_max(&self) -> u64 {
+        self.in_flight_bytes_max
     }
 
     /// Performs a linearizable read: `read` sees every write that any member acknowledged before

@@ -68,6 +68,7 @@ pub fn wire<S: StateMachine>(
         view,
         own_urls,
         tls,
+        in_flight_bytes_max: replay.policy.in_flight_bytes_max(),
     };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);

@@ -341,3 +341,19 @@ async fn stopping_leader_votes_for_its_successor() {
     let vote = node.others.state().last_sent.clone().unwrap();
     assert_eq!((vote.get_msg_type(), vote.reject), (MessageType::MsgRequestVoteResponse, false));
 }
+
+/// Without a leader, all writes stay in flight until they time out.
+#[tokio::test(start_paused = true)]
+async fn limit_on_writes_in_flight_follows_the_memory() {
+    let command = Bytes::from(vec![7; 1 << 20]);
+    for (memory_mib, limit_mib) in [(8, 8), (32, 32), (1024, 64)] {
+        let policy = Policy { memory_bytes_max: memory_mib << 20, ..Policy::default() };
+        let node = TestNode::start(&MemoryDisk::new(), 3, policy);
+        assert_eq!(node.handle.in_flight_bytes_max(), limit_mib << 20);
+        let write = || timeout(Duration::from_millis(1), node.handle.write(command.clone()));
+        for _ in 0..=limit_mib {
+            write().await.expect_err("the write waits for a leader");
+        }
+        assert_eq!(write().await, Ok(Err(Failure::Rejected(Rejection::Busy))));
+    }
+}
