@@ -197,7 +197,7 @@ impl Model {
         for command in envelope.commands.iter().take(if envelope.is_long { usize::MAX } else { count }) {
             results.push(match self.auth.authorize(envelope.identity, command) {
                 Ok(()) => self.apply_command(envelope.idempotency_key, command),
-                Err(denial) => CommandResult { revision: self.revision, result: Err(denial.into()) },
+                Err(denial) => CommandResult::new(self.revision, Err(denial.into())),
             });
             if matches!(command, Command::Script(_)) && !results[results.len() - 1].has_succeeded() {
                 break;
@@ -209,13 +209,13 @@ impl Model {
     fn apply_command(&mut self, key: Option<&[u8]>, command: &Command<'_>) -> CommandResult {
         let encoded = || command.clone().encode().expect("it was decoded");
         if let Some((known, first, _)) = key.and_then(|key| self.outcomes.get(key)) {
-            let other = CommandResult { revision: self.revision, result: Err(ApplyError::OtherCommand) };
+            let other = CommandResult::new(self.revision, Err(ApplyError::OtherCommand));
             return if *known == encoded() { first.clone() } else { other };
         }
         let result = self.run_command(command);
-        let result = CommandResult { revision: self.revision, result };
+        let result = CommandResult::new(self.revision, result);
         if let Some(key) = key.filter(|_| result.result != Err(ApplyError::NoSpace)) {
-            let mut stored = result.clone();
+            let mut stored = CommandResult { is_retry: true, ..result.clone() };
             if let Ok(Output::Revoked { keys }) = &mut stored.result {
                 *keys = 0;
             }

@@ -191,7 +191,7 @@ async fn transact(world: &Shared, service: &Service, seed: u8, once: Option<&[u8
     let txn = random_txn(&mut Rng::with_seed(seed.into()));
     let outcome = service.session(&caller()).transact(txn.clone(), once).await;
     let Revisioned { header: at, value } = outcome.map_err(|error| error.value)?;
-    let mut result = CommandResult { revision: at.revision, result: Ok(Output::Txn(value)) };
+    let mut result = CommandResult::new(at.revision, Ok(Output::Txn(value)));
     clear_expiries(&mut result);
     if once.is_none() && txn.iter().flat_map(Block::ops).all(|op| matches!(op, Op::Get(_) | Op::Txn(_) | Op::Step(_))) {
         lock(world).oracle.read_in_txn(&txn, &result);

@@ -2,6 +2,9 @@
 
 use std::io::Write;
 use std::net::TcpStream;
+use std::thread;
+
+use raftkv_etcd_proto::etcdserverpb::{AuthRoleAddRequest, DeleteRangeRequest};
 
 use super::*;
 
@@ -25,7 +28,7 @@ fn events_have_user_address_and_outcome() {
         ["login", "denied", "app", "wrong user name or password"],
         ["login", "ok", "app", "log in"],
         ["access", "denied", "app", r#"read the key "forged\nline""#],
-        ["delete", "ok", "app", r#"delete the prefix "w/": 1 keys"#],
+        ["delete", "ok", "app", r#"delete the prefix "w/": 1 key was deleted"#],
         ["auth", "failed", "root", "there is no such user"],
         ["backup", "ok", "root", "download"],
     ] {
@@ -70,6 +73,102 @@ fn events_name_what_has_changed_despite_rust_log() {
     );
     wait_audited(node, &[r#"…" to role "two""#, r#"outcome="ok" user="root""#]);
     assert!(!node.log().contains("skipped/"));
+}
+
+/// Sends a change, and returns the fields that identify its connection in the audit log.
+type Change<'a> = Box<dyn Fn(&Client) -> String + Sync + 'a>;
+
+fn http<'a>(method: &'a str, path: &'a str, body: Value) -> Change<'a> {
+    Box::new(move |client| {
+        let stream = client.stream(method, path, &if body.is_null() { String::new() } else { body.to_string() });
+        assert!(stream.head.starts_with("HTTP/1.1 20"), "{path}: {}", stream.head);
+        format!("address={} ", stream.address())
+    })
+}
+
+fn retried<'a>(method: &'a str, path: &'a str) -> Change<'a> {
+    Box::new(move |client| {
+        for _ in 0..2 {
+            let response = client.request_with(method, path, &[("idempotency-key", path)], "");
+            assert!(response.status < 300, "{path}: {}", response.text());
+        }
+        r#"protocol="HTTP"#.to_owned()
+    })
+}
+
+fn grpc<'a>(path: &'a str, message: impl prost::Message + 'a) -> Change<'a> {
+    Box::new(move |client| {
+        assert_eq!(client.grpc(path, &message), 0, "{path}");
+        "address=127.0.0.1:".to_owned()
+    })
+}
+
+/// Another connection of the same user runs scripts at the same time.
+fn redis(commands: String) -> Change<'static> {
+    Box::new(move |client| {
+        let [mut other, mut redis] = [(); 2].map(|()| client.redis());
+        other.ask(&["EVAL return(redis.call('INCR','rate')) 0"; 100].join("\r\n"));
+        redis.send(&format!("{commands}\r\nPING"));
+        while redis.reply() != "+PONG" {}
+        format!("address={} ", redis.address())
+    })
+}
+
+/// A follower forwards all changes at the same time. Each prefix has so many keys that the store
+/// defers its deletion. There are at most 10 deletions, because further ones would be summarized.
+#[test]
+fn each_change_is_audited_once_with_its_caller() {
+    let secured = Secured::start(2, &[]);
+    let first_leads = secured.client(0, ROOT).must("GET", "/status", "").json()["leader"] == 1;
+    let (leader, follower) = if first_leads { (0, 1) } else { (1, 0) };
+    let root = secured.client(follower, ROOT);
+    let keys = |prefix: &str, suffix: &str| String::from_iter((100..300).map(|key| format!(" {prefix}/{key}{suffix}")));
+    let mut writer = root.redis();
+    for prefix in ["v1", "retry", "txn", "gateway", "grpc", "pipeline", "multi", "joined", "script", "redis/db1"] {
+        assert_eq!(writer.ask(&format!("MSET{}", keys(prefix, " v"))), "+OK");
+    }
+    for lease in [7, 8] {
+        root.must("POST", &format!("/v1/leases?ttl=1h&id={lease}"), "");
+        root.must("PUT", &format!("/v1/kv/leased{lease}?lease={lease}"), "v");
+    }
+    let gateway_range = json!({ "key": encoded("gateway/"), "range_end": encoded("gateway0") });
+    let grpc_range = DeleteRangeRequest { key: "grpc/".into(), range_end: "grpc0".into(), prev_kv: true };
+    let changes = [
+        ("\"v1/", http("DELETE", "/v1/kv?prefix=v1/", Value::Null)),
+        ("retry/", retried("DELETE", "/v1/kv?prefix=retry/")),
+        ("txn/", http("POST", "/v1/txn", json!({ "then": [{ "delete": { "prefix": "txn/" } }] }))),
+        ("gateway/", http("POST", "/v3/kv/deleterange", gateway_range)),
+        ("grpc/", grpc("/etcdserverpb.KV/DeleteRange", grpc_range)),
+        ("pipeline/", redis(format!("SET k v\r\nDEL{}\r\nSET k v", keys("pipeline", "")))),
+        ("multi/", redis(format!("MULTI\r\nDEL{}\r\nEXEC", keys("multi", "")))),
+        ("joined/", redis(format!("EVAL return(1) 0\r\nDEL{}", keys("joined", "")))),
+        ("script/", redis(format!("EVAL redis.call('DEL',unpack(KEYS)) 200{}", keys("script", "")))),
+        ("redis/db1/", redis("SELECT 1\r\nSET k v\r\nFLUSHDB".to_owned())),
+        ("the lease 7", retried("DELETE", "/v1/leases/7")),
+        ("the lease 8", http("POST", "/v3/lease/revoke", json!({ "ID": 8 }))),
+        ("compact the", retried("POST", "/v1/compact?revision=2")),
+        ("by-v1", http("POST", "/v1/users", json!({ "name": "by-v1" }))),
+        ("by-gateway", http("POST", "/v3/auth/role/add", json!({ "name": "by-gateway" }))),
+        ("by-grpc", grpc("/etcdserverpb.Auth/RoleAdd", AuthRoleAddRequest { name: "by-grpc".into() })),
+        ("add a member", http("POST", "/v3/cluster/member/add", json!({ "peerURLs": ["http://127.0.0.1:1"] }))),
+    ];
+    let callers = thread::scope(|scope| {
+        changes.each_ref().map(|(_, change)| scope.spawn(|| change(&root))).map(|client| client.join().unwrap())
+    });
+    // A member writes its log in order.
+    let logs = [leader, follower].map(|member| {
+        secured.client(member, ROOT).request("DELETE", "/v1/users/last-line", "");
+        wait_audited(&secured.cluster.nodes[member], &["last-line"]);
+        secured.cluster.nodes[member].log()
+    });
+    let log = logs.concat();
+    let metrics = secured.cluster.nodes[follower].get("metrics").unwrap().text();
+    assert!(metrics.contains(r#"audit_events_total{event="delete",outcome="ok"} 10"#), "{log}");
+    for ((action, _), caller) in changes.iter().zip(callers) {
+        let lines = Vec::from_iter(log.lines().filter(|line| line.contains("audit") && line.contains(action)));
+        let is_true = |line: &str| line.contains(r#"outcome="ok" user="root""#) && line.contains(&caller);
+        assert!(matches!(lines[..], [line] if is_true(line)), "{action} with {caller}: {lines:#?}");
+    }
 }
 
 /// Each client resets its connection right after its request.

@@ -1,7 +1,7 @@
 //! Clients that send credentials, for each protocol.
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -190,6 +190,11 @@ pub struct Stream {
 }
 
 impl Stream {
+    /// Returns the address that the member sees.
+    pub fn address(&self) -> SocketAddr {
+        self.socket.local_addr().unwrap()
+    }
+
     /// Reads up to and including `text`.
     pub fn until(&mut self, text: &str) -> String {
         let (mut read, mut byte) = (Vec::new(), [0]);
@@ -216,6 +221,11 @@ pub struct Redis(BufReader<TcpStream>);
 impl Redis {
     pub fn connect(port: u16) -> Self {
         Redis(BufReader::new(connect(port)))
+    }
+
+    /// Returns the address that the member sees.
+    pub fn address(&self) -> SocketAddr {
+        self.0.get_ref().local_addr().unwrap()
     }
 
     pub fn send(&mut self, commands: &str) {

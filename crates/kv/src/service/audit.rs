@@ -13,8 +13,9 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 use tracing::info;
 
-use super::{Error, Session};
-use crate::command::{Block, Command, KeyRange, Op, quote_key};
+use super::error::DISK_FULL;
+use super::{Caller, Error, Session};
+use crate::command::{Block, Command, Envelope, KeyRange, Op, quote_key};
 use crate::store::{ApplyError, CommandResult, Denial, OpResult, Output, Requirement, TxnResult};
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
@@ -187,15 +188,26 @@ impl Session<'_> {
         ApplyError::Denied(denial)
     }
 
-    /// Records the outcome of an envelope's audited commands.
-    pub(super) fn record_commands(&self, commands: &[Command<'_>], results: Result<&[CommandResult], &Error>) {
-        for (position, command) in commands.iter().enumerate() {
+    /// Records the outcome of an envelope's audited commands. [`Session::propose`] explains `callers`.
+    pub(super) fn record_commands(
+        &self,
+        envelope: &Envelope<'_>,
+        callers: &[Caller],
+        results: Result<&[CommandResult], &Error>,
+    ) {
+        let space = envelope.space();
+        for (position, command) in envelope.commands.iter().enumerate() {
             let Some(event) = event_of(command) else { continue };
+            let session = Session { caller: callers.get(position).unwrap_or(self.caller), ..*self };
             let error = match results.map(|results| results.get(position)) {
                 // The store has deferred the command, and it is proposed again.
                 Ok(None) => continue,
-                Ok(Some(CommandResult { revision, result: Ok(output) })) => {
-                    self.record_success(event, command, output, *revision);
+                // It is proposed again without the commands that need space.
+                Err(&DISK_FULL) if command.space() != space => continue,
+                // The first attempt has its own record.
+                Ok(Some(CommandResult { is_retry: true, .. })) => continue,
+                Ok(Some(CommandResult { revision, result: Ok(output), .. })) => {
+                    session.record_success(event, command, output, *revision);
                     continue;
                 }
                 Ok(Some(CommandResult { result: Err(error), .. })) => Error::Apply(*error),
@@ -206,7 +218,7 @@ impl Session<'_> {
                 Error::Unknown => AuditOutcome::Unknown,
                 _ => AuditOutcome::Failed,
             };
-            self.record(event, outcome, format_args!("{}: {error}", Action(Requirement::Command(command))));
+            session.record(event, outcome, format_args!("{}: {error}", Action(Requirement::Command(command))));
         }
     }
 
@@ -224,7 +236,8 @@ impl Session<'_> {
             _ => self.record(event, AuditOutcome::Ok, format_args!("{action}")),
         }
         for (action, count) in deletions {
-            let action = format_args!("{action}: {count} keys were deleted at revision {revision}");
+            let keys_were = if count == 1 { "key was" } else { "keys were" };
+            let action = format_args!("{action}: {count} {keys_were} deleted at revision {revision}");
             self.record(event, AuditOutcome::Ok, action);
         }
     }
@@ -283,7 +296,8 @@ impl fmt::Display for Action<'_> {
             Requirement::Txn(blocks) if deleted_ranges(blocks).count() > 1 => {
                 let mut ranges = deleted_ranges(blocks);
                 let first = ranges.next().expect("there are several");
-                write!(f, "delete {first} and {} more ranges", ranges.count())
+                let more = ranges.count();
+                write!(f, "delete {first} and {more} more {}", if more == 1 { "range" } else { "ranges" })
             }
             Requirement::Txn(blocks) => {
                 match (deleted_ranges(blocks).next(), blocks.iter().flat_map(Block::ops).next()) {
@@ -320,7 +334,92 @@ impl fmt::Display for Action<'_> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::future::join_all;
+    use raftkv_log::internal::channel::Request;
+    use raftkv_log::{Failure, Rejection, Space};
+
     use super::*;
+    use crate::testing::{Member, caller};
+
+    /// Returns a member with this many keys under each of the prefixes 1 and 2.
+    fn member_with(keys: u8) -> Member {
+        let member = Member::start();
+        for key in (0..keys).flat_map(|key| [[1, key], [2, key]]) {
+            member.apply(member.service.position().index + 1, Command::Put { key: &key, value: b"v" });
+        }
+        member
+    }
+
+    fn client(number: u8) -> Caller {
+        Caller { address: ([10, 0, 0, number], 1).into(), ..caller() }
+    }
+
+    fn delete(prefix: u8) -> Block<'static> {
+        Block {
+            then: vec![Op::Delete { keys: KeyRange::Prefix(vec![prefix].into()), prev: false }],
+            ..Block::default()
+        }
+    }
+
+    fn increment() -> Block<'static> {
+        Block { then: vec![Op::Add { key: b"n".into(), by: 1 }], ..Block::default() }
+    }
+
+    fn records(member: &Member) -> Vec<String> {
+        let recent = member.service.audit.recent.lock();
+        recent
+            .iter()
+            .map(|(source, count)| format!("{count} {:?} {}", source.outcome, source.address.unwrap()))
+            .collect()
+    }
+
+    /// With 200 keys, the store defers each deletion.
+    #[tokio::test(start_paused = true)]
+    async fn scripts_of_one_batch_keep_their_callers() {
+        raftkv_net::blocking::in_place();
+        for (keys, first) in [(1, increment()), (200, increment()), (1, Block::default()), (200, Block::default())] {
+            let mut member = member_with(keys);
+            let service = member.service.clone();
+            let run = async |(number, block): (u8, Block<'static>)| {
+                service.session(&client(number)).run_scripts(1, move |txn, _| txn.run(block.clone()).is_ok()).await
+            };
+            member.serve(join_all([(9, first), (1, delete(1)), (2, delete(2))].map(run)), Member::commit).await;
+            assert_eq!(records(&member), ["1 Ok 10.0.0.1", "1 Ok 10.0.0.2"]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retry_with_stored_result_is_not_recorded() {
+        let mut member = member_with(200);
+        let service = member.service.clone();
+        for caller in [1, 2].map(client) {
+            member
+                .serve(service.session(&caller).transact(vec![delete(1)], Some(b"once")), Member::commit)
+                .await
+                .unwrap();
+        }
+        assert_eq!(records(&member), ["1 Ok 10.0.0.1"]);
+    }
+
+    /// The disk rejects the batch, and then the deletion is proposed alone.
+    #[tokio::test(start_paused = true)]
+    async fn deletion_on_a_full_disk_is_recorded_once() {
+        for (accepted, expected) in [(Space::Frees, "1 Ok 10.0.0.1"), (Space::Keeps, "1 Failed 10.0.0.1")] {
+            let mut member = member_with(1);
+            let (service, caller) = (member.service.clone(), client(1));
+            let mut pipeline = service.session(&caller).pipeline();
+            pipeline.push(vec![delete(1)]);
+            pipeline.push(vec![increment()]);
+            let deleted = member.serve(pipeline.next(), |member, request| match request {
+                Request::Write { command, reply } if Envelope::decode(&command).unwrap().space() != accepted => {
+                    reply.send(Err(Failure::Rejected(Rejection::DiskFull))).unwrap();
+                }
+                other => member.commit(other),
+            });
+            assert_eq!(deleted.await.unwrap().is_ok(), accepted == Space::Frees);
+            assert_eq!(records(&member), [expected]);
+        }
+    }
 
     #[test]
     fn flood_hides_no_event_of_another_source() {

@@ -259,7 +259,7 @@ impl<'a> Pipeline<'a> {
         if space == Space::Keeps || self.failure.is_some() {
             return;
         }
-        let proposed = session.propose(&envelope).await;
+        let proposed = session.propose(&envelope, &[]).await;
         match self.record(proposed) {
             Ok(applied) => {
                 self.is_caught_up = true;

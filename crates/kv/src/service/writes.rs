@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::quota::Reservation;
 use super::session::{Guarded, attach_to_result};
-use super::{Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit, results};
+use super::{Caller, Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit, results};
 use crate::command::{
     Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
     size_bytes, to_bytes,
@@ -126,8 +126,8 @@ impl Session<'_> {
             self.service.quota.check_stored_results()?;
         }
         loop {
-            let Applied { index, term, mut output } = self.propose(envelope).await?;
-            if let Some(CommandResult { revision, result }) = output.pop() {
+            let Applied { index, term, mut output } = self.propose(envelope, &[]).await?;
+            if let Some(CommandResult { revision, result, .. }) = output.pop() {
                 return Ok(Revisioned { header: Header { index, term, revision }, value: result });
             }
             mark_reached("service: a deferred write is proposed again");
@@ -157,7 +157,7 @@ impl Session<'_> {
             Ok(state.require(Requirement::Command(command))?.stored_result(key, hash, &work_limit))
         });
         let Revisioned { header, value } = stored.ok()?;
-        let CommandResult { revision, result } = value?;
+        let CommandResult { revision, result, .. } = value?;
         Some(Revisioned { header: Header { revision, ..header }, value: result })
     }
 
@@ -168,7 +168,10 @@ impl Session<'_> {
     }
 
     /// Replicates an envelope, and waits until this member has applied it.
-    pub(super) async fn propose(&self, envelope: &Envelope<'_>) -> Proposed {
+    ///
+    /// If the commands come from several connections, `callers` has the caller of each. Otherwise it
+    /// is empty.
+    pub(super) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> Proposed {
         self.service.bootstrap_auth().await?;
         // The queue of a script waits for claims itself.
         if self.service.claims.exist() && !matches!(envelope.commands[..], [Command::Script(_), ..]) {
@@ -177,7 +180,7 @@ impl Session<'_> {
         let result_bytes = results::bytes_max(envelope);
         // Boxed, so that these rare branches do not enlarge every request's future.
         if envelope.is_long || result_bytes > results::UNRESERVED_BYTES_MAX || is_audited(envelope) {
-            return Box::pin(self.propose_reserved(envelope, result_bytes)).await;
+            return Box::pin(self.propose_reserved(envelope, callers, result_bytes)).await;
         }
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if encoded.len() >= LARGE_WRITE_BYTES.get() {
@@ -187,14 +190,14 @@ impl Session<'_> {
     }
 
     /// Replicates an envelope once there is memory for its results.
-    async fn propose_reserved(&self, envelope: &Envelope<'_>, result_bytes: usize) -> Proposed {
+    async fn propose_reserved(&self, envelope: &Envelope<'_>, callers: &[&Caller], result_bytes: usize) -> Proposed {
         // Only one envelope at a time may return more than it has reserved.
         let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
         let permit = if runs_alone { Some(self.wait_for_turn(envelope).await?) } else { None };
         let reservation = results::reserve(self.account(), result_bytes).await?;
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if runs_alone || is_audited(envelope) {
-            return self.propose_detached(encoded, reservation, permit).await;
+            return self.propose_detached(encoded, callers, reservation, permit).await;
         }
         // If the client leaves, the log drops the results as soon as they are built.
         let mut applied = self.service.replicate(encoded).await?;
@@ -215,17 +218,20 @@ impl Session<'_> {
     async fn propose_detached(
         &self,
         encoded: Bytes,
+        callers: &[&Caller],
         reservation: Charge,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Proposed {
         let (service, caller) = (self.service.clone(), self.caller.clone());
+        let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
         let task = tokio::spawn(async move {
             let proposed = service.replicate(encoded.clone()).await;
             let _held = (permit, charge);
             // The task cannot borrow the commands of the request.
-            let commands = Envelope::decode(&encoded).expect("it was encoded above").commands;
-            service.session(&caller).record_commands(&commands, proposed.as_ref().map(|applied| &applied.output[..]));
+            let envelope = Envelope::decode(&encoded).expect("it was encoded above");
+            let results = proposed.as_ref().map(|applied| &applied.output[..]);
+            service.session(&caller).record_commands(&envelope, &callers, results);
             let mut applied = proposed?;
             results::attach(reservation, &mut applied.output);
             Ok(applied)

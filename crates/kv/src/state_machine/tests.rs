@@ -9,7 +9,7 @@ use raftkv_log::internal::channel::{Applied, Commit, RequestId, Writes, commits}
 use raftkv_log::internal::replica::Applier;
 
 fn written(revision: u64) -> Results {
-    [CommandResult { revision, result: Ok(Output::Put) }].into()
+    [CommandResult::new(revision, Ok(Output::Put))].into()
 }
 
 fn put(index: u64, key: &[u8], value: &[u8]) -> Commit<Results> {

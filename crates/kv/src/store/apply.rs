@@ -81,7 +81,7 @@ impl State {
             }
             (Ok(()), _) => self.run_recorded(context, command),
         };
-        CommandResult { revision: self.revision, result }
+        CommandResult::new(self.revision, result)
     }
 
     /// Checks a client's permissions for a command.
@@ -102,7 +102,7 @@ impl State {
         }
         let is_full = self.stored_results.is_full();
         let result = if is_full { Err(ApplyError::TooManyResults) } else { self.run_recorded(context, command) };
-        let result = CommandResult { revision: self.revision, result };
+        let result = CommandResult::new(self.revision, result);
         if !result.result.as_ref().is_err_and(ApplyError::is_temporary) {
             self.stored_results.keep(key, hash, command::to_bytes(&result), self.clock_millis);
         }

@@ -18,9 +18,17 @@ pub struct CommandResult {
     pub revision: u64,
     /// A rejected command changed nothing.
     pub result: Result<Output, ApplyError>,
+    /// Whether the command did not run, because it is a retry and this is its stored result.
+    #[serde(skip)]
+    pub is_retry: bool,
 }
 
 impl CommandResult {
+    /// Returns the result of a command that is not a retry.
+    pub fn new(revision: u64, result: Result<Output, ApplyError>) -> Self {
+        CommandResult { revision, result, is_retry: false }
+    }
+
     /// Returns whether this is the result of a transaction or a script whose conditions held.
     pub fn has_succeeded(&self) -> bool {
         matches!(self.result, Ok(Output::Txn(TxnResult { succeeded: true, .. })))

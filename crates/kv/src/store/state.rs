@@ -451,8 +451,10 @@ impl State {
         let is_retry = stored.command == command_hash;
         let copied = if is_retry { work_limit.copy(stored.result.len()) } else { Err(ApplyError::OtherCommand) };
         Some(match copied {
-            Ok(()) => command::from_bytes(&stored.result).expect("the result was encoded here"),
-            Err(error) => CommandResult { revision: self.revision, result: Err(error) },
+            Ok(()) => {
+                CommandResult { is_retry, ..command::from_bytes(&stored.result).expect("the result was encoded here") }
+            }
+            Err(error) => CommandResult::new(self.revision, Err(error)),
         })
     }
 

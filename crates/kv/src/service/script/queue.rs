@@ -241,7 +241,8 @@ impl Queue {
             }
         }
         scripts.truncate(reservations.len());
-        let outcome = propose(session, session.envelope(scripts.into())).await;
+        let callers = Vec::from_iter(owners.iter().map(|position| &self.jobs[*position].caller));
+        let outcome = propose(session, session.envelope(scripts.into()), &callers).await;
         self.commit_time = started.elapsed();
         self.has_claim = false;
         match outcome {
@@ -273,19 +274,19 @@ impl Queue {
 }
 
 /// Proposes scripts. If the store defers the first, that one goes into a long envelope.
-async fn propose(session: Session<'_>, mut envelope: Envelope<'_>) -> Result<Results, Error> {
-    let mut proposed = session.propose(&envelope).await;
+async fn propose(session: Session<'_>, mut envelope: Envelope<'_>, callers: &[&Caller]) -> Result<Results, Error> {
+    let mut proposed = session.propose(&envelope, callers).await;
     // A full disk still accepts the first script if only later ones need space.
     if matches!(proposed, Err(DISK_FULL)) && envelope.commands[0].space() != envelope.space() {
         envelope.commands.truncate(1);
-        proposed = session.propose(&envelope).await;
+        proposed = session.propose(&envelope, callers).await;
     }
     let results = proposed?.output;
     if !results.is_empty() {
         return Ok(results);
     }
     envelope.commands.truncate(1);
-    Ok(session.propose(&Envelope { is_long: true, ..envelope }).await?.output)
+    Ok(session.propose(&Envelope { is_long: true, ..envelope }, callers).await?.output)
 }
 
 impl Job {
@@ -338,7 +339,7 @@ mod tests {
         let then = vec![Op::Append { key: b"k".into(), value: b"v".into() }; 3];
         let script = Script { block: Block { then, ..Block::default() }, ..Script::default() };
         let envelope = session.envelope(vec![Command::Script(script.into()); 2].into());
-        let proposed = member.serve(propose(session, envelope), |member, request| {
+        let proposed = member.serve(propose(session, envelope, &[]), |member, request| {
             requests += 1;
             member.commit(request);
         });

@@ -66,7 +66,7 @@ fn retried_write_gets_its_first_result() {
     let full = Err(ApplyError::TooManyResults);
     assert_eq!(apply(&mut state, once(b"new", &put)).result, full);
     apply(&mut state, Command::Put { key: b"b", value: b"1" });
-    assert_eq!(apply(&mut state, once(b"first", &put)), first);
+    assert_eq!(apply(&mut state, once(b"first", &put)), CommandResult { is_retry: true, ..first });
 }
 
 /// One client reads large values in its transactions, and others write.
