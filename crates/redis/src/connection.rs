@@ -118,11 +118,14 @@ async fn run(
             let spare = buffer.capacity() - buffer.len();
             let read_timeout = if buffer.is_empty() { Duration::MAX } else { READ_TIMEOUT };
             charge.set_in_transfer(!buffer.is_empty());
+            let is_subscribed = !client.subscriptions.is_empty();
+            let revoked = async { port.api.session(&client.caller).until_revoked().await };
             let read = tokio::select! {
                 biased;
                 // First, because a busy client always has more to read.
                 () = stopping.cancelled() => return Ok(()),
                 () = client.period.ended.cancelled() => return Ok(()),
+                denied = revoked, if is_subscribed => return outbox.send(last_reply(&error_reply(denied.into()))).await,
                 messages = client.subscriptions.next_messages(&client.sentinel, &account) => {
                     if let Err(denied) = port.api.session(&client.caller).authorize(Requirement::User).await {
                         return outbox.send(last_reply(&error_reply(denied.value.into()))).await;

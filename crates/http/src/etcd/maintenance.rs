@@ -93,10 +93,14 @@ impl Etcd {
     pub async fn snapshot(self, _: SnapshotRequest) -> Result<Messages<SnapshotResponse>, Status> {
         let backup = self.kv().backup().await.map_err(error::of)?.value;
         let (about_bytes, mut parts) = (backup.about_bytes, backup.parts());
+        let failed = |error: std::io::Error| match error.downcast() {
+            Ok(denial) => error::status(denial),
+            Err(other) => Status::internal(other.to_string()),
+        };
         Ok(Box::pin(try_stream! {
             let (mut hash, mut sent_bytes, mut is_padded) = (Sha256::new(), 0, false);
             while !is_padded {
-                let part = parts.recv().await.transpose().map_err(|error| Status::internal(error.to_string()))?;
+                let part = parts.recv().await.transpose().map_err(failed)?;
                 is_padded = part.is_none();
                 let blob = part.unwrap_or_else(|| vec![0; etcd_padding(sent_bytes)].into());
                 hash.update(&blob);

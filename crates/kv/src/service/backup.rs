@@ -75,7 +75,8 @@ impl Service {
 }
 
 impl Backup {
-    /// Returns the file in chunks. An error ends the stream.
+    /// Returns the file in chunks. An error ends the stream. It wraps an [`Error`] if the client
+    /// has lost its access.
     pub fn parts(self) -> mpsc::Receiver<io::Result<Bytes>> {
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
         let Backup { copy, permit, download, .. } = self;
@@ -88,16 +89,23 @@ impl Backup {
             return receiver;
         }
         spawn_blocking(move || {
+            let mut denial = None;
             let outcome = copy.write(&mut WriteFn(|bytes| {
                 if let Some(Download { service, caller, .. }) = &download {
-                    service.session(caller).check(Requirement::Root).map_err(io::Error::other)?;
+                    let checked = service.session(caller).check(Requirement::Root);
+                    denial = denial.or(checked.err());
+                    checked.map_err(io::Error::other)?;
                 }
                 chunks.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
                 Ok(bytes.len())
             }));
             if let Err(error) = outcome {
+                let error = match denial {
+                    Some(denial) => io::Error::other(Error::Apply(denial.into())),
+                    None => io::Error::other(error),
+                };
                 // The client may have disconnected.
-                chunks.blocking_send(Err(io::Error::other(error))).ok();
+                chunks.blocking_send(Err(error)).ok();
             }
             drop((download, permit));
         });

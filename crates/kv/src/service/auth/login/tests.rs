@@ -1,15 +1,18 @@
+use std::pin::pin;
+
 use argon2::password_hash::PasswordHasher;
 use argon2::{Argon2, Params};
 use raftkv_log::Rejection;
 use raftkv_log::Timestamp;
 use raftkv_log::internal::channel::{Commit, Request};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 use crate::command::{AuthChange, Envelope, Identity, PasswordHash, ROOT};
 use crate::store::TOKEN_TTL_MILLIS;
 use crate::testing::{Member, caller};
-use crate::{ApplyError, Denial, Requirement};
+use crate::{ApplyError, Denial, KeyRange, Requirement};
 
 const ADMIN: Identity<'_> = Identity { user: ROOT, proof: Proof::Certificate, has_open_access: true };
 
@@ -64,6 +67,32 @@ async fn token_expires_unless_it_is_used() {
     member.serve(sleep(2 * RENEWAL_INTERVAL), Member::commit).await;
     member.set_clock(2 * TOKEN_TTL_MILLIS);
     assert_eq!(tokens.map(|token| member.has_token(token)), [false, false, true, false]);
+}
+
+/// The member was cut off for an hour, and could not renew the token.
+#[tokio::test(start_paused = true)]
+async fn expired_token_ends_its_idle_streams() {
+    let member = Member::start();
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
+    member.issue("token");
+    let (service, caller) =
+        (member.service.clone(), member.session().log_in(Credentials::Token(b"token")).await.unwrap());
+    let session = service.session(&caller);
+    let watch = async {
+        let mut watcher = session.watch(KeyRange::ALL, Some(2)).await.unwrap().value;
+        while watcher.read().is_ok() {
+            watcher.changed().await;
+        }
+    };
+    let _running = AbortOnDropHandle::new(tokio::spawn({
+        let service = service.clone();
+        async move { service.run().await }
+    }));
+    let mut streams = pin!(async { tokio::join!(session.until_revoked(), watch) });
+    timeout(2 * RENEWAL_INTERVAL, &mut streams).await.unwrap_err();
+    member.set_clock(TOKEN_TTL_MILLIS + 1);
+    let (denial, ()) = timeout(2 * RENEWAL_INTERVAL, streams).await.unwrap();
+    assert_eq!(denial, Error::Apply(Denial::InvalidCredentials.into()));
 }
 
 /// The client has logged in at the leader, and this follower has not applied that yet.
