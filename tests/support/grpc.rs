@@ -147,15 +147,21 @@ impl Responses {
             if let Some(message) = self.take_message() {
                 return Ok(Some(R::decode(message).expect("a valid response")));
             }
-            let frame = timeout(DEADLINE, self.body.frame()).await.expect("a response arrives in time");
-            let Some(frame) = frame else {
+            if !self.receive().await? {
                 return self.status().map(|()| None);
-            };
-            match frame.map_err(broken)?.into_data() {
-                Ok(data) => self.received.extend_from_slice(&data),
-                Err(frame) => self.metadata.extend(frame.into_trailers().unwrap()),
             }
         }
+    }
+
+    /// Waits for the next frame, which may be a part of a message. Returns false after the last one.
+    pub async fn receive(&mut self) -> Result<bool, Error> {
+        let frame = timeout(DEADLINE, self.body.frame()).await.expect("a response arrives in time");
+        let Some(frame) = frame else { return Ok(false) };
+        match frame.map_err(broken)?.into_data() {
+            Ok(data) => self.received.extend_from_slice(&data),
+            Err(frame) => self.metadata.extend(frame.into_trailers().unwrap()),
+        }
+        Ok(true)
     }
 
     /// Returns the next message. Panics if the call ends or fails.

@@ -80,31 +80,42 @@ impl Client {
 
     /// Sends a request, and waits for the head of its response.
     pub fn stream(&self, method: &str, path: &str, body: &str) -> Stream {
+        let mut stream = self.send(method, path, "", body);
+        stream.head = stream.until("\r\n\r\n");
+        stream
+    }
+
+    /// Sends a request. Each line of `headers` must end with CRLF.
+    pub fn send(&self, method: &str, path: &str, headers: &str, body: &str) -> Stream {
         let mut socket = connect(self.port);
         let (authorization, length) = (self.authorization(), body.len());
         let head = format!("host: localhost\r\nauthorization: {authorization}\r\ncontent-length: {length}");
-        write!(socket, "{method} {path} HTTP/1.1\r\n{head}\r\n\r\n{body}").unwrap();
-        let mut stream = Stream { socket, head: String::new() };
-        stream.head = stream.until("\r\n\r\n");
-        stream
+        write!(socket, "{method} {path} HTTP/1.1\r\n{head}\r\n{headers}\r\n{body}").unwrap();
+        Stream { socket, head: String::new() }
     }
 
     /// Sends the first message of a request stream, which stays open.
     pub fn open_stream(&self, path: &str, message: &str) -> Stream {
         let mut socket = connect(self.port);
         let head = format!("host: localhost\r\nauthorization: {}\r\ntransfer-encoding: chunked", self.authorization());
-        write!(socket, "POST {path} HTTP/1.1\r\n{head}\r\n\r\n{:x}\r\n{message}\r\n", message.len()).unwrap();
-        Stream { socket, head: String::new() }
+        write!(socket, "POST {path} HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+        let mut stream = Stream { socket, head: String::new() };
+        stream.send(message);
+        stream
+    }
+
+    pub async fn grpc_client(&self) -> Result<grpc::Client, grpc::Error> {
+        let client = grpc::Client::connect(self.port).await?;
+        Ok(match &self.user {
+            User::Token(token) => client.with_header("token", token),
+            _ => client.with_header("authorization", &self.authorization()),
+        })
     }
 
     /// Makes a gRPC call, and returns its status code.
     pub fn grpc(&self, path: &str, message: &impl Message) -> u8 {
         grpc::code(block_on(async {
-            let client = grpc::Client::connect(self.port).await?;
-            let client = match &self.user {
-                User::Token(token) => client.with_header("token", token),
-                _ => client.with_header("authorization", &self.authorization()),
-            };
+            let client = self.grpc_client().await?;
             // A stream may never end. Its first message shows that the call was accepted.
             client.send(path, grpc::frame(message)).await?.next::<()>().await
         }))
@@ -193,6 +204,11 @@ impl Stream {
     /// Returns the address that the member sees.
     pub fn address(&self) -> SocketAddr {
         self.socket.local_addr().unwrap()
+    }
+
+    /// Sends a message of a request stream.
+    pub fn send(&mut self, message: &str) {
+        self.socket.write_all(format!("{:x}\r\n{message}\r\n", message.len()).as_bytes()).unwrap();
     }
 
     /// Reads up to and including `text`.

@@ -195,47 +195,17 @@ fn idempotency_key_belongs_to_its_user() {
     assert_eq!(add(&app).status, 403, "the stored result is not replayed");
 }
 
-/// Root's watcher keeps the encoded events in the cache that watchers of the same keys share.
 #[test]
-fn watch_ends_when_its_user_loses_the_right() {
-    let secured = Secured::start(1, &[]);
-    let (root, app) = (secured.client(0, ROOT), secured.client(0, APP));
-    let create = json!({ "create_request": { "key": encoded("r/"), "range_end": encoded("r0") } }).to_string();
-    let mut own = root.stream("GET", "/v1/watch?prefix=r/", "");
-    for (method, path, body, reason) in [
-        ("DELETE", "/v1/users/app/roles/one", "", "permission denied"),
-        ("PUT", "/v1/users/app/password", r#"{"password":"app-password"}"#, "auth"),
-        ("DELETE", "/v1/users/app", "", "auth"),
-    ] {
-        root.must("PUT", "/v1/users/app/roles/one", "");
-        let mut watches =
-            [app.stream("GET", "/v1/watch?prefix=r/", ""), app.with_token().stream("POST", "/v3/watch", &create)];
-        root.must("PUT", "/r/before", "v");
-        watches[0].until("r/before");
-        watches[1].until(&encoded("r/before"));
-        root.must(method, path, body);
-        root.must("PUT", "/r/after", "v");
-        own.until("r/after");
-        for watch in &mut watches {
-            let rest = watch.until(reason);
-            assert!(!rest.contains("r/after") && !rest.contains(&encoded("r/after")), "{rest}");
-        }
-    }
-}
-
-#[test]
-fn enable_ends_the_idle_watch_of_anonymous_client() {
+fn login_before_enable_stays_valid() {
     let secured = Secured::start(1, &[]);
     let (root, ended) = (secured.client(0, ROOT), secured.client(0, APP).with_token());
     let add = || ended.request_with("POST", "/v1/kv/n?add=1", &[("idempotency-key", "same")], "");
     assert_eq!(add().text(), "1");
     root.must("PUT", "/v1/auth", r#"{"enabled":false}"#);
     assert_eq!(add().text(), "1", "a retry finds its result");
-    let [mut anonymous, mut users] =
-        [User::Anonymous, APP].map(|user| secured.client(0, user).stream("GET", "/v1/watch?key=m", ""));
+    let mut users = secured.client(0, APP).stream("GET", "/v1/watch?key=m", "");
     let mut redis = secured.client(0, APP).redis();
     root.must("PUT", "/v1/auth", r#"{"enabled":true}"#);
-    anonymous.until("unauthenticated");
     assert_eq!(add().status, 401, "disabling authentication has ended the token");
     assert_eq!(redis.ask("SET m v"), "+OK", "a client can log in before authentication is on");
     users.until("event: put");

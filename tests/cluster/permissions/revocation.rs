@@ -1,73 +1,345 @@
-//! Whatever revokes access also ends the streams and the waits that depend on it.
+//! Tests every kind of stream against every way to lose access.
+//!
+//! A token expires only after an hour, so the unit tests of logins cover that. The health watch
+//! needs no access.
 
-use std::thread;
+use bytes::Bytes;
+use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use raftkv_etcd_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use raftkv_etcd_proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use raftkv_etcd_proto::v3lockpb::LockRequest;
+use raftkv_test_support::grpc;
+use tokio::runtime::Runtime;
 
+use self::Right::*;
 use super::*;
 
-/// The revocation goes through another member, and no key changes afterwards.
+/// The data under `s/large/`. It exceeds the buffers between a member and its client.
+const LARGE_MIB: usize = 16;
+
+/// The value that `s/busy` gets after a loss. No stream may deliver it.
+const SECRET: &str = "secret";
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Right {
+    Login,
+    Read,
+    Write,
+    Root,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Credentials {
+    None,
+    Password,
+    Token,
+}
+
+/// A method, a path and a body.
+type Request = (&'static str, &'static str, &'static str);
+
+const LOG_OUT: Request = ("DELETE", "/v1/auth/tokens", "");
+const ENABLE: Request = ("PUT", "/v1/auth", r#"{"enabled":true}"#);
+const DISABLE: Request = ("PUT", "/v1/auth", r#"{"enabled":false}"#);
+const ADD_USER: Request = ("POST", "/v1/users", r#"{"name":"app","password":"app-password"}"#);
+const DELETE_USER: Request = ("DELETE", "/v1/users/app", "");
+const SET_PASSWORD: Request = ("PUT", "/v1/users/app/password", r#"{"password":"new"}"#);
+const DELETE_ROLE: Request = ("DELETE", "/v1/roles/streams", "");
+const PERMISSIONS: &str = "/v1/roles/streams/permissions";
+
+const ALL: &[Right] = &[Login, Read, Write, Root];
+
+/// What the client has sent, the requests that end its access, and the rights that it loses.
+type Loss = (Credentials, &'static [Request], &'static [Right]);
+
+const LOSSES: &[Loss] = &[
+    (Credentials::Token, &[LOG_OUT], ALL),
+    (Credentials::Token, &[SET_PASSWORD], ALL),
+    (Credentials::Password, &[SET_PASSWORD], ALL),
+    (Credentials::Token, &[DELETE_USER], ALL),
+    (Credentials::Password, &[DELETE_USER, ADD_USER], ALL),
+    (Credentials::Token, &[DISABLE, ENABLE], ALL),
+    (Credentials::None, &[ENABLE], ALL),
+    (Credentials::Token, &[("DELETE", "/v1/users/app/roles/root", "")], &[Root]),
+    (Credentials::Token, &[("DELETE", "/v1/users/app/roles/streams", "")], &[Read, Write]),
+    (Credentials::Token, &[DELETE_ROLE], &[Read, Write]),
+    (Credentials::Token, &[("DELETE", "/v1/roles/streams/permissions?prefix=s/", "")], &[Read, Write]),
+    (Credentials::Token, &[("POST", PERMISSIONS, r#"{"access":"write","prefix":"s/"}"#)], &[Read]),
+    (Credentials::Token, &[("POST", PERMISSIONS, r#"{"access":"read","prefix":"s/"}"#)], &[Write]),
+];
+
+/// Waits until a stream has ended, and checks how.
+type End<'a> = Box<dyn FnOnce() + 'a>;
+
+/// The name of a kind of stream, the rights that it needs, and the function that opens it.
+type Kind = (&'static str, &'static [Right], for<'a> fn(&'a Round<'a>) -> End<'a>);
+
+const WAITS: &[Kind] = &[
+    ("idle events", &[Read], |round| round.wait("GET", "/v1/watch?key=s/idle", "")),
+    ("busy events", &[Read], |round| round.wait("GET", "/v1/watch?key=s/busy", "")),
+    ("idle long poll", &[Read], |round| round.wait("GET", "/v1/watch?key=s/idle&wait=5m", "")),
+    ("busy long poll", &[Read], |round| round.wait("GET", "/v1/watch?key=s/busy&wait=5m", "")),
+    ("idle gateway watch", &[Read], |round| round.gateway_watch("s/idle")),
+    ("busy gateway watch", &[Read], |round| round.gateway_watch("s/busy")),
+    ("idle gRPC watch", &[Read], |round| round.grpc_watch("s/idle")),
+    ("busy gRPC watch", &[Read], |round| round.grpc_watch("s/busy")),
+    ("lock", &[Read, Write], |round| round.wait("POST", "/v1/locks/s/0?lease=8&wait=5m", "")),
+    ("gateway lock", &[Read, Write], |round| round.gateway_wait("/v3/lock/lock", "s/1")),
+    ("gateway campaign", &[Read, Write], |round| round.gateway_wait("/v3/election/campaign", "s/2")),
+    ("gRPC lock", &[Read, Write], |round| {
+        round.grpc_wait("/v3lockpb.Lock/Lock", grpc::frame(&LockRequest { name: "s/3".into(), lease: 0 }))
+    }),
+    ("gRPC campaign", &[Read, Write], |round| {
+        let request = CampaignRequest { name: "s/4".into(), ..Default::default() };
+        round.grpc_wait("/v3electionpb.Election/Campaign", grpc::frame(&request))
+    }),
+    ("gateway observe", &[Read], |round| round.gateway_wait("/v3/election/observe", "s/5")),
+    ("gRPC observe", &[Read], |round| {
+        round.grpc_wait("/v3electionpb.Election/Observe", grpc::frame(&LeaderRequest { name: "s/5".into() }))
+    }),
+    ("idle gateway keep-alive", &[Login], |round| round.gateway_keep_alive(false)),
+    ("busy gateway keep-alive", &[Write], |round| round.gateway_keep_alive(true)),
+    ("gRPC keep-alive", &[Login], |round| round.grpc_keep_alive()),
+    ("Redis subscription", &[Login], |round| round.subscribe()),
+];
+
+const LISTS: &[Kind] = &[
+    ("NDJSON list", &[Read], |round| round.download("GET", "/v1/kv?prefix=s/large/", "")),
+    ("gateway range", &[Read], |round| {
+        let range = json!({ "key": encoded("s/large/"), "range_end": encoded("s/large0") });
+        round.download("POST", "/v3/kv/range", &range.to_string())
+    }),
+    ("gRPC range", &[Read], |round| round.grpc_download("/etcdserverpb.KV/Range", large_range())),
+    ("gRPC range stream", &[Read], |round| round.grpc_download("/etcdserverpb.KV/RangeStream", large_range())),
+];
+
+const BACKUPS: &[Kind] = &[
+    ("backup", &[Root], |round| round.download("GET", "/v1/backup", "")),
+    ("gateway snapshot", &[Root], |round| round.download("POST", "/v3/maintenance/snapshot", "{}")),
+    ("gRPC snapshot", &[Root], |round| round.grpc_download("/etcdserverpb.Maintenance/Snapshot", grpc::frame(&()))),
+];
+
 #[test]
-fn end_of_a_login_ends_its_idle_streams() {
+fn every_loss_of_access_ends_every_wait() {
     let secured = Secured::start(2, &[]);
-    let root = secured.client(0, ROOT);
-    root.must("POST", "/v1/leases?ttl=1h&id=7", "");
-    let create = json!({ "create_request": { "key": encoded("r/k") } }).to_string();
-    for (method, path, body) in [
-        ("DELETE", "/v1/auth/tokens", ""),
-        ("PUT", "/v1/users/app/password", r#"{"password":"app-password"}"#),
-        ("DELETE", "/v1/users/app", ""),
-    ] {
-        let app = secured.client(1, APP).with_token();
-        let mut events = app.stream("GET", "/v1/watch?prefix=r/", "");
-        let mut watch = app.stream("POST", "/v3/watch", &create);
-        watch.until("created");
-        let mut keep_alive = app.open_stream("/v3/lease/keepalive", r#"{"ID":7}"#);
-        keep_alive.until("3600");
-
-        let revoker = if path.ends_with("tokens") { &secured.client(0, app.user) } else { &root };
-        revoker.must(method, path, body);
-        events.until("unauthenticated");
-        watch.until("invalid auth token");
-        keep_alive.until("invalid auth token");
-    }
-}
-
-#[test]
-fn lock_wait_ends_with_its_login_or_its_permission() {
-    let secured = Secured::start(1, &[]);
-    let root = secured.client(0, ROOT);
-    let lock = json!({ "name": encoded("m") }).to_string();
-    root.must("POST", "/v3/lock/lock", &lock);
-    let wait_queued = |count: usize| {
-        let queued = || root.must("GET", "/v1/kv?prefix=m/", "").json()["kvs"].as_array().unwrap().len();
-        wait_for("the queue of the lock", || (queued() == count).then_some(()));
-    };
-    for (logs_out, reason) in [(true, "invalid auth token"), (false, "permission denied")] {
-        let app = secured.client(0, APP).with_token();
-        thread::scope(|scope| {
-            let waiting = scope.spawn(|| app.request("POST", "/v3/lock/lock", &lock).text());
-            wait_queued(2);
-            if logs_out {
-                app.must("DELETE", "/v1/auth/tokens", "");
-                wait_queued(1);
-            } else {
-                root.must("POST", "/v1/roles/one/permissions", r#"{"access":"read","start":"m","end":"o"}"#);
-            }
-            let response = waiting.join().unwrap();
-            assert!(response.contains(reason), "{response}");
-        });
-    }
-}
-
-/// The backup is larger than the socket buffers.
-#[test]
-fn logout_ends_the_download_of_a_backup() {
-    let secured = Secured::start(1, &[]);
     let root = secured.client(0, ROOT).with_token();
-    let value = "v".repeat(1 << 20);
-    for key in 0..32 {
-        root.must("PUT", &format!("/k{key}"), &value);
+    for lease in [7, 8] {
+        root.must("POST", &format!("/v1/leases?ttl=1h&id={lease}"), "");
     }
-    let download = root.stream("GET", "/v1/backup", "");
-    root.must("DELETE", "/v1/auth/tokens", "");
-    assert!(download.rest().len() < 31 << 20);
+    for lock in 0..6 {
+        root.must("POST", &format!("/v1/locks/s/{lock}?lease=7"), "");
+    }
+    for loss in LOSSES {
+        check(&secured, loss, WAITS);
+        if loss.1 == [LOG_OUT] {
+            let queued = || root.must("GET", "/v1/kv?start=s/1&end=s/5", "").json()["count"].clone();
+            wait_for("only the holders in the queues", || (queued() == 4).then_some(()));
+        }
+    }
+}
+
+#[test]
+fn every_loss_of_access_ends_every_download() {
+    let secured = Secured::start(2, &[]);
+    let root = secured.client(0, ROOT).with_token();
+    for key in 0..4 * LARGE_MIB {
+        root.must("PUT", &format!("/s/large/{key}"), &"v".repeat(256 << 10));
+    }
+    for loss in LOSSES {
+        check(&secured, loss, LISTS);
+        // A member sends one backup at a time.
+        BACKUPS.chunks(1).for_each(|backup| check(&secured, loss, backup));
+    }
+}
+
+/// Opens the streams that a loss affects, and revokes their access through another member.
+fn check(secured: &Secured, &(credentials, requests, lost): &Loss, kinds: &[Kind]) {
+    let kinds = Vec::from_iter(kinds.iter().filter(|(_, needs, _)| needs.iter().any(|right| lost.contains(right))));
+    let Some((_, needs, _)) = kinds.first() else { return };
+    let root = secured.client(0, ROOT);
+    reset_user(&root, if needs.contains(&Root) { "root" } else { "streams" });
+    let app = match credentials {
+        Credentials::None => {
+            send(&root, DISABLE);
+            secured.client(1, User::Anonymous)
+        }
+        Credentials::Password => secured.client(1, APP),
+        Credentials::Token => secured.client(1, APP).with_token(),
+    };
+    let local_root = secured.client(1, ROOT);
+    // This write also makes the member catch up.
+    local_root.must("PUT", "/s/busy", "public");
+    let (node, runtime) = (&secured.cluster.nodes[1], Runtime::new().unwrap());
+    let round = Round { node, app, runtime, ends_login: lost.contains(&Login), logs_out: requests == [LOG_OUT] };
+    round.wait_for_watchers(0);
+    // This watcher puts the secret into the cache that watchers of the same keys share.
+    let _permitted = round.watching(|| local_root.stream("GET", "/v1/watch?key=s/busy", ""));
+    let ends = Vec::from_iter(kinds.iter().map(|(name, _, open)| {
+        println!("opening: {name}");
+        (name, open(&round))
+    }));
+
+    let revoker = if round.logs_out { secured.client(0, round.app.user.clone()) } else { root };
+    requests.iter().for_each(|request| send(&revoker, *request));
+    local_root.must("PUT", "/s/busy", SECRET);
+    for (name, end) in ends {
+        println!("ending: {name}, with {credentials:?}, after {requests:?}");
+        end();
+    }
+}
+
+/// Creates `app` again, with only this role.
+fn reset_user(root: &Client, role: &str) {
+    for (method, path, body) in [DELETE_USER, DELETE_ROLE] {
+        assert!(matches!(root.request(method, path, body).status, 200 | 204 | 404));
+    }
+    send(root, ADD_USER);
+    root.must("POST", "/v1/roles", r#"{"name":"streams"}"#);
+    root.must("POST", PERMISSIONS, r#"{"access":"readwrite","prefix":"s/"}"#);
+    root.must("PUT", &format!("/v1/users/app/roles/{role}"), "");
+}
+
+fn send(client: &Client, (method, path, body): Request) {
+    client.must(method, path, body);
+}
+
+fn large_range() -> Bytes {
+    grpc::frame(&RangeRequest { key: "s/large/".into(), range_end: "s/large0".into(), ..Default::default() })
+}
+
+/// The client that is about to lose its access.
+struct Round<'a> {
+    node: &'a Node,
+    app: Client,
+    runtime: Runtime,
+    ends_login: bool,
+    logs_out: bool,
+}
+
+impl Round<'_> {
+    /// Returns the text with which a stream at this path must end.
+    fn reason(&self, path: &str) -> &'static str {
+        match self.app.user {
+            _ if !self.ends_login => "permission denied",
+            _ if path.starts_with("/v1") => "unauthenticated",
+            User::Anonymous => "user name is empty",
+            User::Password(..) | User::Token(_) => "invalid auth token",
+        }
+    }
+
+    fn watchers(&self) -> usize {
+        let metrics = self.node.get("metrics").unwrap().text();
+        metrics.lines().find_map(|line| line.strip_prefix("raftkv_watchers ")).unwrap().parse().unwrap()
+    }
+
+    fn wait_for_watchers(&self, count: usize) {
+        wait_for(&format!("{count} watchers"), || (self.watchers() == count).then_some(()));
+    }
+
+    /// Opens a stream, and waits until the member watches keys for it.
+    fn watching<T>(&self, open: impl FnOnce() -> T) -> T {
+        let before = self.watchers();
+        let stream = open();
+        self.wait_for_watchers(before + 1);
+        stream
+    }
+
+    fn wait(&self, method: &str, path: &str, body: &str) -> End<'_> {
+        let mut stream = self.watching(|| self.app.send(method, path, "", body));
+        let reason = self.reason(path);
+        Box::new(move || {
+            let rest = stream.until(reason);
+            assert!(!rest.contains(SECRET) && !rest.contains(&encoded(SECRET)), "{rest}");
+        })
+    }
+
+    fn gateway_watch(&self, key: &str) -> End<'_> {
+        self.wait("POST", "/v3/watch", &json!({ "create_request": { "key": encoded(key) } }).to_string())
+    }
+
+    fn gateway_wait(&self, path: &str, name: &str) -> End<'_> {
+        self.wait("POST", path, &json!({ "name": encoded(name) }).to_string())
+    }
+
+    fn gateway_keep_alive(&self, renews_again: bool) -> End<'_> {
+        let (path, renewal) = ("/v3/lease/keepalive", r#"{"ID":7}"#);
+        let mut stream = self.app.open_stream(path, renewal);
+        stream.until(r#""TTL""#);
+        Box::new(move || {
+            if renews_again && !self.ends_login {
+                stream.send(renewal);
+            }
+            assert!(!stream.until(self.reason(path)).contains("TTL"));
+        })
+    }
+
+    fn download(&self, method: &str, path: &str, body: &str) -> End<'_> {
+        let mut stream = self.app.send(method, path, "accept: application/x-ndjson\r\nconnection: close\r\n", body);
+        assert_eq!(stream.until("\r\n"), "HTTP/1.1 200 OK\r\n");
+        let reason = self.reason(path);
+        Box::new(move || {
+            let rest = stream.rest();
+            assert!(rest.len() < LARGE_MIB << 20, "the download is complete");
+            let end = String::from_utf8_lossy(&rest[rest.len().saturating_sub(300)..]);
+            assert!(!end.ends_with("\r\n0\r\n\r\n") || end.contains(reason), "the download looks complete: {end}");
+        })
+    }
+
+    fn subscribe(&self) -> End<'_> {
+        let mut redis = self.app.redis();
+        redis.send("SUBSCRIBE +switch-master");
+        while redis.reply() != ":1" {}
+        Box::new(move || {
+            // The Redis port has no tokens, so a logout does not affect it.
+            let (reply, expected) = if self.logs_out { (redis.ask("PING"), "*2") } else { (redis.reply(), "-NOAUTH") };
+            assert!(reply.starts_with(expected), "{reply}");
+        })
+    }
+
+    fn grpc(&self) -> grpc::Client {
+        self.runtime.block_on(self.app.grpc_client()).unwrap()
+    }
+
+    fn check_status(&self, path: &str, error: &grpc::Error) {
+        assert!(matches!(error, grpc::Error::Status(_, text) if text.contains(self.reason(path))), "{error:?}");
+    }
+
+    fn grpc_watch(&self, key: &'static str) -> End<'_> {
+        let path = "/etcdserverpb.Watch/Watch";
+        let create = RequestUnion::CreateRequest(WatchCreateRequest { key: key.into(), ..Default::default() });
+        let requests = [WatchRequest { request_union: Some(create) }];
+        let mut responses = self.watching(|| self.runtime.block_on(self.grpc().open(path, &requests)).unwrap());
+        let mut next = move || self.runtime.block_on(responses.next::<WatchResponse>()).map(Option::unwrap);
+        assert!(next().unwrap().created);
+        Box::new(move || match next() {
+            Ok(last) => assert!(last.events.is_empty() && last.cancel_reason.contains(self.reason(path)), "{last:?}"),
+            Err(error) => self.check_status(path, &error),
+        })
+    }
+
+    fn grpc_wait(&self, path: &'static str, request: Bytes) -> End<'_> {
+        let client = self.grpc();
+        let call = self.watching(|| self.runtime.spawn(async move { drain(client.send(path, request).await?).await }));
+        Box::new(move || self.check_status(path, &self.runtime.block_on(call).unwrap().unwrap_err()))
+    }
+
+    fn grpc_keep_alive(&self) -> End<'_> {
+        let path = "/etcdserverpb.Lease/LeaseKeepAlive";
+        let mut responses = self.runtime.block_on(self.grpc().open(path, &[LeaseKeepAliveRequest { id: 7 }])).unwrap();
+        assert_eq!(self.runtime.block_on(responses.next()), Ok(Some(())));
+        Box::new(move || self.check_status(path, &self.runtime.block_on(drain(responses)).unwrap_err()))
+    }
+
+    fn grpc_download(&self, path: &'static str, request: Bytes) -> End<'_> {
+        let mut responses = self.runtime.block_on(self.grpc().send(path, request)).unwrap();
+        assert_eq!(self.runtime.block_on(responses.receive()), Ok(true), "the download begins");
+        Box::new(move || self.check_status(path, &self.runtime.block_on(drain(responses)).unwrap_err()))
+    }
+}
+
+async fn drain(mut responses: grpc::Responses) -> Result<(), grpc::Error> {
+    while responses.next::<()>().await?.is_some() {}
+    Ok(())
 }
