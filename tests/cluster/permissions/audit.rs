@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::thread;
 
 use raftkv_etcd_proto::etcdserverpb::{AuthRoleAddRequest, DeleteRangeRequest};
+use tokio::sync::watch;
 
 use super::*;
 
@@ -103,13 +104,26 @@ fn grpc<'a>(path: &'a str, message: impl prost::Message + 'a) -> Change<'a> {
     })
 }
 
-/// Another connection of the same user runs scripts at the same time.
+/// Other connections of the same user keep running scripts, so that they share its commits.
 fn redis(commands: String) -> Change<'static> {
     Box::new(move |client| {
-        let [mut other, mut redis] = [(); 2].map(|()| client.redis());
-        other.ask(&["EVAL return(redis.call('INCR','rate')) 0"; 100].join("\r\n"));
-        redis.send(&format!("{commands}\r\nPING"));
-        while redis.reply() != "+PONG" {}
+        let [mut redis, others @ ..] = [(); 4].map(|()| client.redis());
+        let (running, is_running) = watch::channel(());
+        thread::scope(|scope| {
+            for mut other in others {
+                let mut increment = move || other.ask("EVAL return(redis.call('INCR','rate')) 0");
+                let is_running = &is_running;
+                assert!(increment().starts_with(':'));
+                scope.spawn(move || {
+                    while is_running.has_changed().is_ok() {
+                        increment();
+                    }
+                });
+            }
+            redis.send(&format!("{commands}\r\nPING"));
+            while redis.reply() != "+PONG" {}
+            drop(running);
+        });
         format!("address={} ", redis.address())
     })
 }
