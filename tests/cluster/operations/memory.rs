@@ -98,7 +98,7 @@ fn voter_without_memory_stops_growing_writes() {
     // A voter that is down must not block the others.
     small.signal(Signal::STOP);
     for key in 200..220 {
-        wait_for("the report to expire", || (put(key).status < 300).then_some(()));
+        wait_for("the report to expire", || (put(key).status == 204).then_some(()));
     }
     small.signal(Signal::CONT);
     assert_eq!(wait_reported(large, "the store is full, and rejects new values"), Some(1));
@@ -106,7 +106,7 @@ fn voter_without_memory_stops_growing_writes() {
 
     assert_eq!(request("GET", large.port, "/v1/kv/k0", b"").unwrap().status, 200);
     compact(large, write(large, "DELETE", "/v1/kv?prefix=k", ""));
-    wait_for("writes to resume", || (put(0).status < 300).then_some(()));
+    wait_for("writes to resume", || (put(0).status == 204).then_some(()));
     assert!(!small.log().contains("closing a connection"), "{}", small.log());
 }
 
