@@ -24,7 +24,9 @@ enum Version {
 pub struct Counters {
     /// The anonymous memory of all its processes, and their in-memory files.
     pub user_bytes: u64,
-    /// Socket buffers, page tables and the like. Only cgroup v2 reports them.
+    /// The buffers of all its sockets. Only cgroup v2 reports them.
+    pub socket_bytes: u64,
+    /// Page tables and the like. Only cgroup v2 reports them.
     pub kernel_bytes: u64,
 }
 
@@ -80,10 +82,13 @@ impl Cgroup {
             |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok());
         let sum = |names: &[&str]| names.iter().filter_map(|name| get(name)).sum::<u64>();
         Some(match self.version {
-            Version::V1 => Counters { user_bytes: get("total_rss")? + sum(&["total_shmem"]), kernel_bytes: 0 },
+            Version::V1 => {
+                Counters { user_bytes: get("total_rss")? + sum(&["total_shmem"]), socket_bytes: 0, kernel_bytes: 0 }
+            }
             Version::V2 => Counters {
                 user_bytes: get("anon")? + sum(&["shmem"]),
-                kernel_bytes: sum(&["sock", "slab_unreclaimable", "kernel_stack", "pagetables", "percpu", "vmalloc"]),
+                socket_bytes: sum(&["sock"]),
+                kernel_bytes: sum(&["slab_unreclaimable", "kernel_stack", "pagetables", "percpu", "vmalloc"]),
             },
         })
     }
@@ -134,11 +139,14 @@ mod tests {
         let v1 = "rss 1\ntotal_cache 9000\ntotal_rss_huge 7\ntotal_rss 100\ntotal_shmem 20\n";
         let v2 = "anon_thp 7\nanon 100\nfile 9000\npagetables 4\nsock 50\nshmem 20\nslab_reclaimable 800\n";
         for (version, text, expected) in
-            [(Version::V1, v1, Some((120, 0))), (Version::V2, v2, Some((120, 54))), (Version::V2, "", None)]
+            [(Version::V1, v1, Some((120, 0, 0))), (Version::V2, v2, Some((120, 50, 4))), (Version::V2, "", None)]
         {
             let root = mount(&[("memory.stat", text)]);
             let counters = Cgroup { dir: root.path().to_owned(), version }.counters();
-            assert_eq!(counters.map(|counters| (counters.user_bytes, counters.kernel_bytes)), expected);
+            assert_eq!(
+                counters.map(|counters| (counters.user_bytes, counters.socket_bytes, counters.kernel_bytes)),
+                expected
+            );
         }
     }
 }

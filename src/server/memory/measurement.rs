@@ -13,6 +13,10 @@ const FALLBACK_BYTES: u64 = 4 << 30;
 /// Memory is nearly exhausted once less than the limit divided by this is free.
 pub const HEADROOM_DIVISOR: u64 = 10;
 
+/// The budget measures only the clients' sockets. Of the cgroup's other sockets, this much counts as
+/// the member's, for its peers and its backups.
+const UNMEASURED_SOCKET_BYTES_MAX: u64 = 16 << 20;
+
 /// Takes measurements.
 pub struct Meter {
     /// The limit for the resident size: `--memory-bytes`, or what the machine allows.
@@ -23,14 +27,16 @@ pub struct Meter {
 /// The memory at one moment.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Measurement {
-    /// The resident size, and its limit.
+    /// The resident size with the clients' sockets, and its limit.
     pub process: Usage,
     /// The cgroup with the lowest limit, if any has one.
     pub cgroup: Option<Usage>,
     /// The resident size without the program's file.
     pub heap_bytes: u64,
-    /// The sum of the clients' charges.
+    /// The clients' part of that, by their charges.
     pub clients_bytes: u64,
+    /// The buffers of the clients' sockets.
+    pub socket_bytes: u64,
 }
 
 /// The memory that counts toward one limit.
@@ -56,11 +62,14 @@ impl Meter {
     pub fn measure(&self, budget: &Budget) -> Measurement {
         let memory = process_memory().unwrap_or_default();
         let cgroup = Cgroup::lowest_limit(&self.cgroups);
+        let socket_bytes = budget.socket_bytes() as u64;
         Measurement {
-            process: Usage::new(self.process_bytes_max, memory, None),
-            cgroup: cgroup.map(|(cgroup, limit_bytes)| Usage::new(limit_bytes, memory, cgroup.counters())),
+            process: Usage::new(self.process_bytes_max, memory, socket_bytes, None),
+            cgroup: cgroup
+                .map(|(cgroup, limit_bytes)| Usage::new(limit_bytes, memory, socket_bytes, cgroup.counters())),
             heap_bytes: memory.anonymous_bytes,
-            clients_bytes: budget.used_bytes() as u64,
+            clients_bytes: (budget.used_bytes() as u64).saturating_sub(socket_bytes),
+            socket_bytes,
         }
     }
 }
@@ -78,15 +87,17 @@ impl Measurement {
 }
 
 impl Usage {
-    fn new(limit_bytes: u64, process: ProcessMemory, counters: Option<Counters>) -> Self {
-        match counters {
-            // The kernel does not report its own memory by process. Most of it is usually the member's sockets.
-            Some(Counters { user_bytes, kernel_bytes }) => Usage {
-                limit_bytes,
-                own_bytes: process.anonymous_bytes + kernel_bytes,
-                others_bytes: user_bytes.saturating_sub(process.anonymous_bytes),
-            },
-            None => Usage { limit_bytes, own_bytes: process.resident_bytes, others_bytes: 0 },
+    fn new(limit_bytes: u64, process: ProcessMemory, socket_bytes: u64, cgroup: Option<Counters>) -> Self {
+        let Some(cgroup) = cgroup else {
+            return Usage { limit_bytes, own_bytes: process.resident_bytes + socket_bytes, others_bytes: 0 };
+        };
+        let socket_bytes = cgroup.socket_bytes.clamp(socket_bytes, socket_bytes + UNMEASURED_SOCKET_BYTES_MAX);
+        Usage {
+            limit_bytes,
+            // The kernel does not report the rest of its memory by process.
+            own_bytes: process.anonymous_bytes + socket_bytes + cgroup.kernel_bytes,
+            others_bytes: cgroup.user_bytes.saturating_sub(process.anonymous_bytes)
+                + cgroup.socket_bytes.saturating_sub(socket_bytes),
         }
     }
 
@@ -134,11 +145,13 @@ mod tests {
 
     #[test]
     fn neighbor_counts_for_the_cgroup_only() {
-        let memory = ProcessMemory { resident_bytes: 120, anonymous_bytes: 100 };
-        let process = Usage::new(500, memory, None);
-        let cgroup = Usage::new(1000, memory, Some(Counters { user_bytes: 900, kernel_bytes: 30 }));
-        assert_eq!((process.own_bytes, process.free_bytes()), (120, 380));
-        assert_eq!((cgroup.own_bytes, cgroup.others_bytes, cgroup.free_bytes()), (130, 800, 70));
+        let memory = ProcessMemory { resident_bytes: 120 << 20, anonymous_bytes: 100 << 20 };
+        let counters = Counters { user_bytes: 700 << 20, socket_bytes: 226 << 20, kernel_bytes: 4 << 20 };
+        let process = Usage::new(500 << 20, memory, 10 << 20, None);
+        let cgroup = Usage::new(1000 << 20, memory, 10 << 20, Some(counters));
+        let mebibytes =
+            |usage: Usage| [usage.own_bytes, usage.others_bytes, usage.free_bytes()].map(|bytes| bytes >> 20);
+        assert_eq!([process, cgroup].map(mebibytes), [[130, 0, 370], [130, 800, 70]]);
         let measurement = Measurement { process, cgroup: Some(cgroup), ..Measurement::default() };
         assert_eq!((measurement.tightest(), measurement.lowest()), (cgroup, process));
     }

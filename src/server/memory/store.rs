@@ -51,7 +51,7 @@ fn divide(measurement: &Measurement, data: &DataMemory) -> MemoryStatus {
         is_nearly_exhausted: measurement.tightest().is_nearly_exhausted(),
         store_bytes: take(data.store_bytes),
         log_bytes: take(data.log_bytes),
-        clients_bytes: take(measurement.clients_bytes),
+        clients_bytes: take(measurement.clients_bytes + measurement.socket_bytes),
         history_bytes: take(data.history_bytes),
         overhead_bytes: left_bytes,
     }
@@ -88,7 +88,7 @@ mod tests {
 
     fn measurement(limit_bytes: u64, heap_bytes: u64, clients_bytes: u64) -> Measurement {
         let process = Usage { limit_bytes, own_bytes: heap_bytes, others_bytes: 0 };
-        Measurement { process, cgroup: None, heap_bytes, clients_bytes }
+        Measurement { process, cgroup: None, heap_bytes, clients_bytes, socket_bytes: 0 }
     }
 
     /// The previous overhead is 10 MiB.
