@@ -7,13 +7,14 @@
 //! capacity caps the quota. It is a size and not an alarm, so it takes effect at exactly that size,
 //! although the members exchange it only once per second.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_log::status::{Positions, Role};
 use raftkv_log::{COMMAND_BYTES_MAX, Handle, Space};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
 use super::Error;
@@ -24,6 +25,9 @@ use crate::store::{ApplyError, added_bytes};
 
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 const CAPACITY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A report outlasts a few rounds, because a burst of writes can delay a voter just when it matters.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(4);
 
 /// A store counts as full only if its room is below the quota divided by this.
 const FULL_DIVISOR: u64 = 50;
@@ -153,27 +157,44 @@ impl Quota {
         }
     }
 
-    /// Asks all members for their capacities regularly. A report counts only until the next round.
+    /// Asks all members for their capacities regularly.
     pub async fn follow_capacities(&self, log: &Handle<Store>) {
+        let mut reports = Reports::default();
         let mut applied_before = log.read_stale(|store| store.applied());
         loop {
             let applied = log.read_stale(|store| store.applied());
-            // A node that is too busy to ask also rejects writes.
-            if let Ok(positions) = log.positions().await {
-                *self.capacity.lock() = lowest_capacity(&positions, applied_before);
-            }
+            // If the node is too busy to ask, the reports age.
+            reports.update(&log.positions().await.unwrap_or_default(), applied_before);
+            *self.capacity.lock() = reports.lowest();
             applied_before = applied;
             sleep(CAPACITY_INTERVAL).await;
         }
     }
 }
 
-/// Returns the lowest capacity among the voters that have applied the log up to `applied`. A member
-/// that is further behind holds other data, or is loading a snapshot.
-fn lowest_capacity(positions: &Positions, applied: u64) -> Option<Limit> {
-    let voters = positions.iter().filter(|(_, position)| position.role != Role::Learner && position.applied >= applied);
-    let limits = voters.filter_map(|(id, voter)| Some(Limit { bytes: voter.capacity_bytes?, capped_by: Some(*id) }));
-    limits.min_by_key(|limit| limit.bytes)
+/// The recent capacity of each voter, with the time of its report.
+#[derive(Default)]
+struct Reports(BTreeMap<u64, (u64, Instant)>);
+
+impl Reports {
+    /// Records the voters that have applied the log up to `applied`. A member that is further behind
+    /// holds other data, or is loading a snapshot.
+    fn update(&mut self, positions: &Positions, applied: u64) {
+        self.0.retain(|_, (_, reported)| reported.elapsed() < REPORT_AGE_MAX);
+        for (id, position) in positions {
+            if let Some(bytes) = position.capacity_bytes
+                && position.role != Role::Learner
+                && position.applied >= applied
+            {
+                self.0.insert(*id, (bytes, Instant::now()));
+            }
+        }
+    }
+
+    fn lowest(&self) -> Option<Limit> {
+        let limits = self.0.iter().map(|(id, (bytes, _))| Limit { bytes: *bytes, capped_by: Some(*id) });
+        limits.min_by_key(|limit| limit.bytes)
+    }
 }
 
 #[cfg(test)]
@@ -209,8 +230,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn only_a_caught_up_voter_caps_the_quota() {
+    #[tokio::test(start_paused = true)]
+    async fn only_a_fresh_report_of_a_caught_up_voter_counts() {
         let position = |role, applied, capacity_bytes| Position {
             role,
             term: 1,
@@ -230,7 +251,13 @@ mod tests {
             (position(Role::Follower, 9, None), 1, 500),
         ] {
             let positions = Positions::from([(1, position(Role::Leader, 9, Some(500))), (2, other)]);
-            assert_eq!(lowest_capacity(&positions, 7), Some(Limit { bytes, capped_by: Some(member) }));
+            let mut reports = Reports::default();
+            reports.update(&positions, 7);
+            for expected in [Some(Limit { bytes, capped_by: Some(member) }), None] {
+                sleep(REPORT_AGE_MAX / 2).await;
+                reports.update(&Positions::new(), 7);
+                assert_eq!(reports.lowest(), expected);
+            }
         }
     }
 
