@@ -30,7 +30,7 @@ fn allowed_bytes(usage: Usage) -> Option<u64> {
     }
     // If other processes hold the memory, closing clients that hold less than the headroom would not
     // restore it. Otherwise the clients may hold much more than they are charged for.
-    let allowed_bytes = if usage.others_bytes > headroom_bytes { headroom_bytes } else { usage.free_bytes() / 2 };
+    let allowed_bytes = if usage.others_bytes > headroom_bytes { headroom_bytes } else { usage.free_bytes() };
     Some(allowed_bytes.max(KEPT_BYTES_MIN))
 }
 
@@ -42,8 +42,8 @@ mod tests {
     fn clients_give_way_only_if_that_helps() {
         for (own, others, allowed) in [
             (900, 0, None),
-            (920, 0, Some(40)),
-            (910, 10, Some(40)),
+            (920, 0, Some(80)),
+            (910, 10, Some(80)),
             (1100, 0, Some(8)),
             (50, 850, None),
             (50, 945, Some(100)),

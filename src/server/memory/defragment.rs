@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 const SLICE_MAX: Duration = Duration::from_millis(5);
 
 /// How eagerly a member defragments.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 struct Effort {
     /// The factor by which the ratio must rise.
     threshold: f64,
@@ -37,22 +37,23 @@ struct Effort {
     interval: Duration,
     /// The time that a pass works, as a share of the time that it has just paused.
     work_share: f64,
-    /// Whether a pass waits for copies of the store. Otherwise it skips what they share.
-    waits_for_copies: bool,
+    /// How long a pass waits for a copy of the store to end. It then skips what the copy shares.
+    copy_timeout: Duration,
 }
 
-const NORMAL: Effort = Effort { threshold: 1.25, interval: RETRY_DELAY_MIN, work_share: 0.2, waits_for_copies: true };
-const URGENT: Effort =
-    Effort { threshold: 1.05, interval: Duration::from_millis(100), work_share: 1.0, waits_for_copies: false };
+const NORMAL: Effort =
+    Effort { threshold: 1.25, interval: RETRY_DELAY_MIN, work_share: 0.2, copy_timeout: Duration::from_secs(10) };
+const URGENT: Effort = Effort {
+    threshold: 1.05,
+    interval: Duration::from_millis(100),
+    work_share: 1.0,
+    copy_timeout: Duration::from_millis(100),
+};
 
 impl Effort {
     fn new(measurement: &Measurement) -> Self {
         let usage = measurement.tightest();
         if usage.free_bytes() < usage.own_bytes / 2 { URGENT } else { NORMAL }
-    }
-
-    fn may_work(&self, data: &DataMemory) -> bool {
-        !(data.has_copies && self.waits_for_copies)
     }
 }
 
@@ -62,16 +63,18 @@ struct Schedule {
     /// The lowest ratio since the last pass began.
     lowest_ratio: f64,
     retry_delay: Duration,
+    /// Whether the last pass had to skip values. It then says nothing about the lowest possible ratio.
+    is_incomplete: bool,
 }
 
 impl Schedule {
     fn new() -> Self {
-        Schedule { lowest_ratio: 1.0, retry_delay: RETRY_DELAY_MIN }
+        Schedule { lowest_ratio: 1.0, retry_delay: RETRY_DELAY_MIN, is_incomplete: false }
     }
 
     /// Records a ratio, `idle` after the last pass. Returns whether a pass begins now.
     fn record(&mut self, ratio: f64, idle: Duration, effort: Effort) -> bool {
-        self.lowest_ratio = self.lowest_ratio.min(ratio).max(1.0);
+        self.lowest_ratio = if self.is_incomplete { 1.0 } else { self.lowest_ratio.min(ratio).max(1.0) };
         self.retry_delay = if ratio > self.lowest_ratio * effort.threshold && idle >= effort.interval {
             RETRY_DELAY_MIN
         } else if ratio > effort.threshold && idle >= self.retry_delay {
@@ -88,19 +91,29 @@ impl Schedule {
 pub async fn run(service: Service, mut measurements: watch::Receiver<Measurement>, metrics: Arc<Metrics>) {
     let mut schedule = Schedule::new();
     let mut idle_since = Instant::now();
+    // Since when the store has had copies without a break.
+    let mut copied_since = None;
     while measurements.changed().await.is_ok() {
         let (measurement, data) = (*measurements.borrow_and_update(), service.data_memory());
         let (ratio, effort) = (ratio(&measurement, &data), Effort::new(&measurement));
-        if effort.may_work(&data) && schedule.record(ratio, idle_since.elapsed(), effort) {
+        service.delay_long_reads(effort == URGENT && ratio > NORMAL.threshold && schedule.is_incomplete);
+        // A snapshot raises the ratio while it lasts, which is no reason for a pass.
+        if !waits_for_copy(&data, effort, &mut copied_since) && schedule.record(ratio, idle_since.elapsed(), effort) {
             let started = Instant::now();
-            run_pass(&service, &measurements).await;
+            schedule.is_incomplete = !run_pass(&service, &measurements, copied_since.take()).await;
             allocator::release_empty_pages().await;
-            debug!(ratio, "defragmented the store in {:.1?}", started.elapsed());
+            debug!(ratio, schedule.is_incomplete, "defragmented the store in {:.1?}", started.elapsed());
             metrics.defragmentations.inc();
             idle_since = Instant::now();
             measurements.mark_unchanged();
         }
     }
+}
+
+/// Tracks since when the store has had copies, and returns whether they may still end in time.
+fn waits_for_copy(data: &DataMemory, effort: Effort, copied_since: &mut Option<Instant>) -> bool {
+    *copied_since = data.has_copies.then(|| copied_since.unwrap_or_else(Instant::now));
+    copied_since.is_some_and(|since| since.elapsed() < effort.copy_timeout)
 }
 
 fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
@@ -109,18 +122,26 @@ fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
     measurement.heap_bytes as f64 / estimated_bytes as f64
 }
 
-/// Works in slices that are proportional to the pauses. A busy member makes the pauses longer, and the
-/// pass must still keep up with its clients.
-async fn run_pass(service: &Service, measurements: &watch::Receiver<Measurement>) {
+/// Runs a pass, and returns false if it had to skip what a copy shares.
+///
+/// It works in slices that are proportional to the pauses. A busy member makes the pauses longer, and
+/// the pass must still keep up with its clients.
+async fn run_pass(
+    service: &Service,
+    measurements: &watch::Receiver<Measurement>,
+    mut copied_since: Option<Instant>,
+) -> bool {
     let mut pass = Defragmentation::default();
+    let mut is_complete = true;
     loop {
         let paused = Instant::now();
         sleep(PAUSE).await;
         let effort = Effort::new(&measurements.borrow());
         let end = Instant::now() + paused.elapsed().mul_f64(effort.work_share).min(SLICE_MAX);
-        while Instant::now() < end && effort.may_work(&service.data_memory()) {
+        while Instant::now() < end && !waits_for_copy(&service.data_memory(), effort, &mut copied_since) {
+            is_complete &= copied_since.is_none();
             if service.defragment(&mut pass) {
-                return;
+                return is_complete;
             }
         }
     }
@@ -147,6 +168,12 @@ mod tests {
     fn slight_rise_matters_only_near_the_limit() {
         let ratio_at = |now| if now == 50 { 1.2 } else { 0.6 };
         assert_eq!([NORMAL, URGENT].map(|effort| passes(effort, ratio_at)), [vec![], vec![50]]);
+    }
+
+    #[test]
+    fn incomplete_pass_is_repeated_without_backoff() {
+        let mut schedule = Schedule { is_incomplete: true, ..Schedule::new() };
+        assert!((0..10).all(|_| schedule.record(1.5, NORMAL.interval, NORMAL)));
     }
 
     #[test]

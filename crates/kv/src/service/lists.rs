@@ -21,6 +21,7 @@ pub(super) const CHARGE_INTERVAL: Duration = Duration::from_millis(100);
 impl Session<'_> {
     /// Lists a range in key order from a copy of the state, so that no compaction can interrupt it.
     pub async fn parts(&self, query: Query<'static>, consistency: Consistency) -> Result<Parts> {
+        self.service.wait_for_defragmentation().await;
         self.wait_for(consistency).await?;
         let copy = self.read_local(|state| {
             let state = state.require(Requirement::Read(&query.keys))?;

@@ -1,6 +1,9 @@
 //! Lets a server that measures its memory defragment the store, and limit its growth.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
 
 use super::Service;
 use crate::store::Defragmentation;
@@ -8,15 +11,18 @@ use crate::store::Defragmentation;
 /// One step of a defragmentation holds the store's lock for as long as it takes to copy this much.
 const STEP_BYTES: usize = 64 << 10;
 
+/// How long a long read waits for a defragmentation.
+const READ_DELAY_MAX: Duration = Duration::from_secs(5);
+
 /// The estimated memory of a member's data.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DataMemory {
     /// The keys, values, leases, and results that are stored for retries.
     pub store_bytes: u64,
-    /// The changes that are kept for watchers, historical reads and the backup archive. A value that
-    /// they share with the store counts for both, as it does after a restart.
+    /// The changes that are kept for watchers and historical reads. A value that they share
+    /// with the store counts for both, as it does after a restart.
     pub history_bytes: u64,
-    /// The log entries in memory.
+    /// The log entries in memory, and the changes that wait for the backup archive.
     pub log_bytes: u64,
     /// The size that counts for the quota.
     pub size_bytes: u64,
@@ -65,8 +71,8 @@ impl Service {
     pub fn data_memory(&self) -> DataMemory {
         self.log.read_stale(|store| DataMemory {
             store_bytes: store.live_memory_bytes() + store.stored_results_bytes(),
-            history_bytes: store.history_memory_bytes() + store.backlog.bytes(),
-            log_bytes: self.log.memory_bytes(),
+            history_bytes: store.history_memory_bytes(),
+            log_bytes: self.log.memory_bytes() + store.journal().size_bytes(),
             size_bytes: store.size_bytes(),
             has_copies: store.has_copies(),
         })
@@ -88,8 +94,44 @@ impl Service {
         self.quota.follow_capacities(&self.log).await;
     }
 
+    /// Sets whether new long reads wait. Each holds a copy of the store, so overlapping ones would keep
+    /// a defragmentation from ever moving a value.
+    pub fn delay_long_reads(&self, is_delayed: bool) {
+        self.delays_long_reads.send_replace(is_delayed);
+    }
+
+    /// Waits while long reads are delayed, but for at most 5 s.
+    pub(super) async fn wait_for_defragmentation(&self) {
+        let mut is_delayed = self.delays_long_reads.subscribe();
+        drop(timeout(READ_DELAY_MAX, is_delayed.wait_for(|is_delayed| !is_delayed)).await);
+    }
+
     /// Runs one step of a pass, which takes about 50 µs. Returns whether the pass is complete.
     pub fn defragment(&self, pass: &mut Defragmentation) -> bool {
         self.log.reorganize(|store| store.state.defragment(pass, STEP_BYTES))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+    use crate::testing::Member;
+    use crate::{Consistency, KeyRange, Query};
+
+    #[tokio::test(start_paused = true)]
+    async fn long_list_waits_for_the_pass_or_five_seconds() {
+        for (pass_seconds, list_seconds) in [(2, 2), (60, 5)] {
+            let (member, started) = (Member::start(), Instant::now());
+            let service = member.service.clone();
+            service.delay_long_reads(true);
+            tokio::spawn(async move {
+                sleep(Duration::from_secs(pass_seconds)).await;
+                service.delay_long_reads(false);
+            });
+            member.session().parts(Query::new(KeyRange::One(b"key".into())), Consistency::Stale).await.unwrap();
+            assert_eq!(started.elapsed().as_secs(), list_seconds);
+        }
     }
 }

@@ -187,6 +187,7 @@ impl<'a> Session<'a> {
         read: Arc<impl Read<T>>,
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
         mark_reached("service: a long read uses a copy of the state");
+        self.service.wait_for_defragmentation().await;
         let permit = self.service.long_reads.acquire(self.account()).await;
         let state = self.service.log.read_stale(|store| store.state.clone());
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;

@@ -40,6 +40,8 @@ pub struct Defragmentation {
     /// The first revision of the current chunk, and the number of its finished changes.
     revision: u64,
     changes: usize,
+    /// The revision at which the pass ends. Otherwise fast writers could keep it from ending.
+    last_revision: Option<u64>,
     /// The work that is left in this step.
     left_bytes: usize,
 }
@@ -59,15 +61,13 @@ impl Defragmentation {
         self.left_bytes = self.left_bytes.saturating_sub(bytes);
     }
 
-    /// Moves a value, and returns another pointer to it. A large one stays in place.
-    fn move_value(&mut self, value: &mut Value) -> Option<Value> {
+    /// Replaces a value by a copy, unless it is large.
+    fn move_value(&mut self, value: &mut Value) {
         let (revisions, bytes) = value.parts();
-        if bytes.len() > MOVED_BYTES_MAX {
-            return None;
+        if bytes.len() <= MOVED_BYTES_MAX {
+            self.count(bytes.len());
+            *value = Value::new(bytes, revisions);
         }
-        self.count(bytes.len());
-        *value = Value::new(bytes, revisions);
-        Some(value.clone())
     }
 }
 
@@ -109,9 +109,13 @@ impl State {
         Continue(())
     }
 
-    /// Relocates the values that the history points to.
+    /// Relocates the values that the history points to, and keeps them shared.
+    ///
+    /// A value has up to two owners in this state: the change that wrote it, and either the key's next
+    /// change or the map of keys. Any further owner is a reader or a copy of the state.
     fn defragment_changes(&mut self, pass: &mut Defragmentation) -> ControlFlow<()> {
-        while !self.has_copies() {
+        let last_revision = *pass.last_revision.get_or_insert(self.revision);
+        while pass.revision <= last_revision {
             let Some(chunk) = self.history.chunks_from(pass.revision).next() else { break };
             pass.visit()?;
             if chunk.first != pass.revision {
@@ -122,32 +126,36 @@ impl State {
                 continue;
             }
             let change = chunk.nth(pass.changes);
-            self.relocate_change(change.revision, &Key::from(change.key), change.previous, pass);
+            let (revision, key) = (change.revision, Key::from(change.key));
+            self.relocate_replaced(revision, &key, change.previous, pass);
+            self.relocate_written(revision, &key, pass);
             pass.changes += 1;
         }
         Continue(())
     }
 
-    /// Relocates the two values of a change, and keeps them shared.
-    ///
-    /// A value has up to two owners: the change that wrote it, and either the key's next change or
-    /// the map of keys.
-    fn relocate_change(&mut self, revision: u64, key: &[u8], previous: u64, pass: &mut Defragmentation) {
-        if let Some(before) = self.history.value_mut(revision, key, Side::Before)
-            && let Some(moved) = pass.move_value(before)
-            && let Some(written) = self.history.value_mut(previous, key, Side::After)
-            && *written == moved
-        {
-            *written = moved;
+    /// Relocates the value that was written at `previous`, and replaced at `revision`.
+    fn relocate_replaced(&mut self, revision: u64, key: &[u8], previous: u64, pass: &mut Defragmentation) {
+        let written_address = self.history.value_mut(previous, key, Side::After).map(|written| written.address());
+        let Some(replaced) = self.history.value_mut(revision, key, Side::Before) else { return };
+        if replaced.owners() == 2 && written_address == Some(replaced.address()) {
+            pass.move_value(replaced);
+            let moved = replaced.clone();
+            *self.history.value_mut(previous, key, Side::After).expect("it has an address") = moved;
+        } else {
+            replaced.relocate(pass);
         }
-        let Some(after) = self.history.value_mut(revision, key, Side::After) else { return };
-        match self.keys.get_mut(key).filter(|current| *current == after) {
-            Some(current) => {
-                if let Some(moved) = pass.move_value(after) {
-                    *current = moved;
-                }
+    }
+
+    /// Relocates the value that was written at `revision`, unless a later change shares it.
+    fn relocate_written(&mut self, revision: u64, key: &[u8], pass: &mut Defragmentation) {
+        let Some(written) = self.history.value_mut(revision, key, Side::After) else { return };
+        match self.keys.get_mut(key) {
+            Some(current) if written.owners() == 2 && current.address() == written.address() => {
+                pass.move_value(written);
+                *current = written.clone();
             }
-            None => after.relocate(pass),
+            Some(_) | None => written.relocate(pass),
         }
     }
 }
@@ -171,7 +179,7 @@ impl Relocate for (Key, u64) {
 
 impl Relocate for Value {
     fn relocate(&mut self, pass: &mut Defragmentation) {
-        if !self.is_shared() {
+        if self.owners() == 1 {
             pass.move_value(self);
         }
     }

@@ -345,9 +345,9 @@ impl State {
         self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES + self.leases.size_bytes()
     }
 
-    /// Returns the approximate memory usage of the history, its index of deleted keys, and the journal.
+    /// Returns the approximate memory usage of the history and its index of deleted keys.
     pub fn history_memory_bytes(&self) -> u64 {
-        self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES + self.journal.size_bytes()
+        self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES
     }
 
     /// Returns the approximate memory usage of the results that are stored for retries.

@@ -113,9 +113,14 @@ impl Value {
         unpack(self.packed())
     }
 
-    /// Returns whether the history, a reader or a copy of the state also points to this value.
-    pub(super) fn is_shared(&self) -> bool {
-        !self.0.with_arc(|packed| packed.is_unique())
+    /// Returns how many tree nodes, chunks of the history and readers point to this value.
+    pub(super) fn owners(&self) -> usize {
+        ThinArc::strong_count(&self.0)
+    }
+
+    /// Returns the address, which is the same for all owners.
+    pub(super) fn address(&self) -> usize {
+        self.0.as_ptr().addr()
     }
 
     /// Touches each of the value's cache lines.

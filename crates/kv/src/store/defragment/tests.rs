@@ -74,7 +74,7 @@ fn pass_moves_nothing_that_a_snapshot_shares() {
     let mut state = used_state();
     let snapshot = state.clone();
     // This copies a leaf, whose other values stay shared.
-    state.put(&key(1), b"new");
+    state.put(&key(1), &[4; 300]);
     let address = |state: &State, number| state.keys.get(&key(number)).map(|value| value.packed().as_ptr());
     let new = address(&state, 1);
     defragment(&mut state, 10_000);
@@ -93,6 +93,15 @@ fn step_ends_inside_a_leaf_with_large_values() {
         state.forget_history();
         assert_eq!(defragment(&mut state, 64 << 10), steps);
     }
+}
+
+#[test]
+fn pass_does_not_chase_new_changes() {
+    let (mut state, mut pass) = (State::bootstrapped(1), Defragmentation::default());
+    assert!((0..1000).any(|_| {
+        (0..3).for_each(|number| state.put(&key(number), &[0; 300]));
+        state.defragment(&mut pass, 1)
+    }));
 }
 
 #[test]
