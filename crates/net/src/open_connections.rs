@@ -1,4 +1,7 @@
 //! Tracks the connections of a port, to choose the one that gives way at the connection limit.
+//!
+//! This is the budget's order of eviction, with all connections the same size. It has its own index,
+//! because a flood must not make each accept sort all connections.
 
 use std::collections::BTreeMap;
 

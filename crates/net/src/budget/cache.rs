@@ -69,6 +69,7 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
         share.keys.insert(self.last_number, key.clone());
         share.bytes += bytes;
         self.bytes += bytes;
+        self.budget.cache_bytes.fetch_add(bytes, SeqCst);
         self.budget.used.fetch_add(bytes, SeqCst);
         self.entries.insert(key, Entry { value, user, number: self.last_number, bytes });
     }
@@ -83,6 +84,7 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
             self.shares.remove(&user);
         }
         self.bytes -= bytes;
+        self.budget.cache_bytes.fetch_sub(bytes, SeqCst);
         self.budget.release(bytes);
     }
 
@@ -97,6 +99,7 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
 
 impl<K, V> Drop for Cache<K, V> {
     fn drop(&mut self) {
+        self.budget.cache_bytes.fetch_sub(self.bytes, SeqCst);
         self.budget.release(self.bytes);
     }
 }

@@ -202,7 +202,7 @@ impl Charge {
         queue.len.fetch_add(1, SeqCst);
         scopeguard::defer! { queue.len.fetch_sub(1, SeqCst); }
         let _turn = if extends_overdraft { None } else { Some(queue.turns.wait(&account).await) };
-        let mut evicting = pin!(account.evict_for(bytes, queue.used_bytes_max));
+        let mut evicting = pin!(account.evict_for(bytes));
         loop {
             let released = queue.released.notified();
             let Err(retry_at) = self.try_grant(queue, bytes, extends_overdraft) else { return self };

@@ -7,6 +7,7 @@
 //!   exceeded, the users that have lost connections are not read at all.
 //! - `charge`: a large allocation waits in a queue until it fits. A small one never waits.
 //! - `eviction`: connections are closed if a queue does not advance, or if the budget is exceeded.
+//! - `order`: all evictions follow one order.
 //!
 //! Charges are estimates. [`Budget::enforce`] corrects them with the memory that is really free.
 //!
@@ -16,6 +17,7 @@ mod cache;
 mod charge;
 mod eviction;
 mod fair_semaphore;
+mod order;
 #[cfg(test)]
 mod tests;
 
@@ -54,6 +56,8 @@ pub struct Budget {
     bytes_max: usize,
     /// The sum of all charges.
     used: AtomicUsize,
+    /// The part of `used` that is in caches, which no eviction frees.
+    cache_bytes: AtomicUsize,
     /// The memory of all sockets at the last measurement.
     socket_bytes: AtomicUsize,
     next_measurement_millis: AtomicU64,
@@ -65,7 +69,7 @@ pub struct Budget {
     requests: Queue,
     responses: Queue,
     accounts: Mutex<Vec<Weak<Usage>>>,
-    /// Counts the opened accounts. It orders them by their last use.
+    /// Counts the opened accounts.
     opened: AtomicU64,
     evictions: AtomicU64,
     created: Instant,
@@ -78,6 +82,7 @@ impl Budget {
         Arc::new(Budget {
             bytes_max,
             used: AtomicUsize::new(0),
+            cache_bytes: AtomicUsize::new(0),
             socket_bytes: AtomicUsize::new(0),
             next_measurement_millis: AtomicU64::new(0),
             pause_bytes: AtomicUsize::new(usize::MAX),
@@ -107,8 +112,6 @@ impl Budget {
             bytes: AtomicUsize::new(0),
             socket_buffers: SocketBuffers::default(),
             socket_bytes: AtomicUsize::new(0),
-            peak_bytes: AtomicUsize::new(0),
-            last_used: AtomicU64::new(id),
             transfers: AtomicUsize::new(0),
             transferred_bytes: AtomicUsize::new(0),
             progress_millis: AtomicU64::new(0),
@@ -195,10 +198,6 @@ struct Usage {
     socket_buffers: SocketBuffers,
     /// Their size at the last measurement.
     socket_bytes: AtomicUsize,
-    /// The highest value of `bytes` so far.
-    peak_bytes: AtomicUsize,
-    /// [`Budget::opened`] at the last request.
-    last_used: AtomicU64,
     /// The number of charges that wait for the client to send or to read.
     transfers: AtomicUsize,
     transferred_bytes: AtomicUsize,
@@ -251,12 +250,6 @@ impl Account {
         let is_exceeded = self.budget().charged_bytes() > self.budget().pause_bytes.load(Relaxed);
         let is_flooding = is_exceeded && self.budget().evicted_users.lock().contains(&self.user().map(str::to_owned));
         is_flooding || self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES
-    }
-
-    /// Records a request.
-    #[inline]
-    pub fn touch(&self) {
-        self.0.last_used.store(self.budget().opened.load(Relaxed), Relaxed);
     }
 
     /// Returns whether the connection must close, because memory or connections are short.

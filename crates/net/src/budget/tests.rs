@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::task::yield_now;
-use tokio::time::{advance, interval, timeout};
+use tokio::time::{advance, interval, interval_at, timeout};
 
 use super::charge::{OTHER_USER_TIMEOUT, OVERDRAFT_TIMEOUT};
-use super::eviction::{CHECK_INTERVAL, LOGIN_RESERVE_BYTES, STUCK_TIME};
+use super::eviction::{CHECK_INTERVAL, STUCK_TIME};
+use super::order::LOGIN_RESERVE_BYTES;
 use super::*;
 
 const MIB: usize = 1 << 20;
@@ -127,12 +128,72 @@ fn evicted_user_is_paused_until_its_memory_is_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shedding_finds_a_connection_that_was_large() {
+async fn short_memory_evicts_in_order_and_no_more() {
+    let budget = Budget::new(64 * MIB);
+    let watcher = idle(&budget, "app", 100 << 10);
+    drop(watcher.charge(32 * MIB));
+    let order = [
+        hold(budget.open(), |account| account.charge(2 * MIB)),
+        not_reading(&budget, "app", MIB),
+        not_reading(&budget, "guest", 2 * MIB),
+        idle(&budget, "app", 4 * MIB),
+        idle(&budget, "guest", 3 * MIB),
+        idle(&budget, "app", 2 * MIB),
+        idle(&budget, "app", 16 << 10),
+        watcher,
+    ];
+    advance(SECOND).await;
+    for (evictions, next) in (0..).zip(&order) {
+        budget.enforce(Some(budget.used_bytes()));
+        assert_eq!(budget.evictions(), evictions);
+        // The second call finds the memory still in use.
+        for _ in 0..2 {
+            budget.enforce(Some(budget.used_bytes() - 1));
+        }
+        assert_eq!((next.is_evicted(), budget.evictions()), (true, evictions + 1));
+        yield_now().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_cache_does_not_block_a_queue() {
     let budget = Budget::new(16 * MIB);
-    let accounts = [idle(&budget, "app", MIB), idle(&budget, "app", 1000)];
-    drop(accounts[1].charge(8 * MIB));
-    budget.enforce(Some(2 * MIB));
-    assert_eq!(accounts.map(|account| account.is_evicted()), [false, true]);
+    let mut cache = Cache::new(budget.clone());
+    for _ in 0..2 {
+        cache.insert(&budget.open(), 0, (), MIB - 1000);
+    }
+    let _idle = [(); 224].map(|()| idle(&budget, "guest", 64 << 10));
+    assert!(timeout(2 * SECOND, reserve(log_in(&budget, "app"), MIB)).await.is_ok());
+    assert_eq!(budget.evictions(), 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn allocation_without_a_user_evicts_no_user() {
+    let budget = Budget::new(16 * MIB);
+    let user = not_reading(&budget, "app", 15 * MIB);
+    assert!(timeout(2 * STUCK_TIME, reserve(budget.open(), MIB)).await.is_err() && !user.is_evicted());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_allocation_evicts_all_slow_clients() {
+    let budget = Budget::new(16 * MIB);
+    let slow = [(); 12].map(|()| not_reading(&budget, "app", MIB));
+    let _charges = (reserve(log_in(&budget, "app"), MIB).await, reserve(log_in(&budget, "app"), MIB).await);
+    assert!(slow.iter().all(Account::is_evicted));
+}
+
+/// With frequent overdrafts, the bodies would fill the budget, and none could be decoded.
+#[tokio::test(start_paused = true)]
+async fn uploads_that_take_seconds_all_finish() {
+    let budget = Budget::new(16 * MIB);
+    let upload = async || {
+        let mut charge = log_in(&budget, "app").charge_request();
+        charge.grow(2 * MIB).await.unwrap();
+        interval_at(Instant::now() + 3 * SECOND / 2, SECOND).tick().await;
+        charge.grow(4 * MIB).await.unwrap();
+    };
+    timeout(100 * SECOND, join_all((0..20).map(|_| upload()))).await.unwrap();
+    assert_eq!(budget.evictions(), 0);
 }
 
 /// Each holds its body while it waits to decode it, and both while it waits for its response.
@@ -202,15 +263,14 @@ async fn many_small_charges_evict_their_owner() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_connections_make_way_for_active_ones() {
+async fn idle_watcher_outlasts_a_flood_of_its_user() {
     let budget = Budget::new(16 * MIB);
-    let (active, oldest) = (idle(&budget, "", 32 << 10), idle(&budget, "", 16 << 10));
+    let watcher = idle(&budget, "", 32 << 10);
     for _ in 0..5000 {
         idle(&budget, "", 16 << 10);
-        active.touch();
         yield_now().await;
     }
-    assert!(oldest.is_evicted() && !active.is_evicted() && budget.used_bytes() <= 17 * MIB);
+    assert!(!watcher.is_evicted() && budget.used_bytes() <= 17 * MIB);
 }
 
 /// The watcher is larger than each connection of the flood, and has been idle for longer.

@@ -1,0 +1,135 @@
+//! The order in which connections are evicted, whatever has made memory short:
+//!
+//! 1. Unauthenticated connections, except for a small reserve for probes and logins.
+//! 2. Large connections whose client transfers less than the minimum rate.
+//! 3. The connections of the user that holds the most memory.
+//!
+//! In each group, large connections go first, by size. Of a user's small ones, the newest goes first,
+//! so established watchers are the last. Of small unauthenticated ones, the oldest goes first, because
+//! it has had the most time to log in.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+
+use tracing::warn;
+
+use super::{Account, Budget, SMALL_BYTES_MAX};
+
+/// Unauthenticated connections keep this much. Otherwise idle users could lock out all new clients.
+pub(super) const LOGIN_RESERVE_BYTES: usize = 1 << 20;
+
+/// Why a connection is the next to go.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    Unauthenticated,
+    Slow,
+    HeaviestUser,
+}
+
+/// The connections that are not evicted yet.
+pub(super) struct Candidates {
+    /// By user. `None` has the unauthenticated connections.
+    groups: BTreeMap<Option<String>, Group>,
+}
+
+#[derive(Default)]
+struct Group {
+    /// The last one goes first.
+    connections: Vec<Candidate>,
+    bytes: usize,
+}
+
+struct Candidate {
+    account: Account,
+    bytes: usize,
+    is_slow: bool,
+}
+
+impl Candidates {
+    /// Sorts the connections. `size` returns how much a connection has of the memory that is short.
+    pub fn new(budget: &Budget, size: fn(&Account) -> usize) -> Self {
+        let mut groups = BTreeMap::<_, Group>::new();
+        for account in budget.accounts() {
+            let bytes = size(&account);
+            if bytes > 0 && !account.is_evicted() {
+                let is_slow = bytes > SMALL_BYTES_MAX && account.is_slow();
+                let group = groups.entry(account.user().map(str::to_owned)).or_default();
+                group.connections.push(Candidate { account, bytes, is_slow });
+                group.bytes += bytes;
+            }
+        }
+        for (user, group) in &mut groups {
+            group.connections.sort_by_cached_key(|Candidate { account, is_slow, .. }| {
+                let arrival = if user.is_some() { account.id() } else { u64::MAX - account.id() };
+                (*is_slow, account.used_bytes().max(SMALL_BYTES_MAX), arrival)
+            });
+        }
+        Candidates { groups }
+    }
+
+    /// Returns the total after the evicted connections have closed.
+    pub fn bytes(&self) -> usize {
+        self.groups.values().map(|group| group.bytes).sum()
+    }
+
+    pub fn bytes_of(&self, user: Option<&str>) -> usize {
+        self.groups.get(&user.map(str::to_owned)).map_or(0, |group| group.bytes)
+    }
+
+    pub fn has_slow(&self) -> bool {
+        self.groups.values().any(Group::has_slow)
+    }
+
+    /// Returns whether `user` will free memory when its transfers end.
+    pub fn has_large_transfer(&self, user: Option<&str>) -> bool {
+        let is_large = |candidate: &Candidate| candidate.bytes > SMALL_BYTES_MAX && candidate.account.is_in_transfer();
+        self.groups.get(&user.map(str::to_owned)).is_some_and(|group| group.connections.iter().any(is_large))
+    }
+
+    /// Evicts connections in order while `should_evict` agrees. It gets the user that is next.
+    pub fn evict_while(&mut self, should_evict: impl Fn(&Self, Option<&str>, Reason) -> bool) {
+        while let Some((user, reason)) = self.first()
+            && should_evict(self, user.as_deref(), reason)
+        {
+            let group = self.groups.get_mut(&user).expect("the user has a group");
+            let candidate = group.connections.pop().expect("a group with bytes has a connection");
+            group.bytes -= candidate.bytes;
+            candidate.evict(reason);
+        }
+    }
+
+    /// Returns the user that loses the next connection.
+    fn first(&self) -> Option<(Option<String>, Reason)> {
+        if self.bytes_of(None) > LOGIN_RESERVE_BYTES {
+            return Some((None, Reason::Unauthenticated));
+        }
+        let groups = self.groups.iter().filter(|(_, group)| group.bytes > 0);
+        let (user, group) = groups.max_by_key(|(_, group)| (group.has_slow(), group.bytes))?;
+        Some((user.clone(), if group.has_slow() { Reason::Slow } else { Reason::HeaviestUser }))
+    }
+}
+
+impl Group {
+    fn has_slow(&self) -> bool {
+        self.connections.last().is_some_and(|candidate| candidate.is_slow)
+    }
+}
+
+impl Candidate {
+    fn evict(self, reason: Reason) {
+        let (budget, user) = (self.account.budget(), self.account.user());
+        self.account.evict();
+        budget.evicted_users.lock().insert(user.map(str::to_owned));
+        budget.evictions.fetch_add(1, Relaxed);
+        // An unauthenticated client can cause evictions at any rate.
+        if budget.log_throttle.is_due() {
+            let why = match reason {
+                Reason::Unauthenticated => "has not authenticated",
+                Reason::Slow => "transfers too slowly",
+                Reason::HeaviestUser => "belongs to the user with the most memory",
+            };
+            let (bytes, budget_bytes) = (self.bytes, budget.bytes_max);
+            warn!(user, bytes, budget_bytes, "clients use too much memory: closing a connection that {why}");
+        }
+    }
+}
