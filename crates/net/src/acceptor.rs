@@ -6,12 +6,10 @@ use std::net::SocketAddr;
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_tls::Port;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::budget::Account;
 use super::connection::{Connection, Plain, Secured, Stream};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
@@ -42,13 +40,11 @@ impl Acceptor {
     /// Returns the connection for the protocol, or `None` if it was closed.
     pub async fn accept<P: Protocol>(
         &self,
-        stream: TcpStream,
-        account: Account,
+        socket: Socket,
         protocol: &P,
         stopping: &CancellationToken,
     ) -> Option<(Connection, Option<Counted>)> {
         let connection = |stream| Connection::new(stream, self.limits.linger_timeout);
-        let socket = Socket::new(stream, self.limits.write_timeout, account);
         if !self.tls.secures(P::PORT) {
             return Some((connection(Plain(socket)), None));
         }

@@ -15,10 +15,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use super::acceptor::Acceptor;
-use super::budget::Account;
 use super::limits::PortLimits;
 use super::open_connections::OpenConnections;
 use super::protocol::{ConnectionRejection, Protocol};
+use super::socket::Socket;
 use super::tls::Tls;
 
 /// How many connections over the limit can be sent a rejection concurrently. Any more are closed
@@ -39,7 +39,7 @@ pub async fn serve<P: Protocol>(
     open: Gauge,
     shutdown: CancellationToken,
 ) {
-    let (connections_max, budget) = (limits.connections_max, limits.budget.clone());
+    let PortLimits { connections_max, budget, write_timeout, .. } = limits.clone();
     let acceptor = Arc::new(Acceptor::new(tls, limits));
     let (mut connections, mut served) = (JoinSet::new(), OpenConnections::default());
     let mut accepting = true;
@@ -70,9 +70,11 @@ pub async fn serve<P: Protocol>(
                 if is_served || connections.len() < connections_max + REJECTIONS_MAX {
                     let (acceptor, protocol, stopping) = (acceptor.clone(), protocol.clone(), shutdown.child_token());
                     let shutdown = shutdown.clone();
+                    // The buffers already fill while the task waits for its first turn.
+                    let socket = Socket::new(stream, write_timeout, account.clone());
                     connections.spawn(async move {
                         let run = pin!(async {
-                            let accepted = acceptor.accept(stream, account.clone(), &protocol, &stopping).await;
+                            let accepted = acceptor.accept(socket, &protocol, &stopping).await;
                             let Some((connection, _counted)) = accepted else { return };
                             let _tls = account.charge(connection.tls_bytes());
                             match is_served {
@@ -85,7 +87,9 @@ pub async fn serve<P: Protocol>(
                             }
                         });
                         account.until_evicted(run).await;
-                        deliver(&account, &shutdown).await;
+                        // A shutdown leaves the delivery to the kernel.
+                        let deliver = pin!(account.socket_buffers().deliver());
+                        shutdown.run_until_cancelled(account.until_evicted(deliver)).await;
                         account.id()
                     });
                 }
@@ -109,16 +113,6 @@ pub async fn serve<P: Protocol>(
     while let Some(ended) = connections.join_next().await {
         forget(ended, &mut served);
         open.set(connections.len() as i64);
-    }
-}
-
-/// Waits until the client has received what the protocol has written. Until then, the connection
-/// counts toward the limits. A shutdown leaves the delivery to the kernel.
-async fn deliver(account: &Account, shutdown: &CancellationToken) {
-    let buffers = account.socket_buffers();
-    shutdown.run_until_cancelled(account.until_evicted(pin!(buffers.deliver()))).await;
-    if account.is_evicted() {
-        buffers.discard();
     }
 }
 

@@ -47,9 +47,12 @@ impl Socket {
     fn or_stalled(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(result) = &written {
             self.account.record_transfer(*result.as_ref().unwrap_or(&0));
-            self.stalled = None;
+            if self.stalled.take().is_some() {
+                self.account.set_write_blocked(false);
+            }
             return written;
         }
+        self.account.set_write_blocked(true);
         let write_timeout = self.write_timeout;
         let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(write_timeout)));
         ready!(stalled.as_mut().poll(cx));
@@ -60,10 +63,6 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // A client that reads until EOF must not mistake an eviction for the end of a response.
-        if self.account.is_evicted() {
-            reset(&self.stream);
-        }
         if let Err(error) = self.account.socket_buffers().release(&self.stream, self.write_timeout) {
             debug!(%error, "cannot wait for the unsent bytes of a connection");
         }

@@ -4,7 +4,7 @@
 //! measure nor discard them. So such a socket stays open until it has delivered them.
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -33,6 +33,18 @@ enum State {
     Closed,
 }
 
+impl State {
+    #[expect(unsafe_code, reason = "tokio cannot share a stream's descriptor, and a duplicate would halve the limit")]
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        match self {
+            // SAFETY: The descriptor is open in this state, which cannot change while it is borrowed.
+            State::Open(socket) => Some(unsafe { BorrowedFd::borrow_raw(*socket) }),
+            State::Closing { socket, .. } => Some(socket.as_fd()),
+            State::Closed => None,
+        }
+    }
+}
+
 impl SocketBuffers {
     /// Starts to measure `stream`. Call [`SocketBuffers::release`] before dropping it.
     pub fn track(&self, stream: &TcpStream) {
@@ -41,11 +53,7 @@ impl SocketBuffers {
 
     /// Returns the memory of the receive buffer and the send buffer.
     pub fn sizes(&self) -> Sizes {
-        match &*self.0.lock() {
-            State::Open(socket) => measure(*socket),
-            State::Closing { socket, .. } => measure(socket.as_raw_fd()),
-            State::Closed => Sizes::default(),
-        }
+        self.0.lock().descriptor().map(measure).unwrap_or_default()
     }
 
     /// Returns whether the peer has yet to receive more than a few bytes.
@@ -75,17 +83,18 @@ impl SocketBuffers {
             if send_bytes < left_bytes {
                 (left_bytes, last_progress) = (send_bytes, Instant::now());
             } else if last_progress.elapsed() >= write_timeout {
-                return self.discard();
+                self.discard();
+                break;
             }
             sleep(DELIVERY_INTERVAL).await;
         }
         *self.0.lock() = State::Closed;
     }
 
-    /// Discards what a released socket has not delivered.
+    /// Resets the connection and frees its buffers now. In a flood, its task may not run for seconds.
     pub fn discard(&self) {
-        if let State::Closing { socket, .. } = std::mem::take(&mut *self.0.lock()) {
-            reset(socket);
+        if let Some(socket) = self.0.lock().descriptor() {
+            disconnect(socket);
         }
     }
 }
@@ -106,7 +115,8 @@ pub struct Sizes {
 
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "SO_MEMINFO has no safe interface")]
-fn measure(socket: RawFd) -> Sizes {
+fn measure(socket: BorrowedFd<'_>) -> Sizes {
+    let socket = socket.as_raw_fd();
     let mut values = [0_u32; libc::SK_MEMINFO_WMEM_QUEUED as usize + 1];
     let mut len = size_of_val(&values) as libc::socklen_t;
     // SAFETY: The kernel writes at most `len` bytes, which is the size of `values`.
@@ -124,6 +134,20 @@ fn measure(socket: RawFd) -> Sizes {
 
 /// Other systems do not count sockets toward the memory of a process.
 #[cfg(not(target_os = "linux"))]
-fn measure(_: RawFd) -> Sizes {
+fn measure(_: BorrowedFd<'_>) -> Sizes {
     Sizes::default()
+}
+
+#[cfg(target_os = "linux")]
+fn disconnect(socket: BorrowedFd<'_>) {
+    if let Err(error) = rustix::net::connect_unspec(socket) {
+        debug!(%error, "cannot disconnect a socket");
+        reset(socket);
+    }
+}
+
+/// Other systems free the buffers only when the socket is closed.
+#[cfg(not(target_os = "linux"))]
+fn disconnect(socket: BorrowedFd<'_>) {
+    reset(socket);
 }

@@ -4,13 +4,15 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, advance, pause, resume};
 use tokio_util::sync::CancellationToken;
 
+use crate::socket::Socket;
 use crate::{Budget, Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls, serve};
 
 /// The kernel accepts a response of this size at once, so the protocol finishes.
@@ -111,4 +113,35 @@ async fn shutdown_leaves_the_delivery_to_the_kernel() {
     port.shutdown.cancel();
     port.until_closed().await;
     assert_eq!(port.read().await, Ok(SHORT_BYTES));
+}
+
+/// No task serves the socket here, as in a flood.
+#[tokio::test]
+async fn client_that_waits_for_the_server_is_not_slow() {
+    for (is_upload, is_frozen) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (budget, listener) = (Budget::unlimited(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let (light, heavy) = (budget.open(), budget.open());
+        light.set_user("light");
+        heavy.set_user("heavy");
+        let _charges = (light.charge_unsent(1 << 20), heavy.charge(8 << 20));
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let mut socket = Socket::new(listener.accept().await.unwrap().0, NEVER, light.clone());
+        let mut chunk = vec![7; LONG_BYTES];
+        if !is_upload {
+            socket.stream.writable().await.unwrap();
+            assert!(socket.write_all(&chunk).now_or_never().is_none());
+            while !is_frozen && light.socket_buffers().has_unsent() {
+                client.read(&mut chunk).now_or_never().transpose().unwrap();
+                yield_now().await;
+            }
+        } else if !is_frozen {
+            client.write_all(b"more").await.unwrap();
+            socket.stream.readable().await.unwrap();
+        }
+        pause();
+        advance(Duration::from_secs(2)).await;
+        resume();
+        budget.enforce(Some(8 << 20));
+        assert_eq!((light.is_evicted(), light.socket_buffers().has_unsent()), (is_frozen, false), "{is_upload}");
+    }
 }

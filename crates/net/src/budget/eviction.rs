@@ -152,6 +152,18 @@ impl Account {
 
     pub(super) fn is_slow(&self) -> bool {
         let deadline_millis = self.0.progress_millis.load(Relaxed) + SLOW_TIME.as_millis() as u64;
-        deadline_millis <= self.budget().now_millis() && self.is_in_transfer()
+        deadline_millis <= self.budget().now_millis() && self.is_in_transfer() && !self.waits_for_server()
+    }
+
+    /// Returns whether the client has read everything, and a busy server has yet to write or read more.
+    fn waits_for_server(&self) -> bool {
+        let buffers = &self.0.socket_buffers;
+        let has_work = self.0.is_write_blocked.load(Relaxed) || buffers.sizes().receive_bytes > 0;
+        // Only Linux reports the buffers.
+        cfg!(target_os = "linux") && has_work && !buffers.has_unsent()
+    }
+
+    pub(crate) fn set_write_blocked(&self, is_blocked: bool) {
+        self.0.is_write_blocked.store(is_blocked, Relaxed);
     }
 }

@@ -115,6 +115,7 @@ impl Budget {
             transfers: AtomicUsize::new(0),
             transferred_bytes: AtomicUsize::new(0),
             progress_millis: AtomicU64::new(0),
+            is_write_blocked: AtomicBool::new(false),
             is_evicted: AtomicBool::new(false),
             connection: AtomicWaker::new(),
         });
@@ -203,6 +204,7 @@ struct Usage {
     transferred_bytes: AtomicUsize,
     /// When the client last kept up with the minimum rate, or began to be measured.
     progress_millis: AtomicU64,
+    is_write_blocked: AtomicBool,
     is_evicted: AtomicBool,
     connection: AtomicWaker,
 }
@@ -262,8 +264,9 @@ impl Account {
         self.0.id
     }
 
-    /// Closes the connection.
+    /// Resets the connection, so that its client cannot mistake this for the end of a response.
     pub(crate) fn evict(&self) {
+        self.0.socket_buffers.discard();
         self.0.is_evicted.store(true, Release);
         self.0.connection.wake();
     }
