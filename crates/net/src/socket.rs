@@ -18,7 +18,7 @@ use crate::socket_buffers::reset;
 /// Writes block while the kernel holds this many unsent bytes. Unlike the size of the send buffer,
 /// this does not limit the bytes in flight, so a long link stays full.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES_MAX: u32 = 128 << 10;
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
 const COALESCED_BYTES_MAX: usize = 1 << 10;

@@ -83,7 +83,7 @@ async fn unsent_bytes_are_bounded_and_all_delivered() {
     for bytes in [SHORT_BYTES, LONG_BYTES] {
         let mut port = Unread::new(bytes, Budget::unlimited(), NEVER).await;
         port.until(|| port.budget.used_bytes() > SHORT_BYTES / 2).await;
-        assert!(port.budget.used_bytes() < 256 << 10, "{}", port.budget.used_bytes());
+        assert!(port.budget.used_bytes() < 512 << 10, "{}", port.budget.used_bytes());
         assert_eq!(port.read().await, Ok(bytes));
         port.until_closed().await;
     }
