@@ -11,8 +11,8 @@
 //! audit.rs     who did what                   history.rs     who changed what, and when
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
-//! backup_source.rs  serves scheduled backups memory.rs      how the memory divides
-//! results.rs   memory for results
+//! results.rs   memory for results             memory.rs      how the memory divides
+//! backup_source.rs  serves scheduled backups
 //! ```
 
 mod audit;
@@ -167,6 +167,7 @@ pub struct Service {
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
     large_write_bytes: Arc<Semaphore>,
+    immediate_result_bytes: results::ImmediateBytes,
     backups: Arc<Semaphore>,
     scheduler: Arc<script::Scheduler>,
 }
@@ -199,6 +200,7 @@ impl Service {
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
             long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
             large_write_bytes: Arc::new(Semaphore::new(large_write_bytes)),
+            immediate_result_bytes: Arc::default(),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             scheduler: Arc::default(),
         }

@@ -4,6 +4,9 @@
 //! proposer reserves the most that they can take, and keeps what they do take until a front end has
 //! encoded them. See `docs/design/limits.md`.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use bytes::Bytes;
 use raftkv_net::{Account, Charge, OverBudget, SMALL_BYTES_MAX};
 
@@ -13,6 +16,39 @@ use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Pag
 /// Results up to this size count as part of their request. That covers one key with its value, as
 /// in a transaction of Kubernetes.
 pub(super) const UNRESERVED_BYTES_MAX: usize = 6 << 10;
+
+/// Reservations wait only beyond a total of the budget divided by this. Otherwise a lock or a short
+/// pipeline would queue behind slow downloads.
+const IMMEDIATE_DIVISOR: usize = 16;
+
+/// The total size of the reservations that have not waited.
+pub(super) type ImmediateBytes = Arc<AtomicUsize>;
+
+/// The memory for the results of a proposal.
+pub(super) struct Reserved {
+    charge: Charge,
+    _immediate: Option<Immediate>,
+}
+
+/// A part of the [`ImmediateBytes`].
+struct Immediate {
+    total: ImmediateBytes,
+    bytes: usize,
+}
+
+impl Immediate {
+    fn take(total: &ImmediateBytes, bytes: usize, total_max: usize) -> Option<Self> {
+        let add = |total: usize| Some(total + bytes).filter(|total| *total <= total_max);
+        total.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        Some(Immediate { total: total.clone(), bytes })
+    }
+}
+
+impl Drop for Immediate {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
 
 /// Returns the most memory that the store allocates for the keys and values that an envelope
 /// returns.
@@ -54,19 +90,23 @@ pub(super) fn reservation_bytes_max(account: &Account) -> usize {
 }
 
 /// Waits until the budget has room for results of this size.
-pub(super) async fn reserve(account: &Account, bytes: usize) -> Result<Charge, OverBudget> {
+pub(super) async fn reserve(account: &Account, total: &ImmediateBytes, bytes: usize) -> Result<Reserved, OverBudget> {
+    let bytes = if bytes > UNRESERVED_BYTES_MAX { bytes.min(reservation_bytes_max(account)) } else { 0 };
+    // Unread results also stay charged, so a large reservation must fit into the budget.
+    let budget = account.budget();
+    let fits = bytes <= SMALL_BYTES_MAX || bytes + budget.bytes_max() / IMMEDIATE_DIVISOR <= account.room_bytes();
+    let immediate = Immediate::take(total, bytes, budget.bytes_max() / IMMEDIATE_DIVISOR).filter(|_| fits);
     let mut charge = account.charge(0);
-    if bytes > UNRESERVED_BYTES_MAX {
-        let bytes = bytes.min(reservation_bytes_max(account));
+    if immediate.is_none() {
         // A small charge would not wait, but evict clients for memory that is rarely used.
         charge.grow(bytes.max(SMALL_BYTES_MAX + 1)).await?;
-        charge.resize(bytes);
     }
-    Ok(charge)
+    charge.resize(bytes);
+    Ok(Reserved { charge, _immediate: immediate })
 }
 
 /// Resizes a reservation to the size of the results, and keeps it until the last one is dropped.
-pub(super) fn attach(mut reservation: Charge, results: &mut Results) {
+pub(super) fn attach(Reserved { mut charge, .. }: Reserved, results: &mut Results) {
     let mut returned = Returned::default();
     for done in results {
         if let Ok(Output::Txn(txn)) = &mut done.result {
@@ -74,8 +114,8 @@ pub(super) fn attach(mut reservation: Charge, results: &mut Results) {
         }
     }
     if let Some(last) = returned.last.filter(|_| returned.bytes > UNRESERVED_BYTES_MAX) {
-        reservation.resize(returned.bytes);
-        *last = reservation.attach(std::mem::take(last));
+        charge.resize(returned.bytes);
+        *last = charge.attach(std::mem::take(last));
     }
 }
 

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_net::Charge;
 use raftkv_net::rare_paths::{Threshold, mark_reached};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
@@ -194,7 +193,7 @@ impl Session<'_> {
         // Only one envelope at a time may return more than it has reserved.
         let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
         let permit = if runs_alone { Some(self.wait_for_turn(envelope).await?) } else { None };
-        let reservation = results::reserve(self.account(), result_bytes).await?;
+        let reservation = results::reserve(self.account(), &self.service.immediate_result_bytes, result_bytes).await?;
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if runs_alone || is_audited(envelope) {
             return self.propose_detached(encoded, callers, reservation, permit).await;
@@ -219,7 +218,7 @@ impl Session<'_> {
         &self,
         encoded: Bytes,
         callers: &[&Caller],
-        reservation: Charge,
+        reservation: results::Reserved,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Proposed {
         let (service, caller) = (self.service.clone(), self.caller.clone());

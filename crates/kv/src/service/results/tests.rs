@@ -74,7 +74,7 @@ async fn results_are_charged_from_proposal_to_drop() {
                 assert!(held < reserved, "{attempt} {:?}: {held} of {reserved}", ops[0]);
                 assert!((VALUE_BYTES..VALUE_BYTES + 200).contains(&(held / usize::from(keys))), "{held}");
                 drop(result);
-                assert_eq!(caller.account.bytes(), 0);
+                assert_eq!((caller.account.bytes(), service.immediate_result_bytes.load(Ordering::Relaxed)), (0, 0));
             }
         }
     }
@@ -87,7 +87,11 @@ async fn only_large_results_wait_for_memory() {
     for (ops, used_bytes, expected) in [
         (vec![], BUDGET_BYTES, 10..=10),
         (vec![get()], BUDGET_BYTES, 10..=10),
-        (vec![get(); 2], BUDGET_BYTES, 0..=0),
+        // Idle connections delay neither locks nor the first mebibyte of other reservations.
+        (vec![get(); 2], BUDGET_BYTES / 16 * 15, 10..=10),
+        (vec![get(); 30], BUDGET_BYTES / 16 * 15, 8..=8),
+        (vec![get(); 100], BUDGET_BYTES / 16 * 13, 4..=4),
+        (vec![get(); 100], BUDGET_BYTES / 16 * 15, 0..=0),
         (vec![get(); 100], 0, 10..=10),
         (vec![get(); 1500], 0, 3..=5),
         // These results may exceed the largest reservation.
