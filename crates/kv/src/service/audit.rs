@@ -204,6 +204,8 @@ impl Session<'_> {
                 Ok(None) => continue,
                 // It is proposed again without the commands that need space.
                 Err(&DISK_FULL) if command.space() != space => continue,
+                // Only the first script of a batch gets this error. The others run again.
+                Err(&DISK_FULL) if position > 0 && matches!(command, Command::Script(_)) => continue,
                 // The first attempt has its own record.
                 Ok(Some(CommandResult { is_retry: true, .. })) => continue,
                 Ok(Some(CommandResult { revision, result: Ok(output), .. })) => {
