@@ -27,7 +27,8 @@ mod route;
 mod serve;
 mod socket;
 mod socket_buffers;
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests;
 mod tls;
 

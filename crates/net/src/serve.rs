@@ -88,7 +88,7 @@ pub async fn serve<P: Protocol>(
                         });
                         account.until_evicted(run).await;
                         // A shutdown leaves the delivery to the kernel.
-                        let deliver = pin!(account.socket_buffers().deliver());
+                        let deliver = pin!(account.socket_buffers().deliver(|bytes| account.record_transfer(bytes)));
                         shutdown.run_until_cancelled(account.until_evicted(deliver)).await;
                         account.id()
                     });

@@ -74,13 +74,14 @@ impl SocketBuffers {
     }
 
     /// Waits until a released socket has delivered its bytes. Discards them if the peer reads
-    /// nothing for the write timeout.
-    pub async fn deliver(&self) {
+    /// nothing for the write timeout. `on_progress` gets the size of each delivered part.
+    pub async fn deliver(&self, on_progress: impl Fn(usize)) {
         let State::Closing { write_timeout, .. } = *self.0.lock() else { return };
-        let (mut left_bytes, mut last_progress) = (usize::MAX, Instant::now());
+        let (mut left_bytes, mut last_progress) = (self.sizes().send_bytes, Instant::now());
         while self.has_unsent() {
             let send_bytes = self.sizes().send_bytes;
             if send_bytes < left_bytes {
+                on_progress(left_bytes - send_bytes);
                 (left_bytes, last_progress) = (send_bytes, Instant::now());
             } else if last_progress.elapsed() >= write_timeout {
                 self.discard();
