@@ -54,6 +54,7 @@ pub struct Session<'a> {
 impl Service {
     /// Returns the operations for this caller.
     pub fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
+        caller.account.touch();
         Session { service: self, caller }
     }
 }

@@ -104,6 +104,8 @@ impl Budget {
             bytes: AtomicUsize::new(0),
             socket_buffers: SocketBuffers::default(),
             socket_bytes: AtomicUsize::new(0),
+            last_used: AtomicU64::new(id),
+            is_watcher: AtomicBool::new(false),
             transfers: AtomicUsize::new(0),
             transferred_bytes: AtomicUsize::new(0),
             progress_millis: AtomicU64::new(0),
@@ -191,6 +193,9 @@ struct Usage {
     socket_buffers: SocketBuffers,
     /// Their size at the last measurement.
     socket_bytes: AtomicUsize,
+    /// [`Budget::opened`] at the last request.
+    last_used: AtomicU64,
+    is_watcher: AtomicBool,
     /// The number of charges that wait for the client to send or to read.
     transfers: AtomicUsize,
     transferred_bytes: AtomicUsize,
@@ -242,6 +247,17 @@ impl Account {
     /// Returns whether the connection must not be read at the moment.
     pub(crate) fn is_paused(&self) -> bool {
         self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES
+    }
+
+    /// Records a request.
+    #[inline]
+    pub fn touch(&self) {
+        self.0.last_used.store(self.budget().opened.load(Relaxed), Relaxed);
+    }
+
+    /// Records that the client waits for events, so that its silence does not make it idle.
+    pub fn mark_as_watcher(&self) {
+        self.0.is_watcher.store(true, Relaxed);
     }
 
     /// Returns whether the connection must close, because memory or connections are short.

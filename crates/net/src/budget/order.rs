@@ -4,9 +4,8 @@
 //! 2. Large connections whose client transfers less than the minimum rate.
 //! 3. The connections of the user that holds the most memory.
 //!
-//! In each group, large connections go first, by size. Of a user's small ones, the newest goes first,
-//! so established watchers are the last. Of small unauthenticated ones, the oldest goes first, because
-//! it has had the most time to log in.
+//! In each group, large connections go first, by size. Small ones go in the order of their last
+//! request. Watchers are the last, and of those the newest goes first.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -58,10 +57,11 @@ impl Candidates {
                 group.bytes += bytes;
             }
         }
-        for (user, group) in &mut groups {
+        for group in groups.values_mut() {
             group.connections.sort_by_cached_key(|Candidate { account, is_slow, .. }| {
-                let arrival = if user.is_some() { account.id() } else { u64::MAX - account.id() };
-                (*is_slow, account.used_bytes().max(SMALL_BYTES_MAX), arrival)
+                let is_watcher = account.0.is_watcher.load(Relaxed);
+                let rank = if is_watcher { account.id() } else { u64::MAX - account.0.last_used.load(Relaxed) };
+                (*is_slow, account.used_bytes().max(SMALL_BYTES_MAX), !is_watcher, rank)
             });
         }
         Candidates { groups }

@@ -118,6 +118,7 @@ fn full_share_pauses_a_connection_until_its_login() {
 async fn short_memory_evicts_in_order_and_no_more() {
     let budget = Budget::new(64 * MIB);
     let watcher = idle(&budget, "app", 100 << 10);
+    watcher.mark_as_watcher();
     drop(watcher.charge(32 * MIB));
     let order = [
         hold(budget.open(), |account| account.charge(2 * MIB)),
@@ -250,14 +251,18 @@ async fn many_small_charges_evict_their_owner() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn idle_watcher_outlasts_a_flood_of_its_user() {
+async fn leaked_connections_go_before_those_in_use() {
     let budget = Budget::new(16 * MIB);
-    let watcher = idle(&budget, "", 32 << 10);
+    let [watcher, active, leaked] = [(); 3].map(|()| idle(&budget, "", 32 << 10));
+    watcher.mark_as_watcher();
     for _ in 0..5000 {
-        idle(&budget, "", 16 << 10);
+        let newest = idle(&budget, "", 16 << 10);
+        active.touch();
         yield_now().await;
+        assert!(!newest.is_evicted());
     }
-    assert!(!watcher.is_evicted() && budget.used_bytes() <= 17 * MIB);
+    assert_eq!([watcher, active, leaked].map(|account| account.is_evicted()), [false, false, true]);
+    assert!(budget.used_bytes() <= 17 * MIB);
 }
 
 /// The watcher is larger than each connection of the flood, and has been idle for longer.

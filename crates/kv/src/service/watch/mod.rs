@@ -426,6 +426,7 @@ impl Watcher {
     ) -> Self {
         let account = &caller.account;
         // The range is kept here, and twice in the index.
+        account.mark_as_watcher();
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (newest, explicitly_compacted, backlog) =
             log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog.clone()));
