@@ -5,20 +5,27 @@
 use libmimalloc_sys::{mi_collect, mi_option_set, mi_option_t};
 use raftkv_net::blocking;
 
-/// `mi_option_purge_delay` in `mimalloc.h`. The bindings have no name for it.
+/// Options from `mimalloc.h`. The bindings have no names for them.
 const PURGE_DELAY: mi_option_t = 15;
+const PAGE_MAX_RECLAIM: mi_option_t = 41;
 
-/// Up to this memory limit, the allocator must not keep freed memory.
+/// A thread that frees a block takes its page, and other threads then cannot release that page. Without
+/// a limit per size class, the thread that has replayed the log would keep its sparse pages forever.
+const RECLAIMED_PAGES_MAX: libc::c_long = 4;
+
+/// Up to this memory limit, the allocator must not keep freed memory. By default it waits for a
+/// second, which is enough for large requests to leave 150 MiB behind.
 const TIGHT_BYTES_MAX: u64 = 2 << 30;
 
-/// Makes the allocator return freed memory immediately, if memory is tight. By default it waits for
-/// a second, which is enough for large requests to leave 150 MiB behind.
+/// Sets the allocator's options for this memory limit.
 pub fn tune(memory_bytes: u64) {
     #[cfg(target_os = "linux")]
     disable_huge_pages();
+    // SAFETY: the call writes one integer, which the allocator may read at any time.
+    let set = |option, value| unsafe { mi_option_set(option, value) };
+    set(PAGE_MAX_RECLAIM, RECLAIMED_PAGES_MAX);
     if memory_bytes <= TIGHT_BYTES_MAX {
-        // SAFETY: the call writes one integer, which the allocator may read at any time.
-        unsafe { mi_option_set(PURGE_DELAY, 0) };
+        set(PURGE_DELAY, 0);
     }
 }
 
