@@ -432,6 +432,7 @@ impl Config {
             },
             tls,
             peer_listener: None,
+            memory_probe: None,
         }
     }
 

@@ -55,7 +55,7 @@ impl Setup {
     /// Opens the data directory, and binds all ports. An empty member waits here for its cluster.
     pub async fn open(&self) -> Result<(Prepared<Store>, Ports, Advertised), Error> {
         let Setup { config, tls, .. } = self;
-        let mut options = self.log_options();
+        let mut options = Options { memory_probe: memory::probe(config), ..self.log_options() };
         if config.temporary {
             temporary::bind_peer_port(&mut options)?;
         }

@@ -237,6 +237,8 @@ impl World {
     pub fn data_dir(&self, id: u64) -> DataDir {
         DataDir {
             disk: Arc::new(self.hosts[&id].disk.clone()),
+            // Members that defragment must keep the same state as the others.
+            memory_probe: Some(raftkv_log::MemoryProbe(Arc::new(move || id.is_multiple_of(2)))),
             path: "/data".into(),
             segment_bytes: self.hosts[&id].settings.segment_bytes,
             policy: self.hosts[&id].settings.policy(),

@@ -157,8 +157,8 @@ pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
 pub use replica::startup::{ListenError, listen_for_peers};
 pub use replica::{
-    ApplyStopped, Backup, DiskUsage, Handle, Options, Owner, Prepared, Replica, StartError, Startup, Stopped, offline,
-    owner,
+    ApplyStopped, Backup, DiskUsage, Handle, MemoryProbe, Options, Owner, Prepared, Replica, StartError, Startup,
+    Stopped, offline, owner,
 };
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(test, feature = "testing"))]

@@ -131,6 +131,12 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         Timestamp::default()
     }
 
+    /// Frees the memory that deletions have left fragmented, without any visible change.
+    ///
+    /// It runs while a start replays the log, if [`Options::memory_probe`](crate::Options::memory_probe)
+    /// finds memory short. A running service uses [`Handle::reorganize`](crate::Handle::reorganize).
+    fn defragment(&mut self) {}
+
     /// Runs before this restored state replaces the `old` one, for example to take over what the
     /// member shares with its other tasks.
     fn on_replace(&mut self, _old: &Self) {}

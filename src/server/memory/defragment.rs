@@ -24,8 +24,9 @@ const BASE_BYTES: u64 = 16 << 20;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// A pass leaves its thread to the clients for at least this long, and takes it for at most this long.
-const PAUSE: Duration = Duration::from_millis(1);
+/// A pass leaves its thread to the clients until the timer's next millisecond.
+const PAUSE: Duration = Duration::from_micros(100);
+/// It takes the thread for at most this long.
 const SLICE_MAX: Duration = Duration::from_millis(5);
 
 /// How eagerly a member defragments.
@@ -52,9 +53,14 @@ const URGENT: Effort = Effort {
 
 impl Effort {
     fn new(measurement: &Measurement) -> Self {
-        let usage = measurement.tightest();
-        if usage.free_bytes() < usage.own_bytes / 2 { URGENT } else { NORMAL }
+        if is_urgent(measurement) { URGENT } else { NORMAL }
     }
+}
+
+/// Returns whether the member uses over two thirds of the memory that it can get.
+pub fn is_urgent(measurement: &Measurement) -> bool {
+    let usage = measurement.tightest();
+    usage.free_bytes() < usage.own_bytes / 2
 }
 
 /// Decides when the next pass is due.

@@ -24,6 +24,7 @@ use std::{io, thread};
 
 use raftkv_api::metrics::Metrics;
 use raftkv_kv::Service;
+use raftkv_log::MemoryProbe;
 use raftkv_net::{Budget, LogThrottle};
 use tokio::sync::watch;
 
@@ -36,6 +37,13 @@ use crate::config::Config;
 const GROWTH_BYTES_PER_MILLI: u64 = 2 << 20;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// Returns the probe for the replay of the log, which fragments the memory as the original writes did.
+pub fn probe(config: &Config) -> Option<MemoryProbe> {
+    let meter = config.owns_process.then(|| Meter::new(config.memory_bytes))?;
+    let no_clients = Budget::unlimited();
+    Some(MemoryProbe(Arc::new(move || defragment::is_urgent(&meter.measure(&no_clients)))))
+}
 
 /// Starts the memory control. An embedded member cannot tell its memory from its host's, so it only
 /// enforces the client budget and the capacities of the other voters.

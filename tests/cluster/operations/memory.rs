@@ -60,27 +60,51 @@ fn compact(node: &Node, revision: Value) {
     assert_eq!(request("POST", node.port, &format!("/v1/compact?revision={revision}"), b"").unwrap().status, 204);
 }
 
-#[cfg_attr(not(target_os = "linux"), ignore = "macOS compresses memory, which then is not resident")]
-#[test]
-fn memory_shrinks_after_scattered_deletions() {
-    let mut cluster = Cluster::with_flags(1, &["--memory-bytes=4GiB", "--worker-threads=4"]);
-    cluster.start_all();
-    let (node, value) = (&cluster.nodes[0], "v".repeat(20_000));
-    for batch in 0..80 {
-        let key = |number| format!("{}/{batch}/{number}", if number % 10 == 0 { "kept" } else { "deleted" });
-        let puts = Vec::from_iter((0..100).map(|number| json!({ "put": { "key": key(number), "value": value } })));
+/// Writes this many megabytes of values, and then deletes nine in ten of them.
+fn fragment(node: &Node, megabytes: usize, value_bytes: usize) {
+    let value = "v".repeat(value_bytes);
+    let count = megabytes * 1_000_000 / value_bytes;
+    for batch in Vec::from_iter(0..count).chunks(50) {
+        let key = |number| format!("{}/{value_bytes}/{number}", if number % 10 == 0 { "kept" } else { "deleted" });
+        let puts = Vec::from_iter(batch.iter().map(|number| json!({ "put": { "key": key(number), "value": value } })));
         write(node, "POST", "/v1/txn", &json!({ "then": puts }).to_string());
     }
-    let memory = || node.status().unwrap()["memory"].clone();
-    let mebibytes = |field: &str| memory()[field].as_u64().unwrap() >> 20;
-    wait_for("the measurement", || (mebibytes("store_bytes") > 150).then_some(()));
-
     compact(node, write(node, "DELETE", "/v1/kv?prefix=deleted/", ""));
-    // The code of a debug build takes half of this overhead.
-    let has_shrunk = || mebibytes("store_bytes") == 15 && mebibytes("overhead_bytes") < 90;
-    wait_for_or(|| format!("less overhead than in {}", memory()), || has_shrunk().then_some(()));
-    assert_eq!(wait_reported(node, "of 4096 MiB of memory: store 15, history "), Some(0));
-    assert_eq!(request("GET", node.port, "/v1/kv/kept/7/10", b"").unwrap().text(), value);
+}
+
+/// Waits until the store has this size, and little overhead. A debug build's code takes half of that.
+fn wait_defragmented(node: &Node, store_mebibytes: u64) {
+    let memory = || node.status().unwrap()["memory"].clone();
+    let has_shrunk = |memory: &Value| {
+        let mebibytes = |field: &str| memory[field].as_u64().map_or(0, |bytes| bytes >> 20);
+        mebibytes("store_bytes") == store_mebibytes && mebibytes("overhead_bytes") < 90
+    };
+    wait_for_or(|| format!("less overhead than in {}", memory()), || Some(memory()).filter(has_shrunk));
+}
+
+/// There is no snapshot, so each restart replays all writes.
+#[cfg_attr(not(target_os = "linux"), ignore = "macOS compresses memory, which then is not resident")]
+#[test]
+fn memory_shrinks_after_deletions_and_their_replay() {
+    let flags = ["--snapshot-log-bytes=1GiB", "--worker-threads=4"];
+    let mut cluster = Cluster::with_flags(1, &[&flags[..], &["--memory-bytes=256MiB"]].concat());
+    cluster.start_all();
+    let node = &mut cluster.nodes[0];
+    for value_bytes in [4000, 6000, 12_000, 16_000, 20_000, 24_000, 32_000, 40_000] {
+        fragment(node, 30, value_bytes);
+    }
+    wait_defragmented(node, 23);
+    assert_eq!(wait_reported(node, "of 256 MiB of memory: store 23, history "), Some(0));
+
+    for (limit, peak_bytes_max) in [("--memory-bytes=256MiB", LIMIT_BYTES), ("--memory-bytes=4GiB", u64::MAX)] {
+        node.stop();
+        node.set_flags(&[&flags[..], &[limit]].concat());
+        node.start();
+        node.wait_ready();
+        wait_defragmented(node, 23);
+        assert!(node.peak_memory_bytes() < peak_bytes_max, "{} bytes", node.peak_memory_bytes());
+        assert_eq!(request("GET", node.port, "/v1/kv/kept/4000/10", b"").unwrap().body, [b'v'; 4000]);
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use self::backlog::Backlog;
 pub(crate) use self::claims::Claims;
 use crate::command::{Command, Envelope, FORMAT};
-use crate::store::{Results, State, read_snapshot, write_snapshot};
+use crate::store::{Defragmentation, Results, State, read_snapshot, write_snapshot};
 
 /// A member's store: the replicated [`State`], and what only this member keeps beside it. No
 /// command reads the latter.
@@ -102,6 +102,10 @@ impl StateMachine for Store {
 
     fn last_entry_time(&self) -> Timestamp {
         self.state.log_time()
+    }
+
+    fn defragment(&mut self) {
+        self.state.defragment(&mut Defragmentation::default(), usize::MAX);
     }
 
     fn on_replace(&mut self, old: &Self) {

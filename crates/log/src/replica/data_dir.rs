@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftkv_net::blocking;
+use raftkv_net::rare_paths::Threshold;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use super::apply::Applier;
-use super::options::StartError;
+use super::options::{MemoryProbe, StartError};
 use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use crate::metrics::Metrics;
 use crate::node::{Policy, Replay, Stopped};
@@ -29,6 +30,11 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A snapshot of this size takes seconds to read.
 const LARGE_BYTES: u64 = 64 << 20;
 
+/// A replay probes the memory after this much log, or after the state's size divided by the divisor if
+/// that is more. That bounds both the fragmentation and the time for removing it.
+const PROBE_BYTES_MIN: Threshold<u64> = Threshold { normal: 8 << 20, tiny: 1 << 10 };
+const PROBE_DIVISOR: u64 = 4;
+
 const MARK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// How often a member looks at its data directory. It takes a few system calls, and no sync.
@@ -41,6 +47,7 @@ pub struct DataDir {
     pub path: PathBuf,
     pub segment_bytes: u64,
     pub policy: Policy,
+    pub memory_probe: Option<MemoryProbe>,
     pub metrics: Arc<Metrics>,
 }
 
@@ -388,8 +395,19 @@ impl DataDir {
         let mut replay = Replay::new(identity.member, recovered, &meta, snapshot_bytes, self.policy.clone());
         let mut logged = Instant::now();
         let last = recovered.entries.last();
+        let (view, mut unprobed_bytes) = (applier.view(), 0);
         for entry in recovered.entries.read() {
-            applier.apply(replay.take(entry?)?)?;
+            let entry = entry?;
+            unprobed_bytes += entry.data.len() as u64;
+            applier.apply(replay.take(entry)?)?;
+            if let Some(MemoryProbe(is_short)) = &self.memory_probe
+                && unprobed_bytes >= PROBE_BYTES_MIN.get().max(view.state().size_bytes() / PROBE_DIVISOR)
+            {
+                unprobed_bytes = 0;
+                if is_short() {
+                    view.state_mut().defragment();
+                }
+            }
             if logged.elapsed() >= PROGRESS_INTERVAL {
                 logged = Instant::now();
                 info!(applied = replay.applied(), last, "reading the log");

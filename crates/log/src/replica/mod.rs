@@ -29,7 +29,7 @@ pub use self::backup::Backup;
 use self::data_dir::DataDir;
 pub use self::disk_usage::DiskUsage;
 pub use self::handle::Handle;
-pub use self::options::{Options, Owner, StartError, Startup, owner};
+pub use self::options::{MemoryProbe, Options, Owner, StartError, Startup, owner};
 #[cfg(any(test, feature = "testing"))]
 pub use self::seen::WINDOW_SIZE;
 use self::startup::Started;
@@ -181,6 +181,7 @@ impl<S: StateMachine> Prepared<S> {
             path: options.data_dir.clone(),
             segment_bytes: options.segment_bytes,
             policy: options.snapshots.clone(),
+            memory_probe: options.memory_probe.clone(),
             metrics,
         };
         let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());

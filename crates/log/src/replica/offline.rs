@@ -331,7 +331,7 @@ fn real_dir(path: &Path) -> DataDir {
     let disk = Arc::new(RealDisk);
     let path = path.to_owned();
     let policy = Policy::default();
-    DataDir { disk, path, segment_bytes: SEGMENT_BYTES, policy, metrics: Arc::default() }
+    DataDir { disk, path, segment_bytes: SEGMENT_BYTES, policy, memory_probe: None, metrics: Arc::default() }
 }
 
 fn disk_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> wal::Error {

@@ -1,10 +1,10 @@
 //! Startup options and errors.
 
-use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use raftkv_net::Tls;
 
@@ -52,6 +52,18 @@ pub struct Options {
     ///
     /// To use a free port, bind port 0, and put the socket's address in [`Startup::advertise`].
     pub peer_listener: Option<Arc<TcpListener>>,
+    /// Tells a start when to [defragment](crate::StateMachine::defragment) the state. By default it never does.
+    pub memory_probe: Option<MemoryProbe>,
+}
+
+/// A function that returns whether memory is short.
+#[derive(Clone)]
+pub struct MemoryProbe(pub Arc<dyn Fn() -> bool + Send + Sync>);
+
+impl fmt::Debug for MemoryProbe {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MemoryProbe")
+    }
 }
 
 /// How a member finds its address and its cluster. The default is a single node on loopback.
@@ -115,6 +127,7 @@ impl Options {
             leader_priority: 1,
             tls: Tls::default(),
             peer_listener: None,
+            memory_probe: None,
         }
     }
 

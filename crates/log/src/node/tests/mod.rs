@@ -352,7 +352,14 @@ pub fn member(id: u64) -> Member {
 /// Returns the data directory of member 1.
 fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDir {
     let metrics = metrics.clone();
-    DataDir { disk: Arc::new(disk.clone()), path: "/data".into(), segment_bytes: 64 << 10, policy, metrics }
+    DataDir {
+        disk: Arc::new(disk.clone()),
+        path: "/data".into(),
+        segment_bytes: 64 << 10,
+        policy,
+        memory_probe: None,
+        metrics,
+    }
 }
 
 fn profile(dead_voter_timeout: Duration) -> Profile {
