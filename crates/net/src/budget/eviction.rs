@@ -53,6 +53,11 @@ impl Budget {
         if self.charged_bytes() > self.bytes_max {
             self.evict_to(self.connections_target(), Account::bytes);
         }
+        let pause_bytes = used_bytes_max.saturating_add(self.cache_bytes.load(Relaxed)).min(self.bytes_max);
+        self.pause_bytes.store(pause_bytes, Relaxed);
+        if self.charged_bytes() < pause_bytes / 2 {
+            self.evicted_users.lock().clear();
+        }
     }
 
     fn evict_to(&self, target_bytes: usize, size: fn(&Account) -> usize) {

@@ -3,7 +3,8 @@
 //! Each connection has an [`Account`], and everything that the server holds for it has a
 //! [`Charge`]. The total stays within the [`Budget`] by backpressure first, and by eviction last:
 //!
-//! - A connection without a user is read only within a small share.
+//! - A connection without a user is read only within a small share. While the budget is
+//!   exceeded, the users that have lost connections are not read at all.
 //! - `charge`: a large allocation waits in a queue until it fits. A small one never waits.
 //! - `eviction`: connections are closed if a queue does not advance, or if the budget is exceeded.
 //! - `order`: all evictions follow one order.
@@ -20,6 +21,7 @@ mod order;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
@@ -59,6 +61,10 @@ pub struct Budget {
     /// The memory of all sockets at the last measurement.
     socket_bytes: AtomicUsize,
     next_measurement_millis: AtomicU64,
+    /// While `used` is above this, the connections of `evicted_users` are not read. Evicted
+    /// connections free their memory only when all their tasks have run, and a flood is faster.
+    pause_bytes: AtomicUsize,
+    evicted_users: Mutex<BTreeSet<Option<String>>>,
     /// A request may wait for the memory of its response, so the two have separate queues.
     requests: Queue,
     responses: Queue,
@@ -79,6 +85,8 @@ impl Budget {
             cache_bytes: AtomicUsize::new(0),
             socket_bytes: AtomicUsize::new(0),
             next_measurement_millis: AtomicU64::new(0),
+            pause_bytes: AtomicUsize::new(usize::MAX),
+            evicted_users: Mutex::default(),
             requests: Queue::new(bytes_max / 4),
             responses: Queue::new(bytes_max / 4 * 3),
             accounts: Mutex::default(),
@@ -246,7 +254,9 @@ impl Account {
 
     /// Returns whether the connection must not be read at the moment.
     pub(crate) fn is_paused(&self) -> bool {
-        self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES
+        let is_exceeded = self.budget().charged_bytes() > self.budget().pause_bytes.load(Relaxed);
+        let is_flooding = is_exceeded && self.budget().evicted_users.lock().contains(&self.user().map(str::to_owned));
+        is_flooding || self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES
     }
 
     /// Records a request.

@@ -119,6 +119,7 @@ impl Candidate {
     fn evict(self, reason: Reason) {
         let (budget, user) = (self.account.budget(), self.account.user());
         self.account.evict();
+        budget.evicted_users.lock().insert(user.map(str::to_owned));
         budget.evictions.fetch_add(1, Relaxed);
         // An unauthenticated client can cause evictions at any rate.
         if budget.log_throttle.is_due() {

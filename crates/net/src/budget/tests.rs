@@ -114,6 +114,19 @@ fn full_share_pauses_a_connection_until_its_login() {
     assert!(!account.is_paused());
 }
 
+#[test]
+fn evicted_user_is_paused_until_its_memory_is_free() {
+    for (bytes, allowed_bytes) in [(17 * MIB, None), (5 * MIB, Some(4 * MIB))] {
+        let budget = Budget::new(16 * MIB);
+        let charge = log_in(&budget, "flood").charge(bytes);
+        budget.enforce(allowed_bytes);
+        let accounts = [log_in(&budget, "flood"), log_in(&budget, "app"), budget.open()];
+        assert_eq!(accounts.each_ref().map(Account::is_paused), [true, false, false]);
+        drop(charge);
+        assert!(!accounts[0].is_paused());
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn short_memory_evicts_in_order_and_no_more() {
     let budget = Budget::new(64 * MIB);
