@@ -42,14 +42,12 @@ impl Budget {
     /// Measures the sockets and enforces the budget. Call it regularly. If memory is short,
     /// `allowed_bytes` is what the connections may keep, including their sockets.
     pub fn enforce(&self, allowed_bytes: Option<usize>) {
-        if allowed_bytes.is_some() || self.now_millis() >= self.next_measurement_millis.load(Relaxed) {
+        let are_filling = self.socket_bytes() > self.bytes_max / 2;
+        if allowed_bytes.is_some() || are_filling || self.now_millis() >= self.next_measurement_millis.load(Relaxed) {
             self.measure_sockets();
         }
-        let used_bytes_max =
-            self.bytes_max.saturating_mul(WITH_SOCKETS_FACTOR).min(allowed_bytes.unwrap_or(usize::MAX));
-        if self.used_bytes() > used_bytes_max {
-            self.evict_to(used_bytes_max, Account::used_bytes);
-        }
+        let used_bytes_max = self.with_sockets_bytes_max().min(allowed_bytes.unwrap_or(usize::MAX));
+        self.limit_with_sockets(used_bytes_max);
         if self.charged_bytes() > self.bytes_max {
             self.evict_to(self.connections_target(), Account::bytes);
         }
@@ -57,6 +55,26 @@ impl Budget {
         self.pause_bytes.store(pause_bytes, Relaxed);
         if self.charged_bytes() < pause_bytes / 2 {
             self.evicted_users.lock().clear();
+        }
+    }
+
+    /// Records a new connection. Its socket may have filled in the listen backlog, and a thousand of
+    /// those can be accepted between two measurements.
+    pub(crate) fn record_accepted(&self, account: &Account) {
+        let bytes = account.socket_buffers().sizes().receive_bytes;
+        if self.accepted_bytes.fetch_add(bytes, Relaxed) + bytes > self.bytes_max / EVICTION_STEPS {
+            self.measure_sockets();
+            self.limit_with_sockets(self.with_sockets_bytes_max());
+        }
+    }
+
+    fn with_sockets_bytes_max(&self) -> usize {
+        self.bytes_max.saturating_mul(WITH_SOCKETS_FACTOR)
+    }
+
+    fn limit_with_sockets(&self, used_bytes_max: usize) {
+        if self.used_bytes() > used_bytes_max {
+            self.evict_to(used_bytes_max, Account::used_bytes);
         }
     }
 

@@ -47,7 +47,7 @@ pub const SMALL_BYTES_MAX: usize = 128 << 10;
 /// recommends, so a client can send its first requests while it logs in.
 const UNAUTHENTICATED_SHARE_BYTES: usize = 1 << 20;
 
-/// The rate at which sockets are measured, unless memory is short. Each takes a system call.
+/// The rate at which sockets are measured, unless they fill or memory is short. Each takes a system call.
 const SOCKETS_PER_MILLI: u64 = 20;
 
 /// The memory limit that the connections of one or more ports share.
@@ -60,6 +60,8 @@ pub struct Budget {
     cache_bytes: AtomicUsize,
     /// The memory of all sockets at the last measurement.
     socket_bytes: AtomicUsize,
+    /// The memory of the sockets that were accepted since.
+    accepted_bytes: AtomicUsize,
     next_measurement_millis: AtomicU64,
     /// While `used` is above this, the connections of `evicted_users` are not read. Evicted
     /// connections free their memory only when all their tasks have run, and a flood is faster.
@@ -84,6 +86,7 @@ impl Budget {
             used: AtomicUsize::new(0),
             cache_bytes: AtomicUsize::new(0),
             socket_bytes: AtomicUsize::new(0),
+            accepted_bytes: AtomicUsize::new(0),
             next_measurement_millis: AtomicU64::new(0),
             pause_bytes: AtomicUsize::new(usize::MAX),
             evicted_users: Mutex::default(),
@@ -180,6 +183,7 @@ impl Budget {
             total_bytes += bytes;
         }
         self.socket_bytes.store(total_bytes, Relaxed);
+        self.accepted_bytes.store(0, Relaxed);
         self.next_measurement_millis.store(self.now_millis() + accounts.len() as u64 / SOCKETS_PER_MILLI, Relaxed);
     }
 
