@@ -145,3 +145,26 @@ async fn client_that_waits_for_the_server_is_not_slow() {
         assert_eq!((light.is_evicted(), light.socket_buffers().has_unsent()), (is_frozen, false), "{is_upload}");
     }
 }
+
+/// Nothing calls [`Budget::enforce`] here.
+#[tokio::test]
+async fn full_sockets_from_the_backlog_are_evicted() {
+    let (budget, listener) = (Budget::new(256 << 10), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let mut clients = Vec::new();
+    for _ in 0..30 {
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.write_all(&vec![7; SHORT_BYTES]).await.unwrap();
+        clients.push(client);
+    }
+    let limits = PortLimits { budget: budget.clone(), ..PortLimits::default() };
+    tokio::spawn(serve(
+        vec![listener],
+        Tls::default(),
+        Respond(LONG_BYTES),
+        limits,
+        Gauge::default(),
+        CancellationToken::new(),
+    ));
+    clients[29].readable().await.unwrap();
+    assert!(budget.evictions() >= 10, "{}", budget.evictions());
+}

@@ -42,6 +42,7 @@ impl Budget {
     /// Measures the sockets and enforces the budget. Call it regularly. If memory is short,
     /// `allowed_bytes` is what the connections may keep, including their sockets.
     pub fn enforce(&self, allowed_bytes: Option<usize>) {
+        self.enforced_millis.store(self.now_millis(), Relaxed);
         let are_filling = self.socket_bytes() > self.bytes_max / 2;
         if allowed_bytes.is_some() || are_filling || self.now_millis() >= self.next_measurement_millis.load(Relaxed) {
             self.measure_sockets();

@@ -47,6 +47,9 @@ pub const SMALL_BYTES_MAX: usize = 128 << 10;
 /// recommends, so a client can send its first requests while it logs in.
 const UNAUTHENTICATED_SHARE_BYTES: usize = 1 << 20;
 
+/// A connection without a watcher is idle this long after its last request.
+const IDLE_MILLIS: u64 = 10_000;
+
 /// The rate at which sockets are measured, unless they fill or memory is short. Each takes a system call.
 const SOCKETS_PER_MILLI: u64 = 20;
 
@@ -63,6 +66,8 @@ pub struct Budget {
     /// The memory of the sockets that were accepted since.
     accepted_bytes: AtomicUsize,
     next_measurement_millis: AtomicU64,
+    /// The time of the last [`Budget::enforce`]. Requests read it instead of the clock.
+    enforced_millis: AtomicU64,
     /// While `used` is above this, the connections of `evicted_users` are not read. Evicted
     /// connections free their memory only when all their tasks have run, and a flood is faster.
     pause_bytes: AtomicUsize,
@@ -87,6 +92,7 @@ impl Budget {
             cache_bytes: AtomicUsize::new(0),
             socket_bytes: AtomicUsize::new(0),
             accepted_bytes: AtomicUsize::new(0),
+            enforced_millis: AtomicU64::new(0),
             next_measurement_millis: AtomicU64::new(0),
             pause_bytes: AtomicUsize::new(usize::MAX),
             evicted_users: Mutex::default(),
@@ -115,7 +121,7 @@ impl Budget {
             bytes: AtomicUsize::new(0),
             socket_buffers: SocketBuffers::default(),
             socket_bytes: AtomicUsize::new(0),
-            last_used: AtomicU64::new(id),
+            used_millis: AtomicU64::new(self.now_millis()),
             is_watcher: AtomicBool::new(false),
             transfers: AtomicUsize::new(0),
             transferred_bytes: AtomicUsize::new(0),
@@ -205,8 +211,8 @@ struct Usage {
     socket_buffers: SocketBuffers,
     /// Their size at the last measurement.
     socket_bytes: AtomicUsize,
-    /// [`Budget::opened`] at the last request.
-    last_used: AtomicU64,
+    /// [`Budget::enforced_millis`] at the last request.
+    used_millis: AtomicU64,
     is_watcher: AtomicBool,
     /// The number of charges that wait for the client to send or to read.
     transfers: AtomicUsize,
@@ -266,12 +272,18 @@ impl Account {
     /// Records a request.
     #[inline]
     pub fn touch(&self) {
-        self.0.last_used.store(self.budget().opened.load(Relaxed), Relaxed);
+        self.0.used_millis.store(self.budget().enforced_millis.load(Relaxed), Relaxed);
     }
 
     /// Records that the client waits for events, so that its silence does not make it idle.
     pub fn mark_as_watcher(&self) {
         self.0.is_watcher.store(true, Relaxed);
+    }
+
+    /// Returns whether the client seems not to use the connection. That holds until it has logged in.
+    fn is_idle(&self) -> bool {
+        let is_silent = self.0.used_millis.load(Relaxed) + IDLE_MILLIS <= self.budget().enforced_millis.load(Relaxed);
+        self.user().is_none() || is_silent && !self.0.is_watcher.load(Relaxed)
     }
 
     /// Returns whether the connection must close, because memory or connections are short.

@@ -4,8 +4,8 @@
 //! 2. Large connections whose client transfers less than the minimum rate.
 //! 3. The connections of the user that holds the most memory.
 //!
-//! In each group, large connections go first, by size. Small ones go in the order of their last
-//! request. Watchers are the last, and of those the newest goes first.
+//! Within a user, connections whose client is not reading go first, and then large ones by size. Of the
+//! small ones, idle ones go first, and then the newest. So an established watcher is the last.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
@@ -59,9 +59,10 @@ impl Candidates {
         }
         for group in groups.values_mut() {
             group.connections.sort_by_cached_key(|Candidate { account, is_slow, .. }| {
-                let is_watcher = account.0.is_watcher.load(Relaxed);
-                let rank = if is_watcher { account.id() } else { u64::MAX - account.0.last_used.load(Relaxed) };
-                (*is_slow, account.used_bytes().max(SMALL_BYTES_MAX), !is_watcher, rank)
+                let is_write_blocked = account.0.is_write_blocked.load(Relaxed);
+                let is_idle = account.is_idle();
+                let arrival = if is_idle { u64::MAX - account.id() } else { account.id() };
+                (*is_slow, is_write_blocked, account.used_bytes().max(SMALL_BYTES_MAX), is_idle, arrival)
             });
         }
         Candidates { groups }
@@ -118,7 +119,6 @@ impl Group {
 impl Candidate {
     fn evict(self, reason: Reason) {
         let (budget, user) = (self.account.budget(), self.account.user());
-        self.account.evict();
         budget.evicted_users.lock().insert(user.map(str::to_owned));
         budget.evictions.fetch_add(1, Relaxed);
         // An unauthenticated client can cause evictions at any rate.
@@ -129,7 +129,9 @@ impl Candidate {
                 Reason::HeaviestUser => "belongs to the user with the most memory",
             };
             let (bytes, budget_bytes) = (self.bytes, budget.bytes_max);
-            warn!(user, bytes, budget_bytes, "clients use too much memory: closing a connection that {why}");
+            let address = self.account.socket_buffers().peer_address().map(tracing::field::display);
+            warn!(user, address, bytes, budget_bytes, "clients use too much memory: closing a connection that {why}");
         }
+        self.account.evict();
     }
 }

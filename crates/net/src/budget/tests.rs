@@ -264,17 +264,20 @@ async fn many_small_charges_evict_their_owner() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leaked_connections_go_before_those_in_use() {
+async fn established_clients_outlast_a_flood() {
     let budget = Budget::new(16 * MIB);
-    let [watcher, active, leaked] = [(); 3].map(|()| idle(&budget, "", 32 << 10));
+    let [watcher, active, leaked, frozen] = [(); 4].map(|()| idle(&budget, "", 32 << 10));
     watcher.mark_as_watcher();
+    frozen.mark_as_watcher();
+    frozen.set_write_blocked(true);
+    advance(Duration::from_millis(IDLE_MILLIS)).await;
+    budget.enforce(None);
+    active.touch();
     for _ in 0..5000 {
-        let newest = idle(&budget, "", 16 << 10);
-        active.touch();
+        idle(&budget, "", 16 << 10);
         yield_now().await;
-        assert!(!newest.is_evicted());
     }
-    assert_eq!([watcher, active, leaked].map(|account| account.is_evicted()), [false, false, true]);
+    assert_eq!([watcher, active, leaked, frozen].map(|account| account.is_evicted()), [false, false, true, true]);
     assert!(budget.used_bytes() <= 17 * MIB);
 }
 
