@@ -107,6 +107,25 @@ fn memory_shrinks_after_deletions_and_their_replay() {
     }
 }
 
+/// The history records the name of each deleted key, while readers still see the key.
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
+#[test]
+fn deleting_long_keys_copies_them_only_once() {
+    let mut cluster = Cluster::with_flags(1, &["--memory-bytes=256MiB", "--snapshot-count=100000"]);
+    cluster.start_all();
+    let node = &cluster.nodes[0];
+    for batch in 0..110 {
+        let puts = Vec::from_iter(
+            (0..100).map(|key| json!({ "put": { "key": format!("{batch}/{key:03200}"), "value": "" } })),
+        );
+        write(node, "POST", "/v1/txn", &json!({ "then": puts }).to_string());
+    }
+    let before = node.peak_memory_bytes();
+    write(node, "DELETE", "/v1/kv?all=true", "");
+    let added = node.peak_memory_bytes() - before;
+    assert!(added < 50_000_000, "deleting 35 MB of keys took {added} bytes");
+}
+
 #[test]
 fn voter_without_memory_stops_growing_writes() {
     let mut cluster = Cluster::with_flags(3, &["--quota-bytes=1GiB"]);

@@ -166,8 +166,10 @@ impl Relocate for Lease {}
 
 impl Relocate for Key {
     fn relocate(&mut self, pass: &mut Defragmentation) {
-        pass.count(self.len());
-        *self = Key::from(&self[..]);
+        if self.owns_allocation() {
+            pass.count(self.len());
+            *self = Key::from(&self[..]);
+        }
     }
 }
 

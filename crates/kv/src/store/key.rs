@@ -1,17 +1,40 @@
 //! A key in the state's map. Short keys are stored inline, so comparing them follows no pointers.
+//!
+//! The clones of a long key share its bytes. Otherwise deleting a prefix would hold its keys three times.
 
 use std::cmp::Ordering;
 use std::ops::Deref;
 
-use compact_bytes::CompactBytes;
+use triomphe::Arc;
 
-/// A key. Up to 23 bytes need no allocation.
+const INLINE_BYTES_MAX: usize = 22;
+
+/// A key. Up to 22 bytes need no allocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Key(CompactBytes);
+pub struct Key(Storage);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Storage {
+    /// The length, and the bytes with zeros after them.
+    Inline(u8, [u8; INLINE_BYTES_MAX]),
+    Allocated(Arc<[u8]>),
+}
+
+impl Key {
+    /// Returns whether the key has an allocation that no clone shares.
+    pub fn owns_allocation(&self) -> bool {
+        matches!(&self.0, Storage::Allocated(bytes) if bytes.is_unique())
+    }
+}
 
 impl From<&[u8]> for Key {
     fn from(bytes: &[u8]) -> Self {
-        Key(CompactBytes::new(bytes))
+        if bytes.len() > INLINE_BYTES_MAX {
+            return Key(Storage::Allocated(bytes.into()));
+        }
+        let mut inline = [0; INLINE_BYTES_MAX];
+        inline[..bytes.len()].copy_from_slice(bytes);
+        Key(Storage::Inline(bytes.len() as u8, inline))
     }
 }
 
@@ -30,8 +53,12 @@ impl PartialOrd for Key {
 impl Deref for Key {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
-        &self.0
+        match &self.0 {
+            Storage::Inline(len, bytes) => &bytes[..usize::from(*len)],
+            Storage::Allocated(bytes) => bytes,
+        }
     }
 }
 
@@ -42,7 +69,7 @@ mod tests {
     #[test]
     fn keys_are_ordered_by_their_bytes() {
         let bytes = |len: usize| [vec![0; len], vec![255; len], [vec![7; len], vec![0]].concat()];
-        let all: Vec<Vec<u8>> = [0, 1, 22, 23, 24, 100].into_iter().flat_map(bytes).collect();
+        let all: Vec<Vec<u8>> = [0, 1, 21, 22, 23, 100].into_iter().flat_map(bytes).collect();
         for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
             let (key, clone, other_key) = (Key::from(&one[..]), Key::from(&one[..]).clone(), Key::from(&other[..]));
             assert_eq!((key.cmp(&other_key), key == other_key), (one.cmp(other), one == other), "{one:?} {other:?}");

@@ -176,7 +176,7 @@ impl State {
                 }
                 let after = after.map(|(revisions, value)| Value::new(value, revisions));
                 let before = self.keys.replace(key, after.clone());
-                self.record(key, before.as_ref(), after.as_ref());
+                self.record(&key.into(), before.as_ref(), after.as_ref());
             }
             Record::Lease { id, lease, .. } if self.leases.get(id).is_some() => self.leases.replace(id, lease),
             Record::Lease { id, lease, owner } => {

@@ -244,6 +244,7 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
         let revisions = Revisions { create, modify, version, lease };
         state.content_hash = state.content_hash.wrapping_add(hash(&key, value, revisions));
         state.live_bytes += (key.len() + value.len()) as u64;
+        state.key_bytes += key.len() as u64;
         state.keys.insert(key.clone(), Value::new(value, revisions));
         last = Some(key);
     }

@@ -16,6 +16,7 @@ use super::cost::{Cost, WorkLimit};
 use super::deletions::Deletions;
 use super::history::{Change, Chunk, History};
 use super::journal::Journal;
+use super::key::Key;
 use super::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES, Lease, Leases};
 use super::observer::Observer;
 use super::result::{ApplyError, CommandResult, Denial, Output};
@@ -33,6 +34,9 @@ const HISTORY_DIVISOR: u64 = 8;
 pub const KEY_OVERHEAD_BYTES: u64 = 88;
 /// The part of that which is in the tree.
 const KEY_SLOT_BYTES: u64 = 48;
+
+/// Memory that the deletion of a key takes besides its name, until the history drops it.
+const DELETION_BYTES: u64 = 96;
 
 /// A change can make the tree copy a node that is this many times as large as its record.
 const COPIED_NODE_FACTOR: u64 = 32;
@@ -77,6 +81,8 @@ pub struct State {
     pub(super) journal: Journal,
     /// Bytes of all keys and values.
     pub(super) live_bytes: u64,
+    /// The keys' part of that.
+    pub(super) key_bytes: u64,
     pub(super) applied: u64,
     pub(super) content_hash: u64,
     pub(super) log_hash: u64,
@@ -136,6 +142,7 @@ impl State {
                 let revisions = Revisions::first(revision);
                 self.content_hash = self.content_hash.wrapping_add(hash(key, value, revisions));
                 self.live_bytes += (key.len() + value.len()) as u64;
+                self.key_bytes += key.len() as u64;
                 let entry = Value::new(value, revisions);
                 let deleted = self.deleted.remove(key).unwrap_or(0);
                 self.history.begin(revision, key, deleted, None);
@@ -151,7 +158,7 @@ impl State {
     }
 
     /// Records a change that was made in `keys` at the current revision.
-    pub(super) fn record(&mut self, key: &[u8], before: Option<&Value>, after: Option<&Value>) {
+    pub(super) fn record(&mut self, key: &Key, before: Option<&Value>, after: Option<&Value>) {
         let size_bytes = |value: &[u8]| (key.len() + value.len()) as u64;
         let mut old_lease = 0;
         let mut new_lease = 0;
@@ -159,19 +166,21 @@ impl State {
         if let Some((revisions, value)) = before.map(Value::parts) {
             self.content_hash = self.content_hash.wrapping_sub(hash(key, value, revisions));
             self.live_bytes -= size_bytes(value);
+            self.key_bytes -= key.len() as u64;
             old_lease = revisions.lease;
             previous = Some(revisions.modify);
         }
         if let Some((revisions, value)) = after.map(Value::parts) {
             self.content_hash = self.content_hash.wrapping_add(hash(key, value, revisions));
             self.live_bytes += size_bytes(value);
+            self.key_bytes += key.len() as u64;
             new_lease = revisions.lease;
         }
         let previous = previous.or_else(|| self.deleted.remove(key)).unwrap_or(0);
         self.history.begin(self.revision, key, previous, before);
         self.history.end(after);
         if after.is_none() {
-            self.deleted.insert(key.into(), self.revision);
+            self.deleted.insert(key.clone(), self.revision);
         }
         if old_lease != new_lease {
             if new_lease != 0 {
@@ -348,6 +357,11 @@ impl State {
     /// Returns the approximate memory usage of the history and its index of deleted keys.
     pub fn history_memory_bytes(&self) -> u64 {
         self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES
+    }
+
+    /// Returns the further memory that it takes to delete this many average keys in one revision.
+    pub fn deletion_bytes(&self, keys: usize) -> u64 {
+        keys as u64 * (DELETION_BYTES + self.key_bytes.checked_div(self.keys.len() as u64).unwrap_or(0))
     }
 
     /// Returns the approximate memory usage of the results that are stored for retries.

@@ -314,6 +314,7 @@ impl<'s> Draft<'s> {
         let changes = mem::take(&mut self.changes);
         if changes.iter().filter(|(_, before)| before.is_some()).nth(SHARED_CHUNK_CHANGES_MAX.get()).is_some() {
             self.state.history.start_chunk(self.revision);
+            self.state.history.reserve(changes.len(), changes.iter().map(|(key, _)| key.len()).sum());
         }
         // A deletion of a million keys is in key order already, and needs no further memory.
         if changes.is_sorted_by(|(one, _), (other, _)| one < other) {
@@ -333,7 +334,7 @@ impl<'s> Draft<'s> {
         }
     }
 
-    fn record(&mut self, key: &[u8], before: Option<&Value>, after: Option<&Value>) {
+    fn record(&mut self, key: &Key, before: Option<&Value>, after: Option<&Value>) {
         if before.is_some() || after.is_some() {
             self.state.revision = self.revision;
             self.state.record(key, before, after);

@@ -13,7 +13,7 @@ fn key(number: usize) -> Vec<u8> {
 fn delete(state: &mut State, key: &[u8]) {
     if let Some(value) = state.keys.remove(key) {
         state.revision += 1;
-        state.record(key, Some(&value), None);
+        state.record(&key.into(), Some(&value), None);
     }
 }
 

@@ -21,6 +21,9 @@ const COPIED_BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 60 };
 const START_BYTES: usize = 12;
 const SHARED_BYTES: usize = 32;
 
+/// The lengths, the age and the tags of a change rarely take more than this.
+const NUMBERS_BYTES: usize = 16;
+
 /// Tags in front of a version. Higher numbers are the length of a small version, plus this number.
 const ABSENT: u64 = 0;
 const LARGE: u64 = 1;
@@ -121,6 +124,13 @@ impl Chunk {
     pub(crate) fn size_bytes(&self) -> u64 {
         let changes = self.bytes.len() + self.starts.len() * START_BYTES;
         (changes + self.large_bytes + self.large.len() * SHARED_BYTES) as u64 + self.origin_bytes
+    }
+
+    /// Allocates the memory for changes that replace a value.
+    pub(super) fn reserve(&mut self, changes: usize, key_bytes: usize) {
+        self.starts.reserve_exact(changes);
+        self.large.reserve_exact(changes);
+        self.bytes.reserve_exact(key_bytes + changes * NUMBERS_BYTES + COPIED_BYTES_MAX.get());
     }
 
     fn put_number(&mut self, number: u64) {

@@ -139,6 +139,11 @@ impl History {
         self.append(Chunk { first: revision, bytes: Vec::with_capacity(capacity), ..Chunk::default() });
     }
 
+    /// Makes room for many changes in the newest chunk. Growing it by steps would hold it twice.
+    pub fn reserve(&mut self, changes: usize, key_bytes: usize) {
+        self.last_chunk().reserve(changes, key_bytes);
+    }
+
     fn append(&mut self, chunk: Chunk) {
         if let Some(full) = self.newest.replace(Arc::new(chunk)) {
             self.older.insert(full.last().to_be_bytes()[..].into(), full);
@@ -253,7 +258,7 @@ impl History {
     pub fn trim(&mut self, revision: u64) -> Option<Arc<Chunk>> {
         let last = self.chunks_from(0).next().filter(|chunk| chunk.first <= revision)?.last();
         let oldest = self.older.get_mut(&last.to_be_bytes()).or(self.newest.as_mut())?;
-        let mut trimmed = Chunk { first: revision, ..Chunk::default() };
+        let mut trimmed = Chunk { first: revision, bytes: Vec::with_capacity(oldest.bytes.len()), ..Chunk::default() };
         for (change, start) in oldest.since(revision, 0).zip(&oldest.starts[oldest.position(revision)..]) {
             let (previous, before) =
                 if change.revision == revision { (0, Version::Absent) } else { (change.previous, change.before) };

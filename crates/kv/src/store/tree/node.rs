@@ -127,7 +127,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                 let i = if appends { leaf.len() } else { find(leaf, key).expect_err("a key is added once") };
                 let upper = insert_or_split(leaf, i, entry, is_last)?;
                 let (len, summary) = (upper.len(), self.summary_of(&upper));
-                (upper[0].0.clone(), Node { slots: Slots::Leaf(Arc::new(upper)), len, summary })
+                (separator(&upper), Node { slots: Slots::Leaf(Arc::new(upper)), len, summary })
             }
             Slots::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
@@ -135,7 +135,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                 let is_last = is_last && i + 1 == inner.len();
                 let split = inner[i].1.insert(entry, summary, is_last)?;
                 let upper = insert_or_split(inner, i + 1, split, is_last)?;
-                (upper[0].0.clone(), Node::inner(upper))
+                (separator(&upper), Node::inner(upper))
             }
         };
         self.exclude(upper.len, upper.summary);
@@ -208,6 +208,11 @@ fn totals<V, S: Summary<V>>(children: &Children<V, S>) -> (usize, S) {
     let mut summary = S::default();
     children.iter().for_each(|(_, child)| summary.add(child.summary));
     (children.iter().map(|(_, child)| child.len).sum(), summary)
+}
+
+/// Returns the separator of a node. It is not a clone, because defragmentation skips shared keys.
+fn separator<T>(slots: &[(Key, T)]) -> Key {
+    Key::from(&slots[0].0[..])
 }
 
 /// Returns the index of the key, or an error with its insertion point.
