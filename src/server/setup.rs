@@ -72,6 +72,7 @@ impl Setup {
         }
         let protections = ports.during(reading, Protections::check(config, tls)).await??;
 
+        let _warning = memory::warn_during_start(config);
         // The log keeps the runtime on which it was opened for raft and the peer connections.
         let opening = self.raft_runtime.spawn(Prepared::new(options, self.metrics.log.clone()));
         let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;

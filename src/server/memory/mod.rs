@@ -27,9 +27,11 @@ use raftkv_kv::Service;
 use raftkv_log::MemoryProbe;
 use raftkv_net::{Budget, LogThrottle};
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
 
 pub use self::measurement::HEADROOM_DIVISOR;
-use self::measurement::{Measurement, Meter};
+use self::measurement::{Measurement, Meter, Usage};
 pub use self::shares::Shares;
 use crate::config::Config;
 
@@ -43,6 +45,21 @@ pub fn probe(config: &Config) -> Option<MemoryProbe> {
     let meter = config.owns_process.then(|| Meter::new(config.memory_bytes))?;
     let no_clients = Budget::unlimited();
     Some(MemoryProbe(Arc::new(move || defragment::is_urgent(&meter.measure(&no_clients)))))
+}
+
+/// Returns a task that warns if the data outgrows the memory while it loads. The kernel gives no reason.
+pub fn warn_during_start(config: &Config) -> Option<AbortOnDropHandle<()>> {
+    let meter = config.owns_process.then(|| Meter::new(config.memory_bytes))?;
+    Some(AbortOnDropHandle::new(tokio::spawn(async move {
+        let no_clients = Budget::unlimited();
+        let mut measurement = meter.measure(&no_clients);
+        while !measurement.tightest().is_nearly_exhausted() {
+            tokio::time::sleep(interval(&measurement)).await;
+            measurement = meter.measure(&no_clients);
+        }
+        let Usage { limit_bytes, own_bytes: used_bytes, others_bytes } = measurement.tightest();
+        warn!(limit_bytes, used_bytes, others_bytes, "memory is nearly exhausted at startup: give this member more");
+    })))
 }
 
 /// Starts the memory control. An embedded member cannot tell its memory from its host's, so it only
@@ -77,9 +94,13 @@ fn measure(meter: &Meter, budget: &Weak<Budget>, measurements: &watch::Sender<Me
         clients::enforce(measurement.tightest(), &budget, &log_throttle);
         drop(budget);
         measurements.send_replace(measurement);
-
-        let usage = measurement.tightest();
-        let room_bytes = usage.free_bytes().checked_sub(usage.headroom_bytes()).unwrap_or(usage.free_bytes());
-        thread::sleep(Duration::from_millis(room_bytes / GROWTH_BYTES_PER_MILLI).clamp(INTERVAL_MIN, INTERVAL_MAX));
+        thread::sleep(interval(&measurement));
     }
+}
+
+/// Returns when the next measurement is due.
+fn interval(measurement: &Measurement) -> Duration {
+    let usage = measurement.tightest();
+    let room_bytes = usage.free_bytes().checked_sub(usage.headroom_bytes()).unwrap_or(usage.free_bytes());
+    Duration::from_millis(room_bytes / GROWTH_BYTES_PER_MILLI).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }
