@@ -149,7 +149,11 @@ impl ApiError {
         };
         // Errors shared with reads do not state the outcome themselves.
         let outcome = match error {
-            kv::Error::StoreFull | kv::Error::MemoryFull { .. } | kv::Error::NotApplied(_) | kv::Error::Unknown => "",
+            kv::Error::StoreFull
+            | kv::Error::MemoryFull { .. }
+            | kv::Error::DeletionTooLarge { .. }
+            | kv::Error::NotApplied(_)
+            | kv::Error::Unknown => "",
             _ => "not applied: ",
         };
         ApiError::of(error, format!("{outcome}{error}{hint}"))
@@ -254,9 +258,10 @@ fn status(error: kv::Error) -> StatusCode {
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },
-        kv::Error::NotApplied(Rejection::DiskFull) | kv::Error::StoreFull | kv::Error::MemoryFull { .. } => {
-            StatusCode::INSUFFICIENT_STORAGE
-        }
+        kv::Error::NotApplied(Rejection::DiskFull)
+        | kv::Error::StoreFull
+        | kv::Error::MemoryFull { .. }
+        | kv::Error::DeletionTooLarge { .. } => StatusCode::INSUFFICIENT_STORAGE,
         kv::Error::NotApplied(_) | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
         kv::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
     }

@@ -26,7 +26,7 @@ pub fn error_reply(error: PipelineError) -> Frame {
         }
         Error::Apply(ApplyError::Denied(Denial::Forbidden)) => ErrorCode::NoPerm,
         Error::Apply(ApplyError::Denied(_)) => ErrorCode::NoAuth,
-        Error::StoreFull | Error::MemoryFull { .. } => ErrorCode::Oom,
+        Error::StoreFull | Error::MemoryFull { .. } | Error::DeletionTooLarge { .. } => ErrorCode::Oom,
         Error::Apply(ApplyError::NoSpace) => return ErrorCode::Oom.reply(format!("not applied: {error}")),
         _ => match error.outcome() {
             kv::Outcome::Rejected => ErrorCode::Err,

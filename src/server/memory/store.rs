@@ -16,6 +16,9 @@ use super::measurement::Measurement;
 /// and the headroom.
 const RESERVE_DIVISOR: u64 = 4;
 
+/// While all keys are deleted, the reserve shrinks to the limit divided by this.
+const DELETION_RESERVE_DIVISOR: u64 = 8;
+
 /// The overhead that the store can cause: this much, plus its size divided by the divisor.
 /// Defragmentation removes anything above that, unless it belongs to clients.
 const OVERHEAD_BYTES_MAX: u64 = 16 << 20;
@@ -65,12 +68,19 @@ fn store_overhead_bytes(measurement: &Measurement, data: &DataMemory, previous_b
     if data.has_copies { bytes.min(previous_bytes) } else { bytes }
 }
 
-/// Returns the size, as the quota counts it, at which the store reaches the reserve.
+/// Returns the size, as the quota counts it, at which the store reaches the reserve, or could no longer
+/// be deleted at once.
 fn capacity_bytes(limit_bytes: u64, data: &DataMemory, overhead_bytes: u64) -> u64 {
     let reserve_bytes = limit_bytes / RESERVE_DIVISOR;
     // The writes that fill the store also fill the minimum history, which the quota does not count.
     let history_bytes = data.history_bytes.max(HISTORY_BYTES_MIN.get().min(reserve_bytes));
-    (limit_bytes + data.size_bytes).saturating_sub(reserve_bytes + data.store_bytes + history_bytes + overhead_bytes)
+    let room_bytes = limit_bytes.saturating_sub(history_bytes + overhead_bytes);
+    let deletion_reserve_bytes = limit_bytes / DELETION_RESERVE_DIVISOR;
+    // The first few keys say nothing about the later ones.
+    let deletion_share = data.deletion_bytes as f64 / data.store_bytes.max(deletion_reserve_bytes) as f64;
+    let deletable_bytes = room_bytes.saturating_sub(deletion_reserve_bytes) as f64 / (1.0 + deletion_share);
+    let store_bytes_max = room_bytes.saturating_sub(reserve_bytes).min(deletable_bytes as u64);
+    (data.size_bytes + store_bytes_max).saturating_sub(data.store_bytes)
 }
 
 #[cfg(test)]
@@ -83,7 +93,7 @@ mod tests {
 
     fn data(store_bytes: u64) -> DataMemory {
         let history_bytes = (32 * MIB).max(store_bytes / 8);
-        DataMemory { store_bytes, history_bytes, log_bytes: 8 * MIB, size_bytes: store_bytes, has_copies: false }
+        DataMemory { store_bytes, history_bytes, log_bytes: 8 * MIB, size_bytes: store_bytes, ..DataMemory::default() }
     }
 
     fn measurement(limit_bytes: u64, heap_bytes: u64, clients_bytes: u64) -> Measurement {
@@ -104,6 +114,7 @@ mod tests {
         assert_eq!(capacity(170, 0, store), 130, "its overhead has grown");
         assert_eq!(capacity(240, 90, store), 150, "clients hold the rest");
         assert_eq!(capacity(240, 0, DataMemory { has_copies: true, ..store }), 150, "a snapshot holds the rest");
+        assert_eq!(capacity(150, 0, DataMemory { deletion_bytes: 100 * MIB, ..store }), 91, "its values are tiny");
         assert_eq!(capacity(10, 0, DataMemory::default()), 150, "the history will grow");
     }
 
@@ -111,7 +122,8 @@ mod tests {
     fn unexplained_memory_leaves_the_default_quota() {
         for limit_bytes in [128, 256, 1024, 65_536].map(|mebibytes| mebibytes * MIB) {
             let quota_bytes = safe_quota_bytes(limit_bytes);
-            assert!(capacity(measurement(limit_bytes, limit_bytes, 0), data(quota_bytes)) > quota_bytes);
+            let tiny_values = DataMemory { deletion_bytes: quota_bytes / 10 * 11, ..data(quota_bytes) };
+            assert!(capacity(measurement(limit_bytes, limit_bytes, 0), tiny_values) > quota_bytes);
         }
     }
 

@@ -33,6 +33,12 @@ pub enum Error {
          that member more memory"
     )]
     MemoryFull { member: u64 },
+    /// The store is far above a voter's capacity, and a deletion takes memory before it frees any.
+    #[error(
+        "not applied: member {member} lacks the memory to delete over {keys_max} keys at once; delete a smaller \
+         range, or give that member more memory"
+    )]
+    DeletionTooLarge { member: u64, keys_max: u64 },
     #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]
     OverBudget { max: usize },
     #[error("another backup of this member is in progress; use another member, or retry later")]
@@ -89,6 +95,7 @@ impl Error {
             Error::Unknown => Outcome::Unknown,
             Error::StoreFull
             | Error::MemoryFull { .. }
+            | Error::DeletionTooLarge { .. }
             | Error::BackupRuns
             | Error::TooManyLogins
             | Error::NotApplied(_)

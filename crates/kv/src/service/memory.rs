@@ -26,6 +26,8 @@ pub struct DataMemory {
     pub log_bytes: u64,
     /// The size that counts for the quota.
     pub size_bytes: u64,
+    /// The further memory that it takes to delete all keys at once.
+    pub deletion_bytes: u64,
     /// Whether a snapshot, a backup, a long read or a script holds a copy of the store.
     pub has_copies: bool,
 }
@@ -74,6 +76,7 @@ impl Service {
             history_bytes: store.history_memory_bytes(),
             log_bytes: self.log.memory_bytes() + store.journal().size_bytes(),
             size_bytes: store.size_bytes(),
+            deletion_bytes: store.deletion_bytes(store.len()),
             has_copies: store.has_copies(),
         })
     }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
 use super::Error;
-use crate::command::Command;
+use crate::command::{Block, Command, KeyRange, Op};
 use crate::settings::{QUOTA_BYTES, UNLIMITED};
 use crate::state_machine::Store;
 use crate::store::{ApplyError, added_bytes};
@@ -28,6 +28,10 @@ const CAPACITY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A report outlasts a few rounds, because a burst of writes can delay a voter just when it matters.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(4);
+
+/// A capacity leaves room to delete all keys. Once the store exceeds it by the capacity divided by this,
+/// one deletion may take only that much.
+const DELETION_DIVISOR: u64 = 8;
 
 /// A store counts as full only if its room is below the quota divided by this.
 const FULL_DIVISOR: u64 = 50;
@@ -103,7 +107,17 @@ impl Quota {
     ///
     /// Fails with [`Error::StoreFull`] or [`Error::MemoryFull`] if the store has no space for it.
     pub fn reserve(&self, log: &Handle<Store>, command: &Command<'_>) -> Result<Reservation<'_>, Error> {
-        if self.has_margin.load(Ordering::Relaxed) || command.space() != Space::Takes {
+        if self.has_margin.load(Ordering::Relaxed) {
+            return Ok(Reservation(None));
+        }
+        for op in command.blocks().iter().flat_map(Block::ops) {
+            if let Op::Delete { keys, .. } = op
+                && !matches!(keys, KeyRange::One(_))
+            {
+                self.check_deletion(log, keys)?;
+            }
+        }
+        if command.space() != Space::Takes {
             return Ok(Reservation(None));
         }
         let bytes = added_bytes(command);
@@ -116,6 +130,17 @@ impl Quota {
         // Only the current limit rejects a write, because it may have risen since the last tick.
         let limit = self.limit(log);
         if total_bytes > limit.bytes { Err(limit.error()) } else { Ok(reservation) }
+    }
+
+    /// Fails if deleting a range could get a voter killed, which its replay would then repeat.
+    fn check_deletion(&self, log: &Handle<Store>, keys: &KeyRange<'_>) -> Result<(), Error> {
+        let Some(Limit { bytes, capped_by: Some(member) }) = *self.capacity.lock() else { return Ok(()) };
+        let spare_bytes = bytes / DELETION_DIVISOR;
+        log.read_stale(|store| {
+            let keys_max = spare_bytes / store.deletion_bytes(1);
+            let fits = store.size_bytes() <= bytes + spare_bytes || store.count(keys).keys as u64 <= keys_max;
+            if fits { Ok(()) } else { Err(Error::DeletionTooLarge { member, keys_max }) }
+        })
     }
 
     /// Fails if the store has no space for the result of a write with an `Idempotency-Key`.
@@ -203,8 +228,8 @@ mod tests {
     use raftkv_log::status::Position;
 
     use super::*;
+    use crate::LeaseOption;
     use crate::testing::{Member, caller};
-    use crate::{Block, LeaseOption, Op};
 
     /// Any key of this length fits once.
     const KEY: &[u8] = &[b'k'; 600];
@@ -258,6 +283,23 @@ mod tests {
                 reports.update(&Positions::new(), 7);
                 assert_eq!(reports.lowest(), expected);
             }
+        }
+    }
+
+    /// The store has 9,100 bytes.
+    #[tokio::test]
+    async fn large_deletion_fails_only_far_above_capacity() {
+        let member = Member::start();
+        (0..100).for_each(|key| member.apply(2 + u64::from(key), Command::Put { key: &[key / 10, key], value: b"v" }));
+        for (bytes, keys, expected) in [
+            (8100, KeyRange::ALL, Ok(())),
+            (8000, KeyRange::ALL, Err(Error::DeletionTooLarge { member: 3, keys_max: 10 })),
+            (8000, KeyRange::Prefix(vec![1].into()), Ok(())),
+        ] {
+            *member.service.quota.capacity.lock() = Some(Limit { bytes, capped_by: Some(3) });
+            let command =
+                Command::Txn(vec![Block { then: vec![Op::Delete { keys, prev: false }], ..Block::default() }]);
+            assert_eq!(member.service.admit(&command).map(drop), expected);
         }
     }
 

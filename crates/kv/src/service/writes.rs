@@ -108,6 +108,7 @@ impl Session<'_> {
                 Err(
                     error @ (Error::StoreFull
                     | Error::MemoryFull { .. }
+                    | Error::DeletionTooLarge { .. }
                     | Error::NotApplied(Rejection::DiskFull)
                     | Error::Apply(_)),
                 ),
