@@ -72,7 +72,7 @@ pub async fn serve<P: Protocol>(
                     let shutdown = shutdown.clone();
                     // The buffers already fill while the task waits for its first turn.
                     let socket = Socket::new(stream, write_timeout, account.clone());
-                    budget.record_accepted(&account);
+                    budget.record_unmeasured(account.socket_buffers().sizes().receive_bytes);
                     connections.spawn(async move {
                         let run = pin!(async {
                             let accepted = acceptor.accept(socket, &protocol, &stopping).await;

@@ -23,6 +23,9 @@ const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
 const COALESCED_BYTES_MAX: usize = 1 << 10;
 
+/// A socket reports its writes to the budget in steps of this size, because all threads share that count.
+const REPORTED_BYTES_MIN: usize = 8 << 10;
+
 /// A socket whose writes time out if the peer stops reading.
 #[derive(Debug)]
 pub struct Socket {
@@ -32,6 +35,7 @@ pub struct Socket {
     pub account: Account,
     /// Runs while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
+    unreported_bytes: usize,
 }
 
 impl Socket {
@@ -40,13 +44,21 @@ impl Socket {
             debug!(%error, "cannot set a socket option");
         }
         account.socket_buffers().track(&stream);
-        Socket { stream, write_timeout, account, stalled: None }
+        Socket { stream, write_timeout, account, stalled: None, unreported_bytes: 0 }
+    }
+
+    fn record_write(&mut self, bytes: usize) {
+        self.account.record_transfer(bytes);
+        self.unreported_bytes += bytes;
+        if self.unreported_bytes >= REPORTED_BYTES_MIN {
+            self.account.budget().record_unmeasured(std::mem::take(&mut self.unreported_bytes));
+        }
     }
 
     /// Returns the result of a write, or an error if it has been blocked for the write timeout.
     fn or_stalled(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(result) = &written {
-            self.account.record_transfer(*result.as_ref().unwrap_or(&0));
+            self.record_write(*result.as_ref().unwrap_or(&0));
             if self.stalled.take().is_some() {
                 self.account.set_write_blocked(false);
             }

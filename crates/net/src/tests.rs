@@ -30,7 +30,7 @@ impl Protocol for Respond {
     async fn serve(self, mut connection: Connection, _: CancellationToken) {
         connection.account().set_user("app");
         if let Err(error) = connection.write_all(&vec![7; self.0]).await {
-            assert_eq!(error.kind(), ErrorKind::TimedOut);
+            assert!(error.kind() == ErrorKind::TimedOut || connection.account().is_evicted(), "{error}");
         }
     }
 
@@ -148,23 +148,23 @@ async fn client_that_waits_for_the_server_is_not_slow() {
 
 /// Nothing calls [`Budget::enforce`] here.
 #[tokio::test]
-async fn full_sockets_from_the_backlog_are_evicted() {
-    let (budget, listener) = (Budget::new(256 << 10), TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let mut clients = Vec::new();
-    for _ in 0..30 {
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        client.write_all(&vec![7; SHORT_BYTES]).await.unwrap();
-        clients.push(client);
+async fn sockets_that_fill_in_a_burst_are_evicted() {
+    for (request_bytes, response_bytes) in [(SHORT_BYTES, 1), (0, SHORT_BYTES)] {
+        let (budget, listener) = (Budget::new(128 << 10), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let mut clients = Vec::new();
+        for _ in 0..30 {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.set_recv_buffer_size(4096).unwrap();
+            let mut client = socket.connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(&vec![7; request_bytes]).await.unwrap();
+            clients.push(client);
+        }
+        let limits = PortLimits { budget: budget.clone(), ..PortLimits::default() };
+        let (open, shutdown) = (Gauge::default(), CancellationToken::new());
+        tokio::spawn(serve(vec![listener], Tls::default(), Respond(response_bytes), limits, open, shutdown));
+        for client in &clients {
+            client.readable().await.unwrap();
+        }
+        assert!(budget.evictions() >= 10, "{} evictions for {request_bytes}", budget.evictions());
     }
-    let limits = PortLimits { budget: budget.clone(), ..PortLimits::default() };
-    tokio::spawn(serve(
-        vec![listener],
-        Tls::default(),
-        Respond(LONG_BYTES),
-        limits,
-        Gauge::default(),
-        CancellationToken::new(),
-    ));
-    clients[29].readable().await.unwrap();
-    assert!(budget.evictions() >= 10, "{}", budget.evictions());
 }

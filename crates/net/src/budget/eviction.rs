@@ -25,6 +25,9 @@ pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// connections need a moment to free their memory, so it cannot run for every allocation.
 const EVICTION_STEPS: usize = 16;
 
+/// The sockets are measured once they may have grown by the budget divided by this.
+const UNMEASURED_DIVISOR: usize = 8;
+
 /// Charges and sockets together may take this multiple of the budget.
 const WITH_SOCKETS_FACTOR: usize = 2;
 
@@ -59,11 +62,10 @@ impl Budget {
         }
     }
 
-    /// Records a new connection. Its socket may have filled in the listen backlog, and a thousand of
-    /// those can be accepted between two measurements.
-    pub(crate) fn record_accepted(&self, account: &Account) {
-        let bytes = account.socket_buffers().sizes().receive_bytes;
-        if self.accepted_bytes.fetch_add(bytes, Relaxed) + bytes > self.bytes_max / EVICTION_STEPS {
+    /// Records bytes that may have stayed in a socket. Between two regular measurements, the server can
+    /// send an event to a thousand frozen watchers, or accept a thousand sockets that are already full.
+    pub(crate) fn record_unmeasured(&self, bytes: usize) {
+        if self.unmeasured_bytes.fetch_add(bytes, Relaxed) + bytes > self.bytes_max / UNMEASURED_DIVISOR {
             self.measure_sockets();
             self.limit_with_sockets(self.with_sockets_bytes_max());
         }

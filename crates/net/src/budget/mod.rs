@@ -63,8 +63,8 @@ pub struct Budget {
     cache_bytes: AtomicUsize,
     /// The memory of all sockets at the last measurement.
     socket_bytes: AtomicUsize,
-    /// The memory of the sockets that were accepted since.
-    accepted_bytes: AtomicUsize,
+    /// How much the server has put into sockets, or accepted in them, since.
+    unmeasured_bytes: AtomicUsize,
     next_measurement_millis: AtomicU64,
     /// The time of the last [`Budget::enforce`]. Requests read it instead of the clock.
     enforced_millis: AtomicU64,
@@ -91,7 +91,7 @@ impl Budget {
             used: AtomicUsize::new(0),
             cache_bytes: AtomicUsize::new(0),
             socket_bytes: AtomicUsize::new(0),
-            accepted_bytes: AtomicUsize::new(0),
+            unmeasured_bytes: AtomicUsize::new(0),
             enforced_millis: AtomicU64::new(0),
             next_measurement_millis: AtomicU64::new(0),
             pause_bytes: AtomicUsize::new(usize::MAX),
@@ -181,6 +181,7 @@ impl Budget {
     }
 
     fn measure_sockets(&self) {
+        self.unmeasured_bytes.store(0, Relaxed);
         let (accounts, mut total_bytes) = (self.accounts(), 0);
         for Account(usage) in &accounts {
             let sizes = usage.socket_buffers.sizes();
@@ -189,7 +190,6 @@ impl Budget {
             total_bytes += bytes;
         }
         self.socket_bytes.store(total_bytes, Relaxed);
-        self.accepted_bytes.store(0, Relaxed);
         self.next_measurement_millis.store(self.now_millis() + accounts.len() as u64 / SOCKETS_PER_MILLI, Relaxed);
     }
 
