@@ -110,12 +110,8 @@ impl Quota {
         if self.has_margin.load(Ordering::Relaxed) {
             return Ok(Reservation(None));
         }
-        for op in command.blocks().iter().flat_map(Block::ops) {
-            if let Op::Delete { keys, .. } = op
-                && !matches!(keys, KeyRange::One(_))
-            {
-                self.check_deletion(log, keys)?;
-            }
+        if deleted_ranges(command).next().is_some() {
+            self.check_deletion(log, command)?;
         }
         if command.space() != Space::Takes {
             return Ok(Reservation(None));
@@ -132,13 +128,14 @@ impl Quota {
         if total_bytes > limit.bytes { Err(limit.error()) } else { Ok(reservation) }
     }
 
-    /// Fails if deleting a range could get a voter killed, which its replay would then repeat.
-    fn check_deletion(&self, log: &Handle<Store>, keys: &KeyRange<'_>) -> Result<(), Error> {
+    /// Fails if deleting ranges could get a voter killed, which its replay would then repeat.
+    fn check_deletion(&self, log: &Handle<Store>, command: &Command<'_>) -> Result<(), Error> {
         let Some(Limit { bytes, capped_by: Some(member) }) = *self.capacity.lock() else { return Ok(()) };
         let spare_bytes = bytes / DELETION_DIVISOR;
         log.read_stale(|store| {
             let keys_max = spare_bytes / store.deletion_bytes(1);
-            let fits = store.size_bytes() <= bytes + spare_bytes || store.count(keys).keys as u64 <= keys_max;
+            let keys = || deleted_ranges(command).map(|range| store.count(range).keys as u64).sum::<u64>();
+            let fits = store.size_bytes() <= bytes + spare_bytes || keys() <= keys_max;
             if fits { Ok(()) } else { Err(Error::DeletionTooLarge { member, keys_max }) }
         })
     }
@@ -195,6 +192,13 @@ impl Quota {
             sleep(CAPACITY_INTERVAL).await;
         }
     }
+}
+
+fn deleted_ranges<'c>(command: &'c Command<'_>) -> impl Iterator<Item = &'c KeyRange<'c>> {
+    command.blocks().iter().flat_map(Block::ops).filter_map(|op| match op {
+        Op::Delete { keys, .. } if !matches!(keys, KeyRange::One(_)) => Some(keys),
+        _ => None,
+    })
 }
 
 /// The recent capacity of each voter, with the time of its report.
@@ -291,14 +295,12 @@ mod tests {
     async fn large_deletion_fails_only_far_above_capacity() {
         let member = Member::start();
         (0..100).for_each(|key| member.apply(2 + u64::from(key), Command::Put { key: &[key / 10, key], value: b"v" }));
-        for (bytes, keys, expected) in [
-            (8100, KeyRange::ALL, Ok(())),
-            (8000, KeyRange::ALL, Err(Error::DeletionTooLarge { member: 3, keys_max: 10 })),
-            (8000, KeyRange::Prefix(vec![1].into()), Ok(())),
-        ] {
+        for (bytes, prefixes, expected) in
+            [(8100, 10, Ok(())), (8000, 2, Err(Error::DeletionTooLarge { member: 3, keys_max: 10 })), (8000, 1, Ok(()))]
+        {
             *member.service.quota.capacity.lock() = Some(Limit { bytes, capped_by: Some(3) });
-            let command =
-                Command::Txn(vec![Block { then: vec![Op::Delete { keys, prev: false }], ..Block::default() }]);
+            let delete = |prefix| Op::Delete { keys: KeyRange::Prefix(vec![prefix].into()), prev: false };
+            let command = Command::Txn(vec![Block { then: (0..prefixes).map(delete).collect(), ..Block::default() }]);
             assert_eq!(member.service.admit(&command).map(drop), expected);
         }
     }
