@@ -83,7 +83,7 @@ async fn run(
             let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
             let received_bytes = charge.bytes();
             charge.resize(received_bytes + arguments * size_of::<Bytes>());
-            if let Err(error) = charge.grow(received_bytes + arguments * ARGUMENT_BYTES).await {
+            if let Err(error) = charge.grow(received_bytes + decoded_bytes(arguments)).await {
                 return outbox.send(last_reply(&error_reply(Error::from(error).into()))).await;
             }
             if !pipeline::run(port, &mut client, &outbox, &commands).await? {
@@ -145,6 +145,13 @@ async fn run(
         }
         charge.set_in_transfer(false);
     }
+}
+
+/// Returns the charge for decoding this many arguments. Hundreds of them count as a large request,
+/// which waits for memory. Otherwise a burst would evict the clients that have reserved their results.
+fn decoded_bytes(arguments: usize) -> usize {
+    let bytes = arguments * ARGUMENT_BYTES;
+    if bytes > raftkv_net::SMALL_BYTES_MAX / 2 { bytes.max(raftkv_net::SMALL_BYTES_MAX) } else { bytes }
 }
 
 fn last_reply(reply: &Frame) -> Replies {
