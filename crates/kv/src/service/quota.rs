@@ -33,6 +33,9 @@ const REPORT_AGE_MAX: Duration = Duration::from_secs(4);
 /// one deletion may take only that much.
 const DELETION_DIVISOR: u64 = 8;
 
+/// Deleting this many keys takes no more memory than a large write, so it is always allowed.
+const DELETION_KEYS_MIN: u64 = 500;
+
 /// A store counts as full only if its room is below the quota divided by this.
 const FULL_DIVISOR: u64 = 50;
 
@@ -110,7 +113,7 @@ impl Quota {
         if self.has_margin.load(Ordering::Relaxed) {
             return Ok(Reservation(None));
         }
-        if deleted_ranges(command).next().is_some() {
+        if command.blocks().iter().flat_map(Block::ops).any(|op| deleted_range(op).is_some()) {
             self.check_deletion(log, command)?;
         }
         if command.space() != Space::Takes {
@@ -133,8 +136,12 @@ impl Quota {
         let Some(Limit { bytes, capped_by: Some(member) }) = *self.capacity.lock() else { return Ok(()) };
         let spare_bytes = bytes / DELETION_DIVISOR;
         log.read_stale(|store| {
-            let keys_max = spare_bytes / store.deletion_bytes(1);
-            let keys = || deleted_ranges(command).map(|range| store.count(range).keys as u64).sum::<u64>();
+            let keys_max = (spare_bytes / store.deletion_bytes(1)).max(DELETION_KEYS_MIN);
+            let branch_keys = |ops: &[Op<'_>]| -> u64 {
+                ops.iter().filter_map(deleted_range).map(|range| store.count(range).keys as u64).sum()
+            };
+            let block_keys = |block: &Block<'_>| branch_keys(&block.then).max(branch_keys(&block.or_else));
+            let keys = || command.blocks().iter().map(block_keys).sum::<u64>();
             let fits = store.size_bytes() <= bytes + spare_bytes || keys() <= keys_max;
             if fits { Ok(()) } else { Err(Error::DeletionTooLarge { member, keys_max }) }
         })
@@ -194,11 +201,11 @@ impl Quota {
     }
 }
 
-fn deleted_ranges<'c>(command: &'c Command<'_>) -> impl Iterator<Item = &'c KeyRange<'c>> {
-    command.blocks().iter().flat_map(Block::ops).filter_map(|op| match op {
+fn deleted_range<'o>(op: &'o Op<'_>) -> Option<&'o KeyRange<'o>> {
+    match op {
         Op::Delete { keys, .. } if !matches!(keys, KeyRange::One(_)) => Some(keys),
         _ => None,
-    })
+    }
 }
 
 /// The recent capacity of each voter, with the time of its report.
@@ -290,18 +297,31 @@ mod tests {
         }
     }
 
-    /// The store has 9,100 bytes.
+    /// The store has 920,000 bytes, and 500 keys under each prefix.
     #[tokio::test]
     async fn large_deletion_fails_only_far_above_capacity() {
         let member = Member::start();
-        (0..100).for_each(|key| member.apply(2 + u64::from(key), Command::Put { key: &[key / 10, key], value: b"v" }));
-        for (bytes, prefixes, expected) in
-            [(8100, 10, Ok(())), (8000, 2, Err(Error::DeletionTooLarge { member: 3, keys_max: 10 })), (8000, 1, Ok(()))]
-        {
+        for key in 0..10_000u16 {
+            let [high, low] = key.to_be_bytes();
+            member.apply(2 + u64::from(key), Command::Put { key: &[(key / 500) as u8, high, low], value: b"v" });
+        }
+        let size_bytes = member.service.data_memory().size_bytes;
+        for (bytes, prefixes, is_allowed) in [
+            (size_bytes / 10 * 9, 20, true),
+            (size_bytes / 8 * 7, 3, false),
+            (size_bytes / 8 * 7, 2, true),
+            (0, 2, false),
+            (0, 1, true),
+        ] {
             *member.service.quota.capacity.lock() = Some(Limit { bytes, capped_by: Some(3) });
             let delete = |prefix| Op::Delete { keys: KeyRange::Prefix(vec![prefix].into()), prev: false };
-            let command = Command::Txn(vec![Block { then: (0..prefixes).map(delete).collect(), ..Block::default() }]);
-            assert_eq!(member.service.admit(&command).map(drop), expected);
+            let ops: Vec<_> = (0..prefixes).map(delete).collect();
+            let command = Command::Txn(vec![Block { when: Vec::new(), then: ops.clone(), or_else: ops }]);
+            match member.service.admit(&command).map(drop) {
+                Ok(()) if is_allowed => {}
+                Err(Error::DeletionTooLarge { member: 3, .. }) if !is_allowed => {}
+                other => panic!("{prefixes} prefixes at a capacity of {bytes}: {other:?}"),
+            }
         }
     }
 
