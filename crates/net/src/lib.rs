@@ -38,7 +38,9 @@ pub use self::acceptor::TLS_FIRST_BYTE;
 pub use self::authority::AuthorityFilter;
 pub use self::backoff::Backoff;
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
-pub use self::budget::{Account, Budget, Cache, Charge, FairSemaphore, OverBudget, SMALL_BYTES_MAX};
+pub use self::budget::{
+    Account, Budget, Cache, Charge, FairSemaphore, OverBudget, SMALL_BYTES_MAX, UNRESERVED_BYTES_MAX,
+};
 pub use self::connection::Connection;
 pub use self::keyed_locks::KeyedLocks;
 pub use self::limits::PortLimits;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
 use raftkv_kv::{Error, Pipeline, Requirement};
-use raftkv_net::Connection;
+use raftkv_net::{Account, Connection};
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -30,8 +30,6 @@ const CONNECTION_BYTES: usize = 14 << 10;
 /// [`CONNECTION_BYTES`] covers this many arguments, so a single command needs no charge.
 const FREE_ARGUMENTS: usize = 8;
 
-/// Memory for a full pipeline of typical commands.
-const PIPELINE_BYTES: usize = Pipeline::OPERATIONS_MAX * 3 * ARGUMENT_BYTES;
 /// The length of a pipeline while memory is short.
 const COMMANDS_MIN: usize = 64;
 
@@ -77,13 +75,13 @@ async fn run(
     let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
     let mut read_bytes = READ_BYTES;
     loop {
-        let commands_max = if account.has_space(PIPELINE_BYTES) { Pipeline::OPERATIONS_MAX } else { COMMANDS_MIN };
+        let commands_max = if has_ample_memory(&account) { Pipeline::OPERATIONS_MAX } else { COMMANDS_MIN };
         let (commands, rest) = take_commands(&mut parser, &mut buffer, commands_max);
         if !commands.is_empty() {
             let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
             let received_bytes = charge.bytes();
             charge.resize(received_bytes + arguments * size_of::<Bytes>());
-            if let Err(error) = charge.grow(received_bytes + decoded_bytes(arguments)).await {
+            if let Err(error) = charge.reserve(arguments * (ARGUMENT_BYTES - size_of::<Bytes>())).await {
                 return outbox.send(last_reply(&error_reply(Error::from(error).into()))).await;
             }
             if !pipeline::run(port, &mut client, &outbox, &commands).await? {
@@ -141,17 +139,15 @@ async fn run(
                 return Ok(());
             }
             // A client that fills the buffer has more to send.
-            read_bytes = if read == spare { READ_BYTES_MAX } else { READ_BYTES };
+            read_bytes = if read == spare && has_ample_memory(&account) { READ_BYTES_MAX } else { READ_BYTES };
         }
         charge.set_in_transfer(false);
     }
 }
 
-/// Returns the charge for decoding this many arguments. Hundreds of them count as a large request,
-/// which waits for memory. Otherwise a burst would evict the clients that have reserved their results.
-fn decoded_bytes(arguments: usize) -> usize {
-    let bytes = arguments * ARGUMENT_BYTES;
-    if bytes > raftkv_net::SMALL_BYTES_MAX / 2 { bytes.max(raftkv_net::SMALL_BYTES_MAX) } else { bytes }
+/// Returns whether a connection may read and parse in large batches, which take memory without waiting.
+fn has_ample_memory(account: &Account) -> bool {
+    account.room_bytes() > account.budget().bytes_max() / 2
 }
 
 fn last_reply(reply: &Frame) -> Replies {

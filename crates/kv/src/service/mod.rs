@@ -167,7 +167,6 @@ pub struct Service {
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
     large_write_bytes: Arc<Semaphore>,
-    immediate_result_bytes: results::ImmediateBytes,
     backups: Arc<Semaphore>,
     scheduler: Arc<script::Scheduler>,
 }
@@ -200,7 +199,6 @@ impl Service {
             long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
             long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
             large_write_bytes: Arc::new(Semaphore::new(large_write_bytes)),
-            immediate_result_bytes: Arc::default(),
             backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             scheduler: Arc::default(),
         }

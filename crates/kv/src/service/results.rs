@@ -4,51 +4,11 @@
 //! proposer reserves the most that they can take, and keeps what they do take until a front end has
 //! encoded them. See `docs/design/limits.md`.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use bytes::Bytes;
-use raftkv_net::{Account, Charge, OverBudget, SMALL_BYTES_MAX};
+use raftkv_net::{Account, Charge, OverBudget, UNRESERVED_BYTES_MAX};
 
 use crate::command::{Envelope, KEY_BYTES_MAX, KeyRange, Op, VALUE_BYTES_MAX};
 use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Page, Results};
-
-/// Results up to this size count as part of their request. That covers one key with its value, as
-/// in a transaction of Kubernetes.
-pub(super) const UNRESERVED_BYTES_MAX: usize = 6 << 10;
-
-/// Reservations wait only beyond a total of the budget divided by this. Otherwise a lock or a short
-/// pipeline would queue behind slow downloads.
-const IMMEDIATE_DIVISOR: usize = 16;
-
-/// The total size of the reservations that have not waited.
-pub(super) type ImmediateBytes = Arc<AtomicUsize>;
-
-/// The memory for the results of a proposal.
-pub(super) struct Reserved {
-    charge: Charge,
-    _immediate: Option<Immediate>,
-}
-
-/// A part of the [`ImmediateBytes`].
-struct Immediate {
-    total: ImmediateBytes,
-    bytes: usize,
-}
-
-impl Immediate {
-    fn take(total: &ImmediateBytes, bytes: usize, total_max: usize) -> Option<Self> {
-        let add = |total: usize| Some(total + bytes).filter(|total| *total <= total_max);
-        total.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Immediate { total: total.clone(), bytes })
-    }
-}
-
-impl Drop for Immediate {
-    fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
 
 /// Returns the most memory that the store allocates for the keys and values that an envelope
 /// returns.
@@ -90,23 +50,14 @@ pub(super) fn reservation_bytes_max(account: &Account) -> usize {
 }
 
 /// Waits until the budget has room for results of this size.
-pub(super) async fn reserve(account: &Account, total: &ImmediateBytes, bytes: usize) -> Result<Reserved, OverBudget> {
-    let bytes = if bytes > UNRESERVED_BYTES_MAX { bytes.min(reservation_bytes_max(account)) } else { 0 };
-    // Unread results also stay charged, so a large reservation must fit into the budget.
-    let budget = account.budget();
-    let fits = bytes <= SMALL_BYTES_MAX || bytes + budget.bytes_max() / IMMEDIATE_DIVISOR <= account.room_bytes();
-    let immediate = Immediate::take(total, bytes, budget.bytes_max() / IMMEDIATE_DIVISOR).filter(|_| fits);
+pub(super) async fn reserve(account: &Account, bytes: usize) -> Result<Charge, OverBudget> {
     let mut charge = account.charge(0);
-    if immediate.is_none() {
-        // A small charge would not wait, but evict clients for memory that is rarely used.
-        charge.grow(bytes.max(SMALL_BYTES_MAX + 1)).await?;
-    }
-    charge.resize(bytes);
-    Ok(Reserved { charge, _immediate: immediate })
+    charge.reserve(bytes.min(reservation_bytes_max(account))).await?;
+    Ok(charge)
 }
 
 /// Resizes a reservation to the size of the results, and keeps it until the last one is dropped.
-pub(super) fn attach(Reserved { mut charge, .. }: Reserved, results: &mut Results) {
+pub(super) fn attach(mut charge: Charge, results: &mut Results) {
     let mut returned = Returned::default();
     for done in results {
         if let Ok(Output::Txn(txn)) = &mut done.result {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_net::rare_paths::{Threshold, mark_reached};
+use raftkv_net::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
@@ -179,7 +180,7 @@ impl Session<'_> {
         }
         let result_bytes = results::bytes_max(envelope);
         // Boxed, so that these rare branches do not enlarge every request's future.
-        if envelope.is_long || result_bytes > results::UNRESERVED_BYTES_MAX || is_audited(envelope) {
+        if envelope.is_long || result_bytes > UNRESERVED_BYTES_MAX || is_audited(envelope) {
             return Box::pin(self.propose_reserved(envelope, callers, result_bytes)).await;
         }
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
@@ -194,7 +195,7 @@ impl Session<'_> {
         // Only one envelope at a time may return more than it has reserved.
         let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
         let permit = if runs_alone { Some(self.wait_for_turn(envelope).await?) } else { None };
-        let reservation = results::reserve(self.account(), &self.service.immediate_result_bytes, result_bytes).await?;
+        let reservation = results::reserve(self.account(), result_bytes).await?;
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if runs_alone || is_audited(envelope) {
             return self.propose_detached(encoded, callers, reservation, permit).await;
@@ -219,7 +220,7 @@ impl Session<'_> {
         &self,
         encoded: Bytes,
         callers: &[&Caller],
-        reservation: results::Reserved,
+        reservation: Charge,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Proposed {
         let (service, caller) = (self.service.clone(), self.caller.clone());

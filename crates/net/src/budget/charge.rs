@@ -6,6 +6,9 @@
 //! takes long, the next one may overdraw, too.
 //!
 //! Each user has its own line in a queue, so an allocation that does not fit delays no other user.
+//!
+//! A *reservation* waits even if it is small, because hundreds of connections can make one at once. So
+//! that a lock does not queue behind slow downloads, reservations *bypass* a queue up to a fixed total.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -31,6 +34,13 @@ pub(super) const OVERDRAFT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for other users, whose requests must not wait for a slow transfer.
 pub(super) const OTHER_USER_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// The reservations that bypass a queue may take the budget divided by this.
+const BYPASS_DIVISOR: usize = 16;
+
+/// A reservation up to this size never waits. It is less than a connection costs, and covers one key
+/// with its value, as in a transaction of Kubernetes.
+pub const UNRESERVED_BYTES_MAX: usize = 6 << 10;
+
 /// An allocation can never be granted, because the budget is too small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OverBudget {
@@ -45,6 +55,8 @@ pub(super) struct Queue {
     pub used_bytes_max: usize,
     turns: Turns,
     len: AtomicUsize,
+    /// The total of the reservations that have bypassed the queue.
+    bypass_bytes: AtomicUsize,
     overdrafts: Mutex<Overdrafts>,
     released: Notify,
 }
@@ -88,8 +100,7 @@ impl Account {
     /// If the charge grows, it waits with the responses.
     #[inline]
     pub fn charge(&self, bytes: usize) -> Charge {
-        let mut charge =
-            Charge { account: self.clone(), bytes: 0, is_request: false, overdraft: 0, is_in_transfer: false };
+        let mut charge = Charge::new(self.clone(), false);
         charge.resize(bytes);
         charge
     }
@@ -97,7 +108,7 @@ impl Account {
     /// Returns an empty charge for a request. Use it for all that the request is decoded into.
     #[inline]
     pub fn charge_request(&self) -> Charge {
-        Charge { account: self.clone(), bytes: 0, is_request: true, overdraft: 0, is_in_transfer: false }
+        Charge::new(self.clone(), true)
     }
 
     /// Like [`Account::charge`], for bytes that wait until the client reads them.
@@ -127,10 +138,17 @@ pub struct Charge {
     is_request: bool,
     /// The number of this charge's overdraft, or 0.
     overdraft: u64,
+    /// This charge's part of [`Queue::bypass_bytes`].
+    bypass_bytes: usize,
     is_in_transfer: bool,
 }
 
 impl Charge {
+    #[inline]
+    fn new(account: Account, is_request: bool) -> Self {
+        Charge { account, bytes: 0, is_request, overdraft: 0, bypass_bytes: 0, is_in_transfer: false }
+    }
+
     /// Returns the account that is charged.
     pub fn account(&self) -> &Account {
         &self.account
@@ -159,6 +177,9 @@ impl Charge {
         {
             self.queue().overdrafts.lock().open.remove(&own);
         }
+        if let own @ 1.. = mem::take(&mut self.bypass_bytes) {
+            self.queue().bypass_bytes.fetch_sub(own, Relaxed);
+        }
         self.account.budget().release(less);
     }
 
@@ -178,12 +199,39 @@ impl Charge {
         if self.try_grow(bytes) {
             return Ok(());
         }
+        self.grow_in_queue(bytes).await
+    }
+
+    /// Waits until `more_bytes` may be added for work that has not begun. Unlike [`Charge::grow`], it
+    /// also waits for a small size. The reservation ends when the charge shrinks.
+    pub async fn reserve(&mut self, more_bytes: usize) -> Result<(), OverBudget> {
+        let bytes = self.bytes + more_bytes;
+        let is_granted = more_bytes <= UNRESERVED_BYTES_MAX || self.account.is_granted_now(self.queue(), more_bytes);
+        if is_granted || self.try_bypass(more_bytes) {
+            self.resize(bytes);
+            return Ok(());
+        }
+        self.grow_in_queue(bytes).await
+    }
+
+    /// Counts a reservation toward those that bypass the queue, if they have room for it.
+    fn try_bypass(&mut self, bytes: usize) -> bool {
+        let budget = self.account.budget();
+        let fits = bytes <= SMALL_BYTES_MAX || budget.charged_bytes() + bytes <= budget.eviction_target();
+        let add = |total: usize| Some(total + bytes).filter(|total| *total <= budget.bytes_max / BYPASS_DIVISOR);
+        let bypasses = fits && self.queue().bypass_bytes.fetch_update(Relaxed, Relaxed, add).is_ok();
+        if bypasses {
+            self.bypass_bytes += bytes;
+        }
+        bypasses
+    }
+
+    async fn grow_in_queue(&mut self, bytes: usize) -> Result<(), OverBudget> {
         let max = self.account.budget().large_bytes_max();
         if bytes > max {
             return Err(OverBudget { max });
         }
-        let mut more = self.account.charge(0);
-        more.is_request = self.is_request;
+        let more = Charge::new(self.account.clone(), self.is_request);
         // A response stream is not polled while its client does not read. Without a task, it could
         // block the queue.
         let waiting = tokio::spawn(more.wait_in_queue(bytes - self.bytes, self.overdraft != 0));

@@ -5,7 +5,7 @@
 //!
 //! - A connection without a user is read only within a small share. While the budget is
 //!   exceeded, the users that have lost connections are not read at all.
-//! - `charge`: a large allocation waits in a queue until it fits. A small one never waits.
+//! - `charge`: a large allocation or a reservation waits in a queue until it fits.
 //! - `eviction`: connections are closed if a queue does not advance, or if the budget is exceeded.
 //! - `order`: all evictions follow one order.
 //!
@@ -35,7 +35,7 @@ use tokio::time::Instant;
 
 pub use self::cache::Cache;
 use self::charge::Queue;
-pub use self::charge::{Charge, OverBudget};
+pub use self::charge::{Charge, OverBudget, UNRESERVED_BYTES_MAX};
 pub use self::fair_semaphore::FairSemaphore;
 use crate::LogThrottle;
 use crate::socket_buffers::SocketBuffers;

@@ -58,6 +58,34 @@ async fn reserve(account: Account, bytes: usize) -> Charge {
 }
 
 #[tokio::test(start_paused = true)]
+async fn burst_of_small_reservations_evicts_no_client() {
+    for (clients, request_bytes, result_bytes) in [(400, 80 << 10, MIB), (2000, 10 << 10, 100 << 10)] {
+        let budget = Budget::new(16 * MIB);
+        let serve = async |account: Account| {
+            let (mut request, mut results) = (account.charge_request(), account.charge(0));
+            request.reserve(request_bytes).await.unwrap();
+            results.reserve(result_bytes).await.unwrap();
+            tokio::time::sleep(SECOND / 100).await;
+        };
+        join_all((0..clients).map(|_| serve(log_in(&budget, "app")))).await;
+        assert_eq!((budget.evictions(), budget.used_bytes()), (0, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservations_bypass_a_queue_up_to_a_total() {
+    let budget = Budget::new(16 * MIB);
+    let _download = reading(&budget, "app", 15 * MIB);
+    let reserve = async || {
+        let mut charge = log_in(&budget, "app").charge(0);
+        timeout(SECOND / 10, charge.reserve(100 << 10)).await.ok().map(|_| charge)
+    };
+    for _round in 0..2 {
+        assert_eq!(join_all((0..20).map(|_| reserve())).await.iter().flatten().count(), 10);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_request_waits_and_small_one_does_not() {
     let budget = Budget::new(16 * MIB);
     let (first, _overdraft) = (reserve(budget.open(), 12 * MIB).await, reserve(budget.open(), MIB).await);

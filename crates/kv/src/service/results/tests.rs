@@ -74,7 +74,7 @@ async fn results_are_charged_from_proposal_to_drop() {
                 assert!(held < reserved, "{attempt} {:?}: {held} of {reserved}", ops[0]);
                 assert!((VALUE_BYTES..VALUE_BYTES + 200).contains(&(held / usize::from(keys))), "{held}");
                 drop(result);
-                assert_eq!((caller.account.bytes(), service.immediate_result_bytes.load(Ordering::Relaxed)), (0, 0));
+                assert_eq!(caller.account.bytes(), 0);
             }
         }
     }
