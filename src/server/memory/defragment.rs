@@ -29,10 +29,6 @@ const PAUSE: Duration = Duration::from_micros(100);
 /// It takes the thread for at most this long.
 const SLICE_MAX: Duration = Duration::from_millis(5);
 
-/// Long reads are delayed for at most this many seconds per minute, because a slow backup may hold a
-/// copy all the while.
-const DELAYED_SECONDS_MAX: u64 = 10;
-
 /// How eagerly a member defragments.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Effort {
@@ -103,15 +99,10 @@ pub async fn run(service: Service, mut measurements: watch::Receiver<Measurement
     let mut idle_since = Instant::now();
     // Since when the store has had copies without a break.
     let mut copied_since = None;
-    // Since when copies have kept an urgent pass from succeeding.
-    let mut blocked_since = None;
     while measurements.changed().await.is_ok() {
         let (measurement, data) = (*measurements.borrow_and_update(), service.data_memory());
         let (ratio, effort) = (ratio(&measurement, &data), Effort::new(&measurement));
-        let is_blocked = effort == URGENT && ratio > NORMAL.threshold && schedule.is_incomplete;
-        blocked_since = is_blocked.then(|| blocked_since.unwrap_or_else(Instant::now));
-        service
-            .delay_long_reads(blocked_since.is_some_and(|since| since.elapsed().as_secs() % 60 < DELAYED_SECONDS_MAX));
+        service.delay_long_reads(effort == URGENT && ratio > NORMAL.threshold && schedule.is_incomplete);
         // A snapshot raises the ratio while it lasts, which is no reason for a pass.
         if !waits_for_copy(&data, effort, &mut copied_since) && schedule.record(ratio, idle_since.elapsed(), effort) {
             let started = Instant::now();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::Service;
 use crate::store::Defragmentation;
@@ -13,6 +13,10 @@ const STEP_BYTES: usize = 64 << 10;
 
 /// How long a long read waits for a defragmentation.
 const READ_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// Long reads are delayed for at most this many seconds per minute, because a slow backup may hold a
+/// copy all the while.
+const DELAYED_SECONDS_MAX: u64 = 10;
 
 /// The estimated memory of a member's data.
 #[derive(Debug, Clone, Copy, Default)]
@@ -100,13 +104,16 @@ impl Service {
     /// Sets whether new long reads wait. Each holds a copy of the store, so overlapping ones would keep
     /// a defragmentation from ever moving a value.
     pub fn delay_long_reads(&self, is_delayed: bool) {
-        self.delays_long_reads.send_replace(is_delayed);
+        self.long_reads_delayed_since
+            .send_modify(|since| *since = is_delayed.then(|| since.unwrap_or_else(Instant::now)));
     }
 
     /// Waits while long reads are delayed, but for at most 5 s.
     pub(super) async fn wait_for_defragmentation(&self) {
-        let mut is_delayed = self.delays_long_reads.subscribe();
-        drop(timeout(READ_DELAY_MAX, is_delayed.wait_for(|is_delayed| !is_delayed)).await);
+        let mut delayed_since = self.long_reads_delayed_since.subscribe();
+        let may_run =
+            |since: &Option<Instant>| since.is_none_or(|since| since.elapsed().as_secs() % 60 >= DELAYED_SECONDS_MAX);
+        drop(timeout(READ_DELAY_MAX, delayed_since.wait_for(may_run)).await);
     }
 
     /// Runs one step of a pass, which takes about 50 µs. Returns whether the pass is complete.
@@ -117,7 +124,7 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
     use crate::testing::Member;
@@ -125,7 +132,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn long_list_waits_for_the_pass_or_five_seconds() {
-        for (pass_seconds, list_seconds) in [(2, 2), (60, 5)] {
+        for (pass_seconds, arrival_seconds, list_seconds) in [(2, 0, 2), (99, 0, 5), (99, 10, 10), (99, 60, 65)] {
             let (member, started) = (Member::start(), Instant::now());
             let service = member.service.clone();
             service.delay_long_reads(true);
@@ -133,6 +140,7 @@ mod tests {
                 sleep(Duration::from_secs(pass_seconds)).await;
                 service.delay_long_reads(false);
             });
+            sleep(Duration::from_secs(arrival_seconds)).await;
             member.session().parts(Query::new(KeyRange::One(b"key".into())), Consistency::Stale).await.unwrap();
             assert_eq!(started.elapsed().as_secs(), list_seconds);
         }
