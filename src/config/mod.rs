@@ -5,6 +5,7 @@
 //! something declare that with the methods in `kind`.
 
 mod backups;
+mod etcd;
 mod file;
 pub(crate) mod kind;
 mod ranges;
@@ -22,6 +23,7 @@ pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 
 pub use self::backups::BackupFlags;
+pub use self::etcd::EtcdFlags;
 use self::kind::Declare;
 pub use self::tls::TlsFlags;
 pub use self::values::Join;
@@ -302,6 +304,9 @@ pub struct Config {
 
     #[command(flatten)]
     pub backups: BackupFlags,
+
+    #[command(flatten)]
+    pub etcd: EtcdFlags,
 
     /// Whether the member is alone in its process. Only then does the resident memory of the process
     /// count against `memory_bytes`. This is not a flag: the `raftkv` program sets it.

@@ -30,6 +30,8 @@ pub const MAX_VALUE_BYTES: RangeInclusive<u64> = 1..=VALUE_BYTES_MAX;
 pub const MAX_TXN_OPS: RangeInclusive<usize> = 1..=TXN_OPS_MAX;
 pub const CLIENT_MEMORY_BYTES: RangeInclusive<u64> = 16 << 20..=1 << 40;
 pub const WORKER_THREADS: RangeInclusive<usize> = 1..=1024;
+pub const ETCD_PROGRESS_INTERVAL: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(DAY_SECONDS);
 pub const BACKUP_INTERVAL: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * DAY_SECONDS);
 pub const BACKUP_RETENTION: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3660 * DAY_SECONDS);
 pub const BACKUP_VERIFY_INTERVAL: RangeInclusive<Duration> = Duration::ZERO..=*BACKUP_RETENTION.end();
@@ -53,6 +55,7 @@ pub fn check(config: &Config) -> Result<(), String> {
     within("max-txn-ops", config.max_txn_ops, MAX_TXN_OPS)?;
     within("client-memory-bytes", config.client_memory_bytes, CLIENT_MEMORY_BYTES)?;
     within("worker-threads", config.worker_threads, WORKER_THREADS)?;
+    within("etcd-progress-interval", config.etcd.etcd_progress_interval, ETCD_PROGRESS_INTERVAL)?;
     within("backup-interval", config.backups.backup_interval, BACKUP_INTERVAL)?;
     within("backup-retention", config.backups.backup_retention, BACKUP_RETENTION)?;
     within("backup-verify-interval", config.backups.backup_verify_interval, BACKUP_VERIFY_INTERVAL)?;

@@ -31,7 +31,7 @@ fn protective_flags() -> Value {
 }
 
 /// Returns each other flag, with a value other than its default.
-fn ordinary_flags() -> [Value; 3] {
+fn ordinary_flags() -> [Value; 4] {
     let (urls, hosts) = (["http://a:1", "http://b:1"], ["a.example", "b.example"]);
     [
         json!({
@@ -48,6 +48,7 @@ fn ordinary_flags() -> [Value; 3] {
             "max-txn-ops": 200, "client-memory-bytes": "1GiB", "worker-threads": 2, "log-format": "json",
         }),
         json!({"backup-interval": "1d", "backup-keep": 3, "backup-verify-interval": "2d", "backup-allow-plaintext": true}),
+        json!({"etcd-metrics": true, "etcd-version": "3.5.13", "etcd-progress-interval": "5s"}),
     ]
 }
 

@@ -1,0 +1,34 @@
+//! The flags for etcd's clients and tools.
+
+use std::time::Duration;
+
+use clap::Args;
+use raftkv_api::ETCD_VERSION;
+
+use super::kind::Declare;
+use super::ranges;
+use super::values::{duration, value};
+
+/// How the member presents itself to etcd's clients and tools.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "etcd API")]
+pub struct EtcdFlags {
+    /// Also export etcd's metrics, for existing dashboards and alerts
+    #[arg(long, switch())]
+    pub etcd_metrics: bool,
+
+    /// The etcd version to report to clients
+    ///
+    /// Some clients and installers check it. The API is the same with any version.
+    #[arg(long, value_name = "VERSION", default_value = ETCD_VERSION, value_parser = value(version))]
+    pub etcd_version: String,
+
+    /// Time between progress notifications, for idle watchers that ask for them
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration(ranges::ETCD_PROGRESS_INTERVAL))]
+    pub etcd_progress_interval: Duration,
+}
+
+fn version(text: &str) -> Result<String, String> {
+    let is_valid = text.split('.').count() == 3 && text.split('.').all(|part| part.parse::<u32>().is_ok());
+    if is_valid { Ok(text.to_owned()) } else { Err(format!("expected three numbers, such as {ETCD_VERSION}")) }
+}
