@@ -1,6 +1,7 @@
 //! The order in which connections are evicted, whatever has made memory short:
 //!
-//! 1. Unauthenticated connections, except for a small reserve for probes and logins.
+//! 1. Unauthenticated connections, except for a small reserve for probes and logins. Their IP
+//!    addresses share that reserve equally.
 //! 2. Large connections whose client transfers less than the minimum rate.
 //! 3. The connections of the user that holds the most memory.
 //!
@@ -65,6 +66,9 @@ impl Candidates {
                 (*is_slow, is_write_blocked, account.used_bytes().max(SMALL_BYTES_MAX), is_idle, arrival)
             });
         }
+        if let Some(unauthenticated) = groups.get_mut(&None) {
+            unauthenticated.interleave_addresses();
+        }
         Candidates { groups }
     }
 
@@ -111,6 +115,21 @@ impl Candidates {
 }
 
 impl Group {
+    /// Reorders the connections so that the IP address with the most memory always loses the next one.
+    /// Otherwise a flood from one machine would end every handshake on a busy member.
+    fn interleave_addresses(&mut self) {
+        let mut address_bytes = BTreeMap::new();
+        let mut ranked = Vec::new();
+        for candidate in self.connections.drain(..) {
+            let ip = candidate.account.socket_buffers().peer_address().map(|address| address.ip());
+            let total_bytes = address_bytes.entry(ip).or_insert(0);
+            *total_bytes += candidate.bytes;
+            ranked.push((*total_bytes, candidate));
+        }
+        ranked.sort_by_key(|(total_bytes, candidate)| (candidate.is_slow, *total_bytes));
+        self.connections.extend(ranked.into_iter().map(|(_, candidate)| candidate));
+    }
+
     fn has_slow(&self) -> bool {
         self.connections.last().is_some_and(|candidate| candidate.is_slow)
     }
