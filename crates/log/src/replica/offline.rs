@@ -205,12 +205,33 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     Ok(state)
 }
 
+/// The log position of a state that [`create`] writes. It follows the position of an empty cluster,
+/// so a member that joins gets a snapshot.
+pub const CREATED: LogPosition = LogPosition { term: BOOTSTRAP.term + 1, index: BOOTSTRAP.index + 1 };
+
+/// Like [`restore`], for a state that the caller has built at [`CREATED`]. Versions with an older
+/// command format cannot join the cluster, because they might misread that state.
+///
+/// # Errors
+///
+/// Fails on a disk error, or if `data_dir` already holds a member's files.
+pub fn create<S: StateMachine>(state: &S, data_dir: &Path, own: Member) -> Result<(), StartError> {
+    let dir = locked_dir(data_dir)?;
+    let new_cluster = new_cluster_in(&dir);
+    new_cluster.begin_restore()?;
+    let meta = Meta { index: CREATED.index, term: CREATED.term, command_format: S::FORMAT, ..Meta::default() };
+    new_cluster.bootstrap(own, &meta, state, Vec::new())?;
+    Ok(dir.check_path()?)
+}
+
 /// An open snapshot or backup.
 pub struct SnapshotFile {
     /// The position of the last entry in the snapshot.
     pub position: LogPosition,
     /// The cluster that the snapshot was taken from.
     pub cluster_id: Option<ClusterId>,
+    /// The command format that the cluster used.
+    pub command_format: u32,
     /// The bytes that [`StateMachine::snapshot`] wrote. They are verified as they are read.
     pub data: Box<dyn io::Read>,
 }
@@ -223,7 +244,12 @@ pub struct SnapshotFile {
 pub fn open_snapshot(file: &Path) -> Result<SnapshotFile, wal::Error> {
     let (meta, mut data) = open(file)?;
     SeenRequests::read(&mut data).map_err(wal::Error::SnapshotData)?;
-    Ok(SnapshotFile { position: meta.position(), cluster_id: meta.cluster_id, data: Box::new(data) })
+    Ok(SnapshotFile {
+        position: meta.position(),
+        cluster_id: meta.cluster_id,
+        command_format: meta.command_format,
+        data: Box::new(data),
+    })
 }
 
 /// Verifies the checksums of a snapshot or a backup without restoring it.
