@@ -127,9 +127,17 @@ pub enum AuthChange {
     RevokePermission { role: String, keys: Bounds },
 }
 
-/// A salted hash in the PHC string format, which names its algorithm and parameters.
+/// A salted hash in the PHC string format, which names its algorithm and parameters. A user
+/// from a snapshot of etcd has a bcrypt hash instead, until its password changes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash(pub String);
+
+impl PasswordHash {
+    /// Returns the cost of a bcrypt hash, or `None` for any other hash.
+    pub fn bcrypt_cost(&self) -> Option<u32> {
+        self.0.parse().ok().map(|parts: bcrypt::HashParts| parts.get_cost())
+    }
+}
 
 impl fmt::Debug for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

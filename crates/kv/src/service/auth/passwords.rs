@@ -196,6 +196,10 @@ fn matches(password: &[u8], stored: Option<&PasswordHash>) -> bool {
         std::hint::black_box(hash(password));
         return false;
     };
+    if stored.bcrypt_cost().is_some() {
+        // As in etcd, only the first 72 bytes count.
+        return bcrypt::verify(password, &stored.0).is_ok_and(|is_correct| is_correct);
+    }
     Argon2::default().verify_password(password, &stored.0[..]).is_ok()
 }
 
@@ -303,6 +307,13 @@ mod tests {
             // The metrics need no credentials.
             assert_eq!(member.service.audit_counts().into_values().sum::<u64>(), failures);
         }
+    }
+
+    #[test]
+    fn bcrypt_hash_checks_the_first_72_bytes() {
+        let stored = PasswordHash(bcrypt::hash([b'p'; 72], 4).unwrap());
+        let verdicts = [0, 71, 72, 73].map(|len| matches(&vec![b'p'; len], Some(&stored)));
+        assert_eq!(verdicts, [false, false, true, true]);
     }
 
     #[test]
