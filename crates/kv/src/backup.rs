@@ -5,9 +5,16 @@
 //! - **A restore** needs no running member. It loads a [`State`] with [`read_snapshot`], applies
 //!   archived changes with [`State::replay`], and finishes with [`State::begin_new_cluster`].
 //! - **An inspection** reads what it can with [`read_revision`] and [`read_corrupt`].
+//! - **A migration** fills a [`StateBuilder`], or reads [`State::visit_versions`].
 
-pub use crate::command::{BUMPED_REVISION_MAX, JournalChange, JournalPosition};
+pub use crate::command::{
+    Access, BUMPED_REVISION_MAX, Bounds, JournalChange, JournalPosition, KEY_BYTES_MAX, NAME_BYTES_MAX, PasswordHash,
+    ROOT, VALUE_BYTES_MAX, is_valid_name,
+};
 pub use crate::service::Error as ServiceError;
 pub use crate::service::backup_source::BackupSource;
 pub use crate::state_machine::Store;
-pub use crate::store::{InvalidSnapshot, Journal, PastChange, State, read_corrupt, read_revision, read_snapshot};
+pub use crate::store::{
+    Auth, InvalidSnapshot, Journal, KeyValue, PastChange, Permissions, Revisions, State, StateBuilder, read_corrupt,
+    read_revision, read_snapshot,
+};

@@ -9,10 +9,12 @@
 //! snapshot.rs      the snapshot format   auth/      users, roles  observer.rs        side effects
 //! expiry.rs        the store's clock     steps.rs   test counter  past.rs            who and when
 //! journal.rs       unarchived changes    replay.rs  restores them defragment.rs      frees pages
+//! builder.rs       another store's data
 //! ```
 
 mod apply;
 mod auth;
+mod builder;
 mod cost;
 mod deadlines;
 mod defragment;
@@ -46,6 +48,7 @@ pub use self::auth::authorize::Requirement;
 pub use self::auth::role::{Permissions, Role};
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
+pub use self::builder::StateBuilder;
 pub use self::cost::{Cost, WorkLimit};
 pub use self::defragment::Defragmentation;
 #[cfg(feature = "testing")]
