@@ -20,8 +20,8 @@
 //! segment.rs     summarizes archive files         encryption.rs     the age format
 //! listing.rs     the chain that they form         checksum.rs       the size and hash of a file
 //! coverage.rs    restorable spans, and gaps       verify.rs         checks the content of a file
-//!                                                 bolt.rs           etcd's database format
-//! Reading                                         etcd_snapshot.rs  the keys in it
+//!                                                 bolt/             etcd's database format
+//! Reading                                         etcd_snapshot/    etcd's state in it
 //! catalog.rs     chooses a cluster and a timeline
 //! fetch.rs       finds the files for a moment     error.rs          why an operation failed
 //! local.rs       replays them

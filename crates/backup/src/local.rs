@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_kv::backup::{PastChange, State, read_snapshot};
+use raftkv_kv::backup::{PastChange, State};
 use raftkv_kv::moment::Moment;
 use raftkv_log::offline;
 use tempfile::NamedTempFile;
@@ -54,25 +54,15 @@ impl LocalBackup {
 
     /// Returns the state at the moment. The error is a complete message.
     pub fn load(&self) -> Result<State, String> {
-        let mut state = self.read_backup().map_err(|error| self.explain(&error))?;
+        let mut state = restore::read_backup(self.path()).map_err(|error| self.explain(&error))?;
         self.replay(&mut state).map_err(|error| error.to_string())?;
         Ok(state)
     }
 
     /// Returns the archived changes of the wanted keys, from old to new.
     pub(super) fn changes(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Vec<PastChange>, Error> {
-        let mut state = self.read_backup().map_err(|error| self.file.unusable(self.explain(&error)))?;
+        let mut state = restore::read_backup(self.path()).map_err(|error| self.file.unusable(self.explain(&error)))?;
         self.replay_with_changes(&mut state, is_wanted)
-    }
-
-    fn read_backup(&self) -> Result<State, restore::Error> {
-        let backup = offline::open_snapshot(self.path()).map_err(restore::Error::in_backup)?;
-        let read = read_snapshot(backup.data);
-        if read.is_err() {
-            // If the file is corrupt, this error says where.
-            restore::verify_backup(self.path())?;
-        }
-        Ok(read?)
     }
 
     /// Applies the archive files to the state of the backup, up to the moment.
@@ -123,9 +113,7 @@ impl LocalBackup {
     pub fn explain(&self, error: &restore::Error) -> String {
         let url = self.url();
         if matches!(error, restore::Error::CorruptBackup { .. }) && etcd_snapshot::is_snapshot(self.path()) {
-            return format!(
-                "{url} is a snapshot of etcd; start a cluster, and copy the keys with: raftkv import {url}"
-            );
+            return format!("{url} is a snapshot of etcd; `raftkv restore` and `raftkv import` can read it");
         }
         error.to_string().replace(&*self.path().to_string_lossy(), &url.to_string())
     }

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use raftkv_kv::backup::{BUMPED_REVISION_MAX, InvalidSnapshot, State, Store, read_revision};
+use raftkv_kv::backup::{BUMPED_REVISION_MAX, InvalidSnapshot, State, Store, read_revision, read_snapshot};
 use raftkv_kv::moment::Time;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
@@ -15,6 +15,18 @@ use tokio::task::JoinSet;
 
 /// The start of 2025. An earlier clock has not been set.
 const CLOCK_MIN: Duration = Duration::from_secs(1_735_689_600);
+
+/// The highest average rate at which a lost cluster is assumed to have written.
+const REVISIONS_PER_SECOND: u128 = 100_000;
+
+/// The highest revision that clients in Lua can send, because lua-cjson rounds to 14 digits.
+const SHORT_REVISION_MAX: u64 = 10_u64.pow(14) - 1;
+
+/// How long a cluster may keep writing at the highest rate after an export to etcd.
+const EXPORT_MARGIN: Duration = Duration::from_secs(3600);
+
+/// The command format of version 0.1, whose restores jumped to the Unix time in microseconds.
+const FORMAT_OF_0_1: u32 = 11;
 
 /// Why a restore, a recovery or an inspection failed.
 #[derive(Debug, thiserror::Error)]
@@ -84,6 +96,13 @@ pub fn summarize(state: &State) -> String {
     format!("{} keys and {} leases at revision {}", state.len(), state.leases().len(), state.revision())
 }
 
+/// Describes the users and roles of a store for the operator.
+pub fn summarize_auth(state: &State) -> String {
+    let auth = state.auth();
+    let status = if auth.is_enabled() { "on" } else { "off" };
+    format!("with {} users, {} roles and authentication {status}", auth.users().count(), auth.roles().count())
+}
+
 /// Describes the moment that a replay has reached.
 pub fn describe_reached(state: &State) -> String {
     format!("reached revision {}, as of {}", state.revision(), Time(state.unix_millis_of(state.revision())))
@@ -95,6 +114,7 @@ pub struct BackupHeader {
     /// The index of the last log entry in the backup.
     pub index: u64,
     pub revision: u64,
+    command_format: u32,
 }
 
 impl BackupHeader {
@@ -102,7 +122,18 @@ impl BackupHeader {
     pub fn read(backup: &Path) -> Result<Self, Error> {
         let file = offline::open_snapshot(backup).map_err(Error::in_backup)?;
         let revision = read_revision(file.data)?;
-        Ok(BackupHeader { cluster_id: file.cluster_id, index: file.position.index, revision })
+        Ok(BackupHeader {
+            cluster_id: file.cluster_id,
+            index: file.position.index,
+            revision,
+            command_format: file.command_format,
+        })
+    }
+
+    /// Whether a restore with version 0.1 may have taken the cluster far beyond the revision that
+    /// this version chooses for the backup.
+    pub fn may_precede_restore_by_0_1(&self) -> bool {
+        self.command_format <= FORMAT_OF_0_1 && self.revision <= SHORT_REVISION_MAX
     }
 }
 
@@ -110,6 +141,17 @@ impl BackupHeader {
 pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
     offline::verify_snapshot(backup).map_err(Error::in_backup)?;
     BackupHeader::read(backup)
+}
+
+/// Returns the state in a backup.
+pub fn read_backup(path: &Path) -> Result<State, Error> {
+    let backup = offline::open_snapshot(path).map_err(Error::in_backup)?;
+    let read = read_snapshot(backup.data);
+    if read.is_err() {
+        // If the file is corrupt, this error says where.
+        verify_backup(path)?;
+    }
+    Ok(read?)
 }
 
 /// Creates the data directory of a new cluster from a backup. `own` becomes the only member.
@@ -136,24 +178,58 @@ pub fn restore(
     }
 }
 
+/// Like [`restore`], for the state from a snapshot of etcd. A `bump` of 0 keeps its revision and its
+/// history.
+pub fn restore_etcd(state: State, data_dir: &Path, own: Member, bump: Option<u64>) -> Result<String, Error> {
+    let mut store = Store::from(state);
+    if bump != Some(0) {
+        begin_new_cluster(&mut store, bump)?;
+    } else if store.revision() > BUMPED_REVISION_MAX {
+        return Err(Error::RevisionTooHigh(store.revision()));
+    }
+    offline::create(&store, data_dir, own)?;
+    Ok(summarize(&store))
+}
+
+/// Returns the `--bump-revision` that takes etcd past all revisions of the exported cluster.
+pub fn bump_for_etcd(state: &State) -> Result<u64, Error> {
+    let switched = UNIX_EPOCH.elapsed().unwrap_or_default() + EXPORT_MARGIN;
+    Ok(first_revision(state, None, switched)? - state.revision())
+}
+
 fn begin_new_cluster(Store { state, .. }: &mut Store, bump: Option<u64>) -> Result<(), Error> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    let revision = first_revision(state.revision(), bump, now)?;
+    let revision = first_revision(state, bump, now)?;
     state.begin_new_cluster(revision, now.as_millis() as u64);
     Ok(())
 }
 
-/// Returns the first revision of a new cluster: by default, the Unix time in microseconds.
-///
-/// A cluster that averages less than a million revisions per second never overtakes the clock. So
-/// the result exceeds all revisions of earlier clusters, even those restored from the same backup.
-fn first_revision(last: u64, bump: Option<u64>, now: Duration) -> Result<u64, Error> {
-    let revision = match bump {
-        Some(bump) => last.saturating_add(bump),
-        None if now < CLOCK_MIN || now.as_micros() <= last.into() => return Err(Error::ClockBehind(last)),
-        None => now.as_micros().try_into().unwrap_or(u64::MAX),
-    };
+/// Returns the first revision of a new cluster.
+fn first_revision(state: &State, bump: Option<u64>, now: Duration) -> Result<u64, Error> {
+    let last = state.revision();
+    let written = Duration::from_millis(state.time().unix_millis.max(state.unix_millis_of(last)));
+    let revision = bump.map_or_else(|| revision_from_clock(last, written, now), |bump| last.saturating_add(bump));
+    if revision <= last {
+        return Err(Error::ClockBehind(last));
+    }
     if revision > BUMPED_REVISION_MAX { Err(Error::RevisionTooHigh(revision)) } else { Ok(revision) }
+}
+
+/// Returns a revision that the lost cluster cannot have passed. It was at `last` at the time
+/// `written`.
+///
+/// Usually, this is the revision of a cluster that has written at the highest rate since 2025. It
+/// depends only on the clock, so it also exceeds the revisions of clusters from earlier restores.
+/// Data that is ahead of that count, for example after `--bump-revision`, counts from `last`.
+fn revision_from_clock(last: u64, written: Duration, now: Duration) -> u64 {
+    let revisions_since = |start: Duration| {
+        let elapsed = now.saturating_sub(start.max(CLOCK_MIN));
+        u64::try_from(elapsed.as_micros() * REVISIONS_PER_SECOND / 1_000_000).unwrap_or(u64::MAX)
+    };
+    let revision = revisions_since(CLOCK_MIN).max(last.saturating_add(revisions_since(written)));
+    // Long revisions keep the rule of version 0.1, which may have restored the same data.
+    let unix_micros = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+    if revision > SHORT_REVISION_MAX && unix_micros > last && now >= CLOCK_MIN { unix_micros } else { revision }
 }
 
 /// A surviving member of a cluster that has lost quorum.
@@ -255,16 +331,67 @@ impl Survivor {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_kv::backup::StateBuilder;
+
     use super::*;
+
+    fn time(seconds: u64) -> Duration {
+        CLOCK_MIN + Duration::from_secs(seconds)
+    }
+
+    fn state(revision: u64, written: Duration) -> State {
+        let mut builder = StateBuilder::new(1, 0, written.as_millis() as u64);
+        builder.add_revision(revision, &[]);
+        builder.finish()
+    }
+
+    fn restored(last: u64, written: u64, now: u64) -> u64 {
+        first_revision(&state(last, time(written)), None, time(now)).unwrap()
+    }
+
+    #[test]
+    fn revision_depends_only_on_the_clock() {
+        for (last, written) in [(7, 1), (900_000, 9), (7, 99)] {
+            assert_eq!([10, 11].map(|now| restored(last, written, now)), [1_000_000, 1_100_000]);
+        }
+        assert!(restored(7, 1, 31 * 366 * 86_400) < 10_u64.pow(14));
+    }
+
+    #[test]
+    fn bumped_data_counts_from_its_own_revision() {
+        assert_eq!(restored(5_000_000, 8, 10), 5_200_000);
+        assert_eq!(restored(950_000, 8, 10), 1_150_000);
+        assert_eq!(restored(99_999_999_799_999, 8, 10), 99_999_999_999_999);
+    }
+
+    #[test]
+    fn long_revision_jumps_to_the_unix_microseconds() {
+        for last in [99_999_999_800_000, 1_735_689_600_000_000] {
+            assert_eq!(restored(last, 8, 10), 1_735_689_610_000_000);
+        }
+        assert_eq!(restored(1_735_689_610_000_000, 8, 10), 1_735_689_610_200_000);
+    }
 
     #[test]
     fn wrong_clock_needs_explicit_bump() {
-        let revision = first_revision(7, None, CLOCK_MIN).unwrap();
-        assert_eq!(revision, 1_735_689_600_000_000);
-        for (last, now) in [(7, Duration::from_secs(60)), (revision, CLOCK_MIN), (7, 3 * CLOCK_MIN)] {
-            assert!(first_revision(last, None, now).is_err(), "{last} at {now:?}");
-            assert_eq!(first_revision(last, Some(5), now).unwrap(), last + 5);
+        let wrong = [(7, Duration::from_secs(60)), (1 << 47, CLOCK_MIN / 2), (900_000, time(8)), (7, 3 * CLOCK_MIN)];
+        for (last, now) in wrong {
+            assert!(first_revision(&state(last, time(9)), None, now).is_err(), "{last} at {now:?}");
+            assert_eq!(first_revision(&state(last, time(9)), Some(5), now).unwrap(), last + 5);
         }
-        assert!(first_revision(7, Some(u64::MAX), CLOCK_MIN).is_err());
+        assert!(first_revision(&state(7, time(9)), Some(u64::MAX), time(10)).is_err());
+    }
+
+    #[test]
+    fn bump_for_etcd_allows_an_hour_of_writes() {
+        let bump = bump_for_etcd(&state(9 * 10_u64.pow(13), UNIX_EPOCH.elapsed().unwrap())).unwrap();
+        assert!((360_000_000..400_000_000).contains(&bump), "{bump}");
+    }
+
+    #[test]
+    fn only_short_revisions_of_0_1_need_a_warning() {
+        let header = |(command_format, revision)| BackupHeader { cluster_id: None, index: 2, revision, command_format };
+        let headers = [(11, 7), (12, 7), (11, 1 << 50)].map(header);
+        assert_eq!(headers.map(|header| header.may_precede_restore_by_0_1()), [true, false, false]);
     }
 }

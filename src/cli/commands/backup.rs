@@ -187,7 +187,7 @@ async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
 
 /// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
 /// Only a file in a `directory` can be published.
-async fn download(
+pub(super) async fn download(
     client: &Client,
     directory: Option<&Path>,
     recipients: &Recipients,

@@ -1,8 +1,9 @@
 //! `raftkv export`.
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use raftkv_client::{Client, Entry, Range};
 
+use super::export_etcd::EtcdExport;
 use super::{CommandError, Output, Printer, Request, Result};
 use crate::cli::keys::KeySelection;
 use crate::cli::source::json_lines::Encoder;
@@ -13,12 +14,16 @@ All keys are from one revision. Bytes that are not UTF-8 are in the fields key_b
 and `raftkv revert --from` read the output. The fields export_start and export_end in the first and the last line show
 them that it is complete.
 
+With --format etcd, the output is a snapshot of the whole store, including leases, users and roles. That requires the
+role root. The command says what etcd cannot represent, and prints the etcdutl command that restores the snapshot.
+
 Examples:
   raftkv export > all.jsonl
   raftkv export config/ --prefix --at 1h > config.jsonl
-  raftkv export config/ --prefix --at 2026-03-06T17:00:00Z --from s3://backups/prod";
+  raftkv export config/ --prefix --at 2026-03-06T17:00:00Z --from s3://backups/prod
+  raftkv export --format etcd --file back.db";
 
-/// Print keys and values as JSON lines, by default all of them
+/// Print keys and values as JSON lines, or write a snapshot for etcd
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Export {
@@ -29,8 +34,21 @@ pub struct Export {
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
     at: Option<MomentArg>,
 
+    /// Write JSON lines, or a snapshot for `etcdutl snapshot restore`
+    #[arg(long, value_name = "FORMAT", default_value = "json")]
+    format: Format,
+
+    #[command(flatten)]
+    etcd: EtcdExport,
+
     #[command(flatten)]
     source: SourceArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Format {
+    Json,
+    Etcd,
 }
 
 impl Request for Export {
@@ -40,6 +58,23 @@ impl Request for Export {
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
+        match self.format {
+            Format::Json if self.etcd == EtcdExport::default() => self.print_keys(client, ranges, out).await,
+            Format::Json => {
+                Err(CommandError::usage("--file, --keep-revision and the password flags need --format etcd"))
+            }
+            Format::Etcd if matches!(&ranges[..], [Range::Prefix(prefix)] if prefix.is_empty()) => {
+                self.etcd.run(client, &self.source, self.at.as_ref(), out).await
+            }
+            Format::Etcd => {
+                Err(CommandError::usage("a snapshot has all keys; omit KEY, and name the file with --file"))
+            }
+        }
+    }
+}
+
+impl Export {
+    async fn print_keys(&self, client: &Client, ranges: Vec<Range>, out: &mut Printer) -> Result<()> {
         let at = self.at.as_ref();
         let mut empty = ranges.clone();
         let mut encoder = Encoder::default();

@@ -18,7 +18,8 @@ The cluster at --endpoints receives the keys that differ from the source. Keys w
 because their owners re-create them. If the import fails, run it again. If the cluster has keys that the source lacks,
 they are listed, and the exit code is 1.
 
-Stop all writes to the source first, because later ones are not copied. Users and roles are not copied.
+Stop all writes to the source first, because later ones are not copied. Keys get new versions and revisions.
+Leases, users and roles are not copied. To replace etcd with an exact copy, use `raftkv restore` instead.
 
 With etcd or its snapshot as the source, the cluster's revision jumps above that of the source, so that watchers list
 the keys again. That requires the role root, and a confirmation if it discards any history.
@@ -83,6 +84,10 @@ impl Request for Import {
         } else if source.entries.is_empty() {
             warn("warning: no key matches in the source, so --delete applies to all selected keys");
         }
+        warn(
+            "an import copies only names and values. It does not carry over versions, revisions, the order of \
+             creation, leases and their keys, users or roles. For an exact copy, use `raftkv restore`",
+        );
         let (deletes, options) = (self.delete, &self.options);
         let reconcile = Reconcile { client, ranges: &ranges, source, deletes, history_revision: None, options };
         let plan = reconcile.plan(out).await?;
@@ -125,8 +130,8 @@ impl Import {
     }
 }
 
-/// Returns the revision to jump to. A restore continues at the Unix time in microseconds, so the
-/// source must not be ahead of that.
+/// Returns the revision to jump to. A restore of long revisions continues at the Unix time in
+/// microseconds, so the source must not be ahead of that.
 fn revision_above(source: u64) -> Result<u64, Error> {
     if source / 1000 > Time::now().0 {
         let advice = "copy the keys with `raftkv revert --from`, which keeps the revision";

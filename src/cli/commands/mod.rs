@@ -10,6 +10,7 @@ mod config;
 mod del;
 mod demo;
 mod export;
+mod export_etcd;
 mod get;
 mod health;
 mod history;

@@ -4,8 +4,11 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
-use raftkv_backup::{Location, restore};
+use raftkv_backup::etcd_snapshot::{self, Loaded};
+use raftkv_backup::restore::{self, BackupHeader};
+use raftkv_backup::{LocalBackup, Location};
 use raftkv_kv::backup::State;
+use raftkv_kv::moment::Time;
 use raftkv_log::{Member, PeerUrl};
 
 use crate::cli::client::block_on;
@@ -21,24 +24,29 @@ The new cluster has one member and a new cluster ID. No flags need to change:
 
 If a restore fails, run it again. Until it succeeds, no member starts from the directory.
 
+A snapshot of etcd is copied with its revisions, leases, users and roles. If anything in a local file does not fit, the
+restore lists it and leaves the directory unchanged. The directory may still hold etcd's own data.
+
 To put keys back into a running cluster, use `raftkv revert` instead.
 
 Examples:
   raftkv restore s3://backups/prod --data-dir /var/lib/raftkv
-  raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv";
+  raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv
+  raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
 
 /// What the operator does after a restore or a recovery.
 pub const NEXT_STEPS: &str =
     "start this member with its usual flags. Once it is ready, start the others with empty data directories";
 
-/// Create the data directory of a new cluster from a backup
+/// Create the data directory of a new cluster from a backup or an etcd snapshot
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Restore {
     /// The directory or the s3://BUCKET/PREFIX of --backup-to, or one backup
     ///
     /// One backup is a file or s3://BUCKET/KEY from --backup-to, `raftkv backup`, or `etcdctl
-    /// snapshot save` against raftkv. S3 settings come from the AWS_* variables.
+    /// snapshot save` against raftkv or etcd. It may also be member/snap/db of a stopped etcd. S3
+    /// settings come from the AWS_* variables.
     url: OsString,
 
     /// The data directory to create
@@ -50,6 +58,14 @@ pub struct Restore {
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
     to: Option<MomentArg>,
 
+    /// Continue at the snapshot's revision, so that watchers resume. Stop all writers first
+    ///
+    /// A client that has seen a later revision would silently miss changes. A snapshot of etcd keeps
+    /// its recent history. A backup of raftkv has none, so it continues one revision later, and only
+    /// watchers that are up to date resume.
+    #[arg(long, conflicts_with_all = ["bump_revision", "to"])]
+    keep_revision: bool,
+
     #[command(flatten)]
     access: BackupAccess,
 
@@ -60,10 +76,10 @@ pub struct Restore {
 // The options that `restore` and `recover` share.
 #[derive(Debug, Args)]
 pub struct NewCluster {
-    /// Increase the revision by N [default: jump to the Unix time in microseconds]
+    /// Increase the revision by N [default: jump to a revision derived from the clock]
     ///
     /// The new revision must exceed every revision that clients have seen. The default assumes a
-    /// correct clock, and an average of less than a million revisions per second.
+    /// correct clock, and an average of less than 100,000 revisions per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub bump_revision: Option<u64>,
 }
@@ -71,17 +87,45 @@ pub struct NewCluster {
 impl Restore {
     pub fn run(self) -> Result<()> {
         let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
-        raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
+        if !matches!(&location, Location::Path(path) if etcd_snapshot::is_snapshot(path)) {
+            raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
+        }
         let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
         let source = source.map_err(CommandError::failed)?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
-        let bump = self.new_cluster.bump_revision;
-        let replay = |state: &mut State| source.replay(state).map(|()| warn(restore::describe_reached(state)));
-        let restored = restore::restore(source.path(), replay, &self.data_dir, own, bump);
-        let summary = restored.map_err(|error| CommandError::Failed(source.explain(&error)))?;
+        let is_etcd = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
+        let summary = if is_etcd { self.restore_etcd(&source, own)? } else { self.restore_backup(&source, own)? };
         if self.access.identity.is_some() {
             warn("the new cluster writes plaintext backups unless its members have --backup-recipients");
         }
-        succeed(format_args!("{summary} restored; {NEXT_STEPS}"))
+        succeed(format_args!("{summary}; {NEXT_STEPS}"))
+    }
+
+    fn restore_backup(&self, source: &LocalBackup, own: Member) -> Result<String> {
+        let failed = |error: restore::Error| CommandError::Failed(source.explain(&error));
+        // A watcher may start at the first revision, and the backup lacks the events of its last one.
+        let bump = if self.keep_revision { Some(1) } else { self.new_cluster.bump_revision };
+        let replay = |state: &mut State| source.replay(state).map(|()| warn(restore::describe_reached(state)));
+        let summary = restore::restore(source.path(), replay, &self.data_dir, own, bump).map_err(failed)?;
+        if bump.is_none() && BackupHeader::read(source.path()).map_err(failed)?.may_precede_restore_by_0_1() {
+            warn(format_args!(
+                "this backup is from version 0.1. If that version has restored or recovered the cluster since, clients \
+                 have seen revisions of 16 digits; in that case, restore into a new directory with --bump-revision {}",
+                Time::now().0 * 1000
+            ));
+        }
+        Ok(format!("{summary} restored"))
+    }
+
+    fn restore_etcd(&self, source: &LocalBackup, own: Member) -> Result<String> {
+        let Loaded { state, warnings } = etcd_snapshot::load(source.path())
+            .map_err(|why| CommandError::Failed(format!("cannot restore {}: {why}", source.url())))?;
+        for warning in warnings {
+            warn(format_args!("warning: {warning}"));
+        }
+        let auth = restore::summarize_auth(&state);
+        let bump = if self.keep_revision { Some(0) } else { self.new_cluster.bump_revision };
+        let summary = restore::restore_etcd(state, &self.data_dir, own, bump).map_err(CommandError::failed)?;
+        Ok(format!("{summary} restored, {auth}"))
     }
 }

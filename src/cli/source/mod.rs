@@ -197,11 +197,8 @@ impl BackupAccess {
             return contents.map_err(|why| CommandError::File(format!("cannot read stdin: {why}")));
         }
         let location = Location::parse(url).map_err(CommandError::Usage)?;
-        if let Location::Path(path) = &location
-            && path.join(offline::IDENTITY).exists()
-        {
-            self.identities()?.accept_plaintext(path)?;
-            return Ok(Contents::of(&read_data_directory(path, at)?, is_wanted));
+        if let Some(state) = self.read_if_data_directory(&location, at)? {
+            return Ok(Contents::of(&state, is_wanted));
         }
         let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
         let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
@@ -210,9 +207,7 @@ impl BackupAccess {
         let mut start = Vec::new();
         file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
         if start == SNAPSHOT_MAGIC || local.is_listed() {
-            let state = local.load().map_err(CommandError::File)?;
-            warn(restore::describe_reached(&state));
-            Ok(Contents::of(&state, is_wanted))
+            Ok(Contents::of(&load_backup(&local)?, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
             let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
             let entries = keys.into_iter().map(etcd::entry).collect();
@@ -221,6 +216,31 @@ impl BackupAccess {
             json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
         }
     }
+
+    /// Reads the whole state from backups or a data directory.
+    pub async fn read_state(&self, url: &OsStr, at: Option<&MomentArg>) -> Result<State> {
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        match self.read_if_data_directory(&location, at)? {
+            Some(state) => Ok(state),
+            None => load_backup(&self.fetch(&location, at, &std::env::temp_dir()).await?),
+        }
+    }
+
+    fn read_if_data_directory(&self, location: &Location, at: Option<&MomentArg>) -> Result<Option<State>> {
+        match location {
+            Location::Path(path) if path.join(offline::IDENTITY).exists() => {
+                self.identities()?.accept_plaintext(path)?;
+                read_data_directory(path, at).map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+}
+
+fn load_backup(local: &LocalBackup) -> Result<State> {
+    let state = local.load().map_err(CommandError::File)?;
+    warn(restore::describe_reached(&state));
+    Ok(state)
 }
 
 /// Returns the state after all entries, committed or not. It ignores marks, and changes no file.

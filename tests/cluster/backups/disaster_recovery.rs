@@ -62,7 +62,7 @@ fn backup_under_load_is_restored_key_by_key() {
     let mut expected = keys(&cluster.nodes[follower]);
     expected.retain(|_, key| key["mod_revision"].as_u64().unwrap() <= newest);
     assert_eq!(keys(&restored), expected, "values, revisions and leases are the same");
-    assert!((revision(&cluster.nodes[follower]) + 1..1 << 53).contains(&revision(&restored)));
+    assert!((revision(&cluster.nodes[follower]) + 1..10_u64.pow(14)).contains(&revision(&restored)));
     let lease = request("GET", restored.port, "/v1/leases/7", b"").unwrap().json();
     assert_eq!(lease["keys"], json!([{ "key": "leased" }]));
     // A watcher of the lost cluster may have seen more than the backup has.

@@ -1,10 +1,12 @@
-//! Imports from a real etcd. `scripts/compatibility` runs the recipes for Kubernetes and Patroni.
+//! Moves from a real etcd, and back. `scripts/compatibility` runs the recipes for Kubernetes and
+//! Patroni, and the round trip with later versions of etcd.
 
 use std::fs;
 use std::process::Stdio;
 
 use super::keys;
 use crate::harness::{Cluster, KillOnDrop, command, free_port, stdout_of, wait_for};
+use crate::pages::root;
 use crate::requirements::require_program;
 use crate::security::Shell;
 
@@ -43,11 +45,41 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     assert_eq!(keys(&shell.must_run("export k/ --prefix"))["k/10"], "again");
     assert_eq!(cluster.nodes[0].status().unwrap()["compacted"], 1_000_000_045);
 
-    shell.must_fail("restore etcd.db --data-dir new", 1, &["is a snapshot of etcd", "raftkv import etcd.db"]);
+    assert!(shell.run("import etcd.db --dry-run").2.contains("does not carry over versions"));
+
+    let mut restored = Cluster::new(3);
+    shell.must_run(&format!("restore etcd.db --keep-revision --data-dir {}", restored.nodes[1].dir.display()));
+    for nth in [1, 0, 2] {
+        restored.nodes[nth].start();
+        restored.nodes[nth].wait_ready();
+        let exported = shell.must_run(&format!("export --endpoints {}", restored.nodes[nth].endpoint()));
+        assert!(exported == shell.must_run("export --from etcd.db"), "member {nth} has other keys");
+    }
+
+    shell.must_fail("restore default.etcd/member/snap/db --data-dir new", 1, &["etcd is still running"]);
+    stdout_of(&mut etcdctl(&format!("put {} v", "k".repeat(5000))));
+    stdout_of(&mut etcdctl("snapshot save overlong.db"));
+    shell.must_fail("restore overlong.db --data-dir new", 1, &["key \"kkk", "5000 bytes"]);
+    assert!(!file("new").exists());
     let mut whole = fs::read(file("etcd.db")).unwrap();
     fs::write(file("short.db"), &whole[..whole.len() - 5000]).unwrap();
     shell.must_fail("import short.db", 3, &["short.db", "truncated"]);
     whole[20_000] ^= 1;
     fs::write(file("flipped.db"), whole).unwrap();
     shell.must_fail("import flipped.db", 3, &["flipped.db", "SHA-256"]);
+}
+
+#[test]
+fn generated_states_move_from_etcd_and_back() {
+    if !["etcd", "etcdctl", "python3"].into_iter().all(require_program) {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let is_3_4 = stdout_of(command("etcd").arg("--version")).contains("Version: 3.4");
+    let etcdutl = if is_3_4 { "etcdctl" } else { "etcdutl" };
+    let mut python = command("python3");
+    python.arg(root().join("tests/compatibility/round_trip.py")).args([env!("CARGO_BIN_EXE_raftkv"), "etcd", etcdutl]);
+    stdout_of(
+        python.args([free_port(), free_port()].map(|port| port.to_string())).args(["0", "3"]).current_dir(&directory),
+    );
 }

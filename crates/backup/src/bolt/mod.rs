@@ -12,10 +12,14 @@
 //!
 //! The Rust ports of bbolt map the file and trust its content. This reader checks every offset.
 
+mod writer;
+
 use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+
+pub use self::writer::Writer;
 
 pub const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 pub const HEADER_BYTES: usize = 16;
@@ -67,6 +71,14 @@ impl Database {
             Ok(())
         })?;
         let Some(bucket) = bucket else { return Ok(false) };
+        let mut last = Vec::new();
+        let visit = &mut |key: &[u8], value: &[u8]| {
+            if *key <= *last {
+                return Err(corrupt("its keys are out of order"));
+            }
+            key.clone_into(&mut last);
+            visit(key, value)
+        };
         match number(&bucket, 0, 8)? {
             0 => self.walk(bucket.get(16..).unwrap_or_default(), 0, visit)?,
             root => self.walk(&self.page(root)?, 0, visit)?,

@@ -1,0 +1,140 @@
+//! Writes a bbolt database in one pass, from the leaves of each bucket up to its root.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::{io, mem};
+
+use super::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, fnv1a};
+
+const PAGE_BYTES: usize = 4096;
+const VERSION: u32 = 2;
+const META: u64 = 4;
+const FREE_LIST: u64 = 16;
+
+/// The free list follows the two meta pages. It stays empty.
+const FREE_LIST_PAGE: u64 = 2;
+
+/// The flag of a leaf element whose value is a bucket.
+const IS_BUCKET: u32 = 1;
+
+/// With etcd's revisions as keys, this many children fill a page.
+const CHILDREN_MAX: usize = 120;
+
+type Pair = (Vec<u8>, Vec<u8>);
+
+/// The first key of a page, and its ID.
+type Child = (Vec<u8>, u64);
+
+pub struct Writer<'a> {
+    file: &'a File,
+    next_page: u64,
+    buckets: Vec<Pair>,
+    /// The written leaves of the current bucket.
+    leaves: Vec<Child>,
+    /// The content of its next leaf.
+    pairs: Vec<Pair>,
+    pair_bytes: usize,
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(file: &'a File) -> Self {
+        let next_page = FREE_LIST_PAGE + 1;
+        Writer { file, next_page, buckets: Vec::new(), leaves: Vec::new(), pairs: Vec::new(), pair_bytes: 0 }
+    }
+
+    /// Adds a key to the current bucket. Keys must ascend.
+    pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> io::Result<()> {
+        let (key, value) = (key.into(), value.into());
+        assert!(self.pairs.last().is_none_or(|(last, _)| *last < key), "the key {key:?} is out of order");
+        let bytes = ELEMENT_BYTES + key.len() + value.len();
+        // Like bbolt, put two keys into a leaf even if they need overflow pages.
+        if self.pairs.len() >= 2 && HEADER_BYTES + self.pair_bytes + bytes > PAGE_BYTES {
+            self.end_leaf()?;
+        }
+        self.pairs.push((key, value));
+        self.pair_bytes += bytes;
+        Ok(())
+    }
+
+    /// Makes a bucket of the keys since the previous one.
+    pub fn end_bucket(&mut self, name: &[u8]) -> io::Result<()> {
+        self.end_leaf()?;
+        let mut level = mem::take(&mut self.leaves);
+        while level.len() > 1 {
+            // bbolt panics on a branch with one child, so the branches share the children evenly.
+            let branches = level.len().div_ceil(CHILDREN_MAX);
+            let start = |nth| nth * level.len() / branches;
+            let parents = (0..branches).map(|nth| self.write_branch(&level[start(nth)..start(nth + 1)]));
+            level = parents.collect::<io::Result<_>>()?;
+        }
+        let (root, sequence) = (level[0].1, 0);
+        self.buckets.push((name.to_vec(), [root, sequence].map(u64::to_le_bytes).concat()));
+        Ok(())
+    }
+
+    /// Completes the database, and returns its size in bytes.
+    pub fn finish(mut self) -> io::Result<u64> {
+        let mut buckets = mem::take(&mut self.buckets);
+        buckets.sort();
+        let (_, root) = self.write_leaf(&buckets, IS_BUCKET)?;
+        self.write_page(FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
+        for id in 0..FREE_LIST_PAGE {
+            let mut meta = MAGIC.to_vec();
+            meta.extend([VERSION, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).concat());
+            meta.extend([root, 0, FREE_LIST_PAGE, self.next_page, id].map(u64::to_le_bytes).concat());
+            meta.extend(fnv1a(&meta));
+            self.write_page(id, META, 0, &meta)?;
+        }
+        Ok(self.next_page * PAGE_BYTES as u64)
+    }
+
+    fn end_leaf(&mut self) -> io::Result<()> {
+        let pairs = mem::take(&mut self.pairs);
+        self.pair_bytes = 0;
+        let leaf = self.write_leaf(&pairs, 0)?;
+        self.leaves.push(leaf);
+        Ok(())
+    }
+
+    fn write_leaf(&mut self, pairs: &[Pair], flags: u32) -> io::Result<Child> {
+        let mut body = vec![0; pairs.len() * ELEMENT_BYTES];
+        for (nth, (key, value)) in pairs.iter().enumerate() {
+            let at = nth * ELEMENT_BYTES;
+            let element = [flags, (body.len() - at) as u32, key.len() as u32, value.len() as u32];
+            body[at..at + ELEMENT_BYTES].copy_from_slice(element.map(u32::to_le_bytes).as_flattened());
+            body.extend_from_slice(key);
+            body.extend_from_slice(value);
+        }
+        let first = pairs.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        Ok((first, self.append_page(LEAF, pairs.len(), &body)?))
+    }
+
+    fn write_branch(&mut self, children: &[Child]) -> io::Result<Child> {
+        let mut body = vec![0; children.len() * ELEMENT_BYTES];
+        for (nth, (key, page)) in children.iter().enumerate() {
+            let at = nth * ELEMENT_BYTES;
+            let location = [(body.len() - at) as u32, key.len() as u32].map(u32::to_le_bytes);
+            body[at..at + ELEMENT_BYTES].copy_from_slice(&[location.as_flattened(), &page.to_le_bytes()].concat());
+            body.extend_from_slice(key);
+        }
+        Ok((children[0].0.clone(), self.append_page(BRANCH, children.len(), &body)?))
+    }
+
+    /// Returns the ID of the new page.
+    fn append_page(&mut self, kind: u64, count: usize, body: &[u8]) -> io::Result<u64> {
+        let id = self.next_page;
+        self.next_page += self.write_page(id, kind, count, body)?;
+        Ok(id)
+    }
+
+    /// Returns the number of pages written, including overflow pages.
+    fn write_page(&self, id: u64, kind: u64, count: usize, body: &[u8]) -> io::Result<u64> {
+        let pages = (HEADER_BYTES + body.len()).div_ceil(PAGE_BYTES);
+        let mut header = id.to_le_bytes().to_vec();
+        header.extend([kind as u16, count as u16].map(u16::to_le_bytes).concat());
+        header.extend((pages as u32 - 1).to_le_bytes());
+        let padding = vec![0; pages * PAGE_BYTES - HEADER_BYTES - body.len()];
+        self.file.write_all_at(&[&header, body, &padding].concat(), id * PAGE_BYTES as u64)?;
+        Ok(pages as u64)
+    }
+}

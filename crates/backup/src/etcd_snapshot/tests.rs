@@ -1,0 +1,326 @@
+//! `tests/compatibility/round_trip.py` checks the same conversions against real servers.
+
+use std::fs;
+use std::io::Write;
+
+use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
+use raftkv_etcd_proto::etcdserverpb::AlarmMember;
+use raftkv_kv::KeyRange;
+use raftkv_kv::backup::{Access, PasswordHash, StateBuilder, read_snapshot};
+use raftkv_kv::store::{Cost, WorkLimit, write_snapshot};
+use tempfile::NamedTempFile;
+
+use super::write::change_name;
+use super::*;
+
+type Bucket = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The buckets of an etcd.
+#[derive(Default)]
+struct Etcd(BTreeMap<&'static [u8], Bucket>);
+
+impl Etcd {
+    fn set(&mut self, bucket: &'static [u8], key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+        self.0.entry(bucket).or_default().insert(key.into(), value.into());
+    }
+
+    fn change(&mut self, revision: i64, position: u64, change: &KeyValue) {
+        self.set(KEYS, change_name(revision as u64, position, change.version == 0), change.encode_to_vec());
+    }
+
+    fn put(&mut self, revision: i64, key: &str, value_bytes: usize) {
+        self.change(revision, 0, &created(revision, key, value_bytes));
+    }
+
+    fn set_compacted(&mut self, revision: u64) {
+        self.set(META, COMPACTIONS[1], change_name(revision, 0, false));
+    }
+
+    fn add_user(&mut self, name: &'static str, hash: &str) {
+        let options = Some(UserAddOptions { no_password: hash.is_empty() });
+        let user = User { name: name.into(), password: hash.to_owned().into(), roles: vec![name.into()], options };
+        self.set(USERS, name, user.encode_to_vec());
+    }
+
+    fn add_role(&mut self, permissions: &[(i32, &str, &str)]) {
+        let permission = |&(perm_type, key, end): &(i32, &str, &str)| Permission {
+            perm_type,
+            key: key.to_owned().into(),
+            range_end: end.to_owned().into(),
+        };
+        let role = Role { name: "app".into(), key_permission: permissions.iter().map(permission).collect() };
+        self.set(ROLES, "app", role.encode_to_vec());
+    }
+
+    fn file(&mut self) -> NamedTempFile {
+        self.0.entry(KEYS).or_default();
+        let file = NamedTempFile::new().unwrap();
+        let mut out = bolt::Writer::new(file.as_file());
+        for (name, bucket) in &self.0 {
+            bucket.iter().for_each(|(key, value)| out.put(&key[..], &value[..]).unwrap());
+            out.end_bucket(name).unwrap();
+        }
+        out.finish().unwrap();
+        file
+    }
+
+    /// Returns the state as a member reads it from its data directory.
+    fn state(&mut self) -> State {
+        let mut data = Vec::new();
+        write_snapshot(&load(self.file().path()).unwrap().state, &mut data).unwrap();
+        read_snapshot(&data[..]).unwrap()
+    }
+
+    /// Returns the warnings of a restore, or its error.
+    fn report(&mut self) -> Result<String, String> {
+        load(self.file().path()).map(|loaded| loaded.warnings.join("\n")).map_err(|error| error.to_string())
+    }
+
+    fn export(state: &State, root_password: Option<&PasswordHash>) -> (Self, Vec<String>) {
+        let file = NamedTempFile::new().unwrap();
+        let warnings = write(state, root_password, file.as_file()).unwrap();
+        let snapshot = Snapshot::open(file.path()).unwrap();
+        assert!(snapshot.has_checksum);
+        let mut etcd = Etcd::default();
+        for bucket in [KEYS, META, LEASES, AUTH, USERS, ROLES] {
+            let visit = &mut |key: &[u8], value: &[u8]| {
+                etcd.set(bucket, key, value);
+                Ok(())
+            };
+            assert!(snapshot.database.visit(bucket, visit).unwrap());
+        }
+        (etcd, warnings)
+    }
+}
+
+fn deleted(key: &str) -> KeyValue {
+    KeyValue { key: key.to_owned().into(), ..KeyValue::default() }
+}
+
+fn created(revision: i64, key: &str, value_bytes: usize) -> KeyValue {
+    let value = vec![revision as u8; value_bytes].into();
+    KeyValue { create_revision: revision, mod_revision: revision, version: 1, value, ..deleted(key) }
+}
+
+fn keys_at(state: &State, revision: u64) -> Vec<KeyValue> {
+    let (all, work_limit) = (KeyRange::ALL, WorkLimit::new(Cost::LONG));
+    let mut keys = Vec::new();
+    for (key, version) in state.range_at(&all, revision, &work_limit).map(Result::unwrap) {
+        let raftkv_kv::KeyValue { value, revisions } = version.read().unwrap();
+        let [create_revision, mod_revision, version, lease] =
+            [revisions.create, revisions.modify, revisions.version, revisions.lease].map(u64::cast_signed);
+        keys.push(KeyValue { key: key.to_vec().into(), value, create_revision, mod_revision, version, lease });
+    }
+    keys
+}
+
+#[test]
+fn generated_history_survives_both_directions() {
+    for compacted in 0..=30 {
+        let mut random = fastrand::Rng::with_seed(compacted);
+        let mut etcd = Etcd::default();
+        for id in [7, u64::MAX] {
+            etcd.set(LEASES, id.to_be_bytes(), Lease { id, ttl_seconds: id.min(9_000_000_000) }.encode_to_vec());
+        }
+        let mut keys = BTreeMap::<&str, KeyValue>::new();
+        let mut past = BTreeMap::new();
+        for revision in 2..=30 {
+            let mut names = ["a", "b", "c", "d", "e", "f"];
+            random.shuffle(&mut names);
+            for (position, name) in (0..random.u64(1..5)).zip(names) {
+                let lease = [0, 7, -1][random.usize(..3)];
+                let new = KeyValue { lease, ..created(revision, name, random.usize(..9000)) };
+                let change = match keys.remove(name) {
+                    Some(_) if random.bool() => deleted(name),
+                    Some(old) => KeyValue { create_revision: old.create_revision, version: old.version + 1, ..new },
+                    None => new,
+                };
+                etcd.change(revision, position, &change);
+                keys.extend((change.version > 0).then_some((name, change)));
+            }
+            past.insert(revision as u64, Vec::from_iter(keys.values().cloned()));
+        }
+        etcd.set_compacted(compacted);
+
+        let restored = etcd.state();
+        let (mut back, _) = Etcd::export(&restored, None);
+        for state in [restored, back.state()] {
+            assert_eq!((state.revision(), state.compacted()), (30, compacted.max(1)));
+            assert_eq!(state.explicitly_compacted().max(1), compacted.max(1));
+            assert_eq!(state.leases().deadline_millis(7), Some(7000));
+            for (revision, keys) in past.range(compacted..) {
+                assert!(keys_at(&state, *revision) == *keys, "revision {revision}, compacted at {compacted}");
+            }
+        }
+        let events = change_name(compacted, 0, false)..;
+        assert!(back.0[KEYS].range(events.clone()).eq(etcd.0[KEYS].range(events)), "compacted at {compacted}");
+        assert_eq!(back.0[LEASES], etcd.0[LEASES]);
+    }
+}
+
+#[test]
+fn tree_of_three_levels_keeps_all_keys() {
+    let mut etcd = Etcd::default();
+    (2..243).for_each(|revision| etcd.put(revision, &revision.to_string(), 1500));
+    assert_eq!(etcd.state().len(), 241);
+}
+
+#[test]
+fn history_begins_after_a_removed_tombstone() {
+    let bounds = |state: State| (state.explicitly_compacted(), state.revision(), state.changes(0, 0).count());
+    let mut etcd = Etcd::default();
+    assert_eq!(bounds(Etcd::export(&etcd.state(), None).0.state()), (0, 1, 0));
+    etcd.put(2, "kept", 1);
+    etcd.set_compacted(4);
+    assert_eq!(bounds(etcd.state()), (5, 5, 0));
+    etcd.put(5, "later", 1);
+    assert_eq!(bounds(etcd.state()), (5, 5, 1));
+    etcd.change(4, 0, &deleted("gone"));
+    assert_eq!(bounds(etcd.state()), (4, 5, 2));
+}
+
+#[test]
+fn history_above_its_limit_loses_oldest_changes() {
+    let mut etcd = Etcd::default();
+    (2..12).for_each(|revision| etcd.put(revision, "k", 2 << 20));
+    let state = load(etcd.file().path()).unwrap().state;
+    assert_eq!((state.compacted(), state.explicitly_compacted()), (5, 0));
+}
+
+#[test]
+fn export_of_backup_compacts_its_last_revision() {
+    let mut etcd = Etcd::default();
+    etcd.put(2, "kept", 1);
+    etcd.put(3, "gone", 1);
+    etcd.change(4, 0, &deleted("gone"));
+    let (mut back, _) = Etcd::export(&etcd.state().for_backup(), None);
+    assert!(back.0[KEYS].keys().eq(&[change_name(2, 0, false), change_name(5, 0, true)]));
+    assert_eq!(back.0[META][COMPACTIONS[0]], change_name(5, 0, false));
+    assert_eq!(back.state().revision(), 5);
+}
+
+#[test]
+fn bump_by_etcdutl_adds_no_key() {
+    let mut etcd = Etcd::default();
+    etcd.put(2, "k", 1);
+    etcd.set(KEYS, change_name(1 << 40, 0, false), "");
+    etcd.set_compacted(1 << 40);
+    let state = etcd.state();
+    assert_eq!((state.revision(), state.len(), state.changes(0, 0).count()), (1 << 40, 1, 0));
+    assert_eq!(read(etcd.file().path(), |_| true).unwrap(), (1 << 40, vec![created(2, "k", 1)]));
+}
+
+#[test]
+fn users_and_roles_survive_both_directions() {
+    let mut etcd = Etcd::default();
+    etcd.set(AUTH, AUTH_REVISION, 9_u64.to_be_bytes());
+    etcd.add_user("root", &bcrypt::hash("secret", 4).unwrap());
+    etcd.add_user("app", "");
+    etcd.add_role(&[(0, "\0", "\0"), (1, "a", ""), (2, "a", "b"), (1, "x", "\0")]);
+    for is_enabled in [0, 1] {
+        etcd.set(AUTH, AUTH_ENABLED, [is_enabled]);
+        assert!(!needs_root_password(&etcd.state()));
+        let (back, warnings) = Etcd::export(&etcd.state(), None);
+        assert!(warnings.is_empty(), "{warnings:?}");
+        for bucket in [AUTH, USERS, ROLES] {
+            assert_eq!(back.0[bucket], etcd.0[bucket]);
+        }
+    }
+}
+
+#[test]
+fn permissions_on_the_same_keys_add_up() {
+    let mut etcd = Etcd::default();
+    etcd.add_role(&[(0, "", "\0"), (1, "\0", "\0"), (0, "a", ""), (0, "a", "a\0"), (2, "z", "b")]);
+    let state = etcd.state();
+    assert!(state.auth().role("app").unwrap().permissions().values().eq(&[Access::ReadWrite, Access::Read]));
+    assert!(etcd.report().unwrap().contains("loses its permission on \"z\""));
+}
+
+#[test]
+fn export_names_what_etcd_cannot_represent() {
+    let state = |is_enabled| {
+        let mut builder = StateBuilder::new(1, 0, 0);
+        for name in ["app", "root"] {
+            builder.add_user(name, Some(PasswordHash("$argon2id$".into())), Default::default());
+        }
+        builder.add_lease(u64::MAX, 2001);
+        builder.set_auth(is_enabled, 1);
+        builder.finish()
+    };
+    assert!(needs_root_password(&state(true)) && !needs_root_password(&state(false)));
+    assert!(hash_password(&"p".repeat(73)).is_err());
+    let hash = hash_password(&"p".repeat(72)).unwrap();
+    let (mut back, warnings) = Etcd::export(&state(true), Some(&hash));
+    assert_eq!(warnings.len(), 3, "{warnings:?}");
+    for (warning, part) in warnings.iter().zip(["1 leases are rounded", "1 leases have negative", "user \"app\""]) {
+        assert!(warning.contains(part), "{warning}");
+    }
+    let app = User::decode(&back.0[USERS][&b"app"[..]][..]).unwrap();
+    assert!(app.password.is_empty() && !app.options.unwrap().no_password);
+    assert_eq!(back.state().auth().user("root").unwrap().password, Some(hash));
+    assert_eq!(back.state().leases().deadline_millis(u64::MAX), Some(3000));
+}
+
+#[test]
+fn restore_lists_all_that_does_not_fit() {
+    let (longest, overlong) = ("k".repeat(4096), "k".repeat(4097));
+    let mut etcd = Etcd::default();
+    etcd.put(2, &longest, 4 << 20);
+    etcd.put(3, &overlong, 1);
+    etcd.change(4, 0, &deleted(&overlong));
+    etcd.add_role(&[(0, &longest, &overlong)]);
+    etcd.add_user("slow", &bcrypt::hash("", 4).unwrap().replace("$04$", "$15$"));
+    etcd.set(ALARMS, AlarmMember { member_id: 1, alarm: 1 }.encode_to_vec(), "");
+    let warnings = etcd.report().unwrap();
+    for part in ["cost 15", "NOSPACE", "--max-value-bytes", "etcd's WAL"] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
+
+    etcd.put(5, &overlong, (4 << 20) + 1);
+    etcd.change(6, 0, &KeyValue { lease: 9, ..created(6, "orphan", 1) });
+    etcd.add_role(&[(0, &overlong, "")]);
+    etcd.add_user("new\nline", "");
+    etcd.add_user("plain", "password");
+    etcd.set(ALARMS, AlarmMember { member_id: 1, alarm: 2 }.encode_to_vec(), "");
+    let error = etcd.report().unwrap_err();
+    for part in ["4097 bytes", "4194305 bytes", "lease 9", "role \"app\"", "new\\nline", "\"plain\"", "CORRUPT"] {
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+#[test]
+fn locked_or_truncated_database_is_rejected() {
+    let mut file = Etcd::default().file();
+    let error = |file: &NamedTempFile| load(file.path()).err().unwrap().to_string();
+    file.as_file().lock().unwrap();
+    assert!(error(&file).contains("etcd is still running"));
+    file.seek(io::SeekFrom::End(0)).unwrap();
+    for expected in ["truncated", "SHA-256"] {
+        file.write_all(&[0; 16]).unwrap();
+        assert!(error(&file).contains(expected));
+    }
+}
+
+/// The database of a stopped etcd has no checksum.
+#[test]
+fn flipped_bit_gives_an_error_or_a_valid_state() {
+    let mut etcd = Etcd::default();
+    (2..5).for_each(|revision| etcd.put(revision, &revision.to_string(), 1));
+    etcd.set_compacted(3);
+    for id in [2_u64, 3] {
+        etcd.set(LEASES, id.to_be_bytes(), Lease { id, ttl_seconds: 5 }.encode_to_vec());
+    }
+    let file = etcd.file();
+    for (at, byte) in (0..).zip(fs::read(file.path()).unwrap()).filter(|(at, _)| at % 4096 < 160) {
+        for flipped in [byte ^ 1, byte ^ 2, byte ^ 128] {
+            file.as_file().write_all_at(&[flipped], at).unwrap();
+            if let Ok(Loaded { state, .. }) = load(file.path()) {
+                let mut data = Vec::new();
+                write_snapshot(&state, &mut data).unwrap();
+                read_snapshot(&data[..]).unwrap();
+            }
+        }
+        file.as_file().write_all_at(&[byte], at).unwrap();
+    }
+}

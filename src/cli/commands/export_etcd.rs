@@ -1,0 +1,120 @@
+//! `raftkv export --format etcd`.
+
+use std::io;
+use std::path::{self, Path, PathBuf};
+
+use clap::Args;
+use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
+use raftkv_client::Client;
+use raftkv_kv::backup::{PasswordHash, State};
+
+use super::backup::download;
+use super::{CommandError, Printer, Result};
+use crate::cli::error::warn;
+use crate::cli::password::PasswordSource;
+use crate::cli::source::{MomentArg, SourceArgs};
+
+#[derive(Debug, Default, PartialEq, Args)]
+#[command(next_help_heading = "With --format etcd")]
+pub struct EtcdExport {
+    /// Create this file instead of writing to stdout. Only its owner can read it
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+
+    /// Print the etcdutl command without --bump-revision, so that watchers can resume
+    ///
+    /// Use this only if no client can see a later revision than the snapshot's.
+    #[arg(long, conflicts_with = "at")]
+    keep_revision: bool,
+
+    /// File with root's password for etcd, if one is needed, or set RAFTKV_NEW_PASSWORD
+    #[arg(long, value_name = "FILE")]
+    new_password_file: Option<PathBuf>,
+
+    /// Do not ask for root's password, because root logs in to etcd with a certificate
+    #[arg(long, conflicts_with = "new_password_file")]
+    no_password: bool,
+}
+
+impl EtcdExport {
+    pub async fn run(
+        &self,
+        client: &Client,
+        source: &SourceArgs,
+        at: Option<&MomentArg>,
+        out: &mut Printer,
+    ) -> Result<()> {
+        match &self.file {
+            // It may be the snapshot from which the cluster was restored.
+            Some(file) if file.exists() => {
+                return Err(CommandError::File(format!("{} exists; choose another file", file.display())));
+            }
+            None if out.is_terminal() => return Err(CommandError::usage("a snapshot is binary; add --file FILE")),
+            _ => {}
+        }
+        let state = match (&source.from, at) {
+            (Some(url), _) => source.access.read_state(url, at).await?,
+            (None, None) => {
+                let (backup, _) = download(client, None, &Recipients::default()).await?;
+                restore::read_backup(backup.path()).map_err(|error| CommandError::File(error.to_string()))?
+            }
+            (None, Some(_)) => {
+                return Err(CommandError::usage("the history has no past leases or users; add --from with backups"));
+            }
+        };
+        let root_password = self.root_password(&state)?;
+        let command = self.restore_command(&state)?;
+        let warnings = self.write(&state, root_password.as_ref(), out);
+        for warning in warnings.map_err(|error| CommandError::File(format!("cannot write the snapshot: {error}")))? {
+            warn(format_args!("warning: {warning}"));
+        }
+        warn(format_args!(
+            "{} exported, {}. Run this for each etcd member, and add its --name, --initial-cluster and \
+             --initial-advertise-peer-urls:\n  {command}",
+            restore::summarize(&state),
+            restore::summarize_auth(&state)
+        ));
+        Ok(())
+    }
+
+    fn root_password(&self, state: &State) -> Result<Option<PasswordHash>> {
+        if self.no_password || !etcd_snapshot::needs_root_password(state) {
+            return Ok(None);
+        }
+        warn("authentication stays on, so root needs a new password for etcd, or a certificate and --no-password");
+        let file = self.new_password_file.as_deref();
+        let source = PasswordSource { file, flag: "new-password-file", variable: "RAFTKV_NEW_PASSWORD" };
+        etcd_snapshot::hash_password(&source.read_new("root")?).map(Some).map_err(CommandError::Usage)
+    }
+
+    fn restore_command(&self, state: &State) -> Result<String> {
+        let file = self.file.as_deref().unwrap_or(Path::new("FILE")).display();
+        let command = format!("etcdutl snapshot restore {file} --data-dir DIR");
+        if self.keep_revision {
+            return Ok(command);
+        }
+        let bump = restore::bump_for_etcd(state).map_err(|_| {
+            CommandError::failed(
+                "cannot derive a higher revision from the system clock; correct the clock, or add --keep-revision and \
+                 choose etcdutl's --bump-revision yourself",
+            )
+        })?;
+        Ok(format!("{command} --bump-revision {bump} --mark-compacted"))
+    }
+
+    /// Returns the warnings. The file gets its name, or stdout its first byte, once the snapshot is
+    /// complete.
+    fn write(&self, state: &State, root_password: Option<&PasswordHash>, out: &mut Printer) -> io::Result<Vec<String>> {
+        let path = self.file.as_deref().map(path::absolute).transpose()?;
+        let mut partial = PartialFile::create_random(path.as_deref().and_then(Path::parent))?;
+        let warnings = etcd_snapshot::write(state, root_password, &partial.reopen()?)?;
+        if let Some(path) = path {
+            partial.sync()?;
+            partial.publish(&path)?;
+        } else {
+            io::copy(&mut partial.reopen()?, out.raw())?;
+            out.raw().flush()?;
+        }
+        Ok(warnings)
+    }
+}
