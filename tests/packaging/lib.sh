@@ -6,8 +6,10 @@ set -euo pipefail
 . scripts/steps.sh
 
 export repository=$PWD artifacts=$PWD/target/release-artifacts
+# The test's path under tests/. A test in another directory sets `suite` to that directory's name.
+test_path=${suite:-packaging}/$(basename "$0")
 # The test's files and logs. They stay until its next run.
-work=$PWD/target/packaging/$(basename "$0")
+work=$PWD/target/$test_path
 
 fail() {
     echo "FAILED: $*" >&2
@@ -19,9 +21,9 @@ fail() {
 isolate() {
     if (($$ != 1)); then
         ((EUID == 0)) || fail "this test creates namespaces; run it as root"
-        rm -rf "$work"
         mkdir -p "$work"
-        unshare --mount --net --pid --fork --mount-proc --kill-child "tests/packaging/$(basename "$0")" "$@"
+        find "$work" -mindepth 1 -delete
+        unshare --mount --net --pid --fork --mount-proc --kill-child "tests/$test_path" "$@"
         exit
     fi
     cd "$work"
