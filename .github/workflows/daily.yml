@@ -79,20 +79,25 @@ jobs:
 
   compatibility:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39 # v3
       - uses: actions/setup-go@4a3601121dd01d1626a1e23e37211e3254c1c06c # v6.4.0
         with:
-          go-version-file: scripts/clientv3/go.mod
-          cache-dependency-path: scripts/clientv3/go.sum
+          go-version-file: tests/compatibility/robustness/go.mod
+          cache-dependency-path: |
+            scripts/clientv3/go.sum
+            tests/compatibility/*/go.sum
+      # This includes Kubernetes' storage tests and etcd's robustness validator.
       - run: scripts/compatibility
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: compatibility
-          path: target/compatibility/*/*.log
+          path: |
+            target/compatibility/*/*.log
+            target/compatibility/robustness/*.json
 
   upgrade:
     runs-on: ubuntu-24.04
