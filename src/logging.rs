@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tracing::warn;
+use tracing::{Level, warn};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
@@ -42,8 +42,8 @@ pub enum LogFormat {
 }
 
 /// Starts logging. Must be called at most once.
-pub fn init(format: LogFormat) -> Result<(), String> {
-    let registry = tracing_subscriber::registry().with(filter()?.with_target("audit", LevelFilter::INFO));
+pub fn init(format: LogFormat, level: Level) -> Result<(), String> {
+    let registry = tracing_subscriber::registry().with(filter(level)?.with_target("audit", LevelFilter::INFO));
     let (queue, worker) = Queue::new(Stderr { reported_drops: 0 });
     *WORKER.lock() = Some(worker);
     let lines = tracing_subscriber::fmt::layer().with_writer(move || queue.clone());
@@ -139,12 +139,12 @@ impl Write for Stderr {
     }
 }
 
-fn filter() -> Result<Targets, String> {
+fn filter(level: Level) -> Result<Targets, String> {
     let advice = "use a level (error, warn, info, debug, trace) or a list like info,raftkv_log=debug";
     let invalid = |text: &str, why: &str| format!("RUST_LOG {text:?}: {why}; {advice}");
     match env::var("RUST_LOG") {
         Ok(text) if !text.trim().is_empty() => text.parse::<Targets>().map_err(|why| invalid(&text, &why.to_string())),
-        Ok(_) | Err(VarError::NotPresent) => Ok(Targets::new().with_default(LevelFilter::INFO)),
+        Ok(_) | Err(VarError::NotPresent) => Ok(Targets::new().with_default(level)),
         Err(VarError::NotUnicode(raw)) => Err(invalid(&raw.to_string_lossy(), "not valid UTF-8")),
     }
 }

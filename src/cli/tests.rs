@@ -88,8 +88,8 @@ fn every_flag_sets_its_value() {
         assert_eq!(urls, [(1, 1), (2, 2)]);
         let old: Vec<String> = config.moved_from.iter().flatten().map(ToString::to_string).collect();
         assert_eq!(old, ["http://d:1", "http://e:1", "http://f:1"]);
-        assert_eq!(config.listen.as_deref(), Some("[::1]:80"));
-        assert_eq!(config.listen_peer.as_deref(), Some("b:2"));
+        assert_eq!(config.listen, Some(vec!["[::1]:80".to_owned()]));
+        assert_eq!(config.listen_peer, Some(vec!["b:2".to_owned()]));
         let allowed: Vec<String> = config.allow_origin.iter().flatten().map(ToString::to_string).collect();
         assert_eq!(allowed, ["https://kv.example", "http://a:1"]);
         let advertised: Vec<String> = config.advertise_client.iter().flatten().map(ToString::to_string).collect();

@@ -28,8 +28,8 @@ use self::kind::Declare;
 pub use self::tls::TlsFlags;
 pub use self::values::Join;
 use self::values::{
-    advertised_address, bytes, client_urls, duration, host_port, id, join, members, name, number, origins, own_urls,
-    peer_urls, value,
+    advertised_address, bytes, client_urls, duration, host_port, host_ports, id, join, members, name, number, origins,
+    own_urls, peer_urls, value,
 };
 use crate::logging::LogFormat;
 
@@ -47,6 +47,7 @@ pub const MEMORY_BYTES_MIN: u64 = 128 << 20;
 pub const CLUSTER_DEFAULT: &str = "http://127.0.0.1:9021";
 
 // clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
+type Addresses = Vec<String>;
 type Members = Vec<Member>;
 type PeerUrls = Vec<PeerUrl>;
 type ClientUrls = Vec<ClientUrl>;
@@ -146,9 +147,17 @@ pub struct Config {
     #[arg(default_value_if("temporary", "true", "0"), help_heading = "Addresses")]
     pub port: u16,
 
-    /// Address to listen on for clients, instead of --port, for example 0.0.0.0:9121
-    #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
-    pub listen: Option<String>,
+    /// Addresses to listen on for clients, instead of --port, for example 0.0.0.0:9121
+    #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
+    pub listen: Option<Addresses>,
+
+    /// More addresses for clients, which never use TLS and need no certificate, for example 127.0.0.1:9122
+    #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
+    pub listen_plain: Option<Addresses>,
+
+    /// Addresses that serve only /metrics, /health, /livez, /readyz and /version, without TLS
+    #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
+    pub listen_metrics: Option<Addresses>,
 
     /// Address to listen on for Redis clients, for example 127.0.0.1:6379 [default: none]
     #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
@@ -173,9 +182,10 @@ pub struct Config {
     #[arg(long, list("+"), value_name = "URL+URL", value_parser = value(own_urls), help_heading = "Addresses")]
     pub advertise_peer: Option<PeerUrls>,
 
-    /// Address to listen on for peers [default: this member's peer URLs]
-    #[arg(long, protective(), value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
-    pub listen_peer: Option<String>,
+    /// Addresses to listen on for peers [default: this member's peer URLs]
+    #[arg(long, protective(), list(","), value_name = "HOST:PORT", value_parser = value(host_ports))]
+    #[arg(help_heading = "Addresses")]
+    pub listen_peer: Option<Addresses>,
 
     /// Client URLs to advertise in the member list [default: the listen address]
     ///
@@ -299,6 +309,10 @@ pub struct Config {
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
     pub log_format: LogFormat,
 
+    /// Least severe level to log: error, warn, info, debug or trace. RUST_LOG overrides it
+    #[arg(long, value_name = "LEVEL", default_value = "info", help_heading = "Limits and logs")]
+    pub log_level: tracing::Level,
+
     #[command(flatten)]
     pub tls: TlsFlags,
 
@@ -360,8 +374,16 @@ impl Config {
             None => Ok(()),
         };
         check("name", &self.name, name)?;
-        check("listen", &self.listen, host_port)?;
-        check("listen-peer", &self.listen_peer, host_port)?;
+        for (flag, addresses) in [
+            ("listen", &self.listen),
+            ("listen-plain", &self.listen_plain),
+            ("listen-metrics", &self.listen_metrics),
+            ("listen-peer", &self.listen_peer),
+        ] {
+            if let Some(text) = addresses.as_ref().map(|addresses| addresses.join(",")) {
+                host_ports(&text).map_err(|why| format!("--{flag} {text:?}: {why}"))?;
+            }
+        }
         check("listen-redis", &self.listen_redis, host_port)?;
         check("advertise-redis", &self.advertise_redis, advertised_address)?;
         match &self.advertise_client {

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raftkv_tls::{KeyFiles, NamePattern, PeerFiles, SecretSource, Sources};
+use raftkv_tls::{ClientPolicy, KeyFiles, NamePattern, PeerFiles, SecretSource, Sources, Tls12Suite};
 
 use super::kind::Declare;
-use super::values::{hosts, patterns, value};
+use super::values::{cipher_suites, hosts, patterns, value};
 
 // clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
 type Hosts = Vec<String>;
+type Suites = Vec<Tls12Suite>;
 type Patterns = Vec<NamePattern>;
 
 /// How a server secures its ports. Without any of these flags, all ports are plain.
@@ -45,6 +46,18 @@ pub struct TlsFlags {
     /// CAs whose certificates identify clients, as PEM, in addition to the CA from the secret
     #[arg(long, protective(), value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
+
+    /// Reject the handshake of a client without a certificate, even if it has a password
+    #[arg(long, protective(), switch())]
+    pub tls_require_client_cert: bool,
+
+    /// Log a client in as the user that the common name of its certificate names
+    #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true)]
+    pub tls_cert_login: bool,
+
+    /// Cipher suites for clients with TLS 1.2, or `none` to require TLS 1.3 [default: all with ECDHE and AEAD]
+    #[arg(long, protective(), list(","), value_name = "NAME,NAME", value_parser = value(cipher_suites))]
+    pub tls12_cipher_suites: Option<Suites>,
 
     /// Certificate chain for connections between members, as PEM [default: from the secret]
     #[arg(long, protective(), value_name = "FILE", requires_all = ["peer_tls_key", "peer_tls_ca"])]
@@ -90,6 +103,14 @@ impl TlsFlags {
         }
     }
 
+    /// Returns what the client ports demand of a handshake.
+    pub fn client_policy(&self) -> ClientPolicy {
+        ClientPolicy {
+            requires_certificate: self.tls_require_client_cert,
+            tls12_suites: self.tls12_cipher_suites.clone(),
+        }
+    }
+
     /// Checks that the flags fit together.
     /// `https` is a flag with an `https://` peer URL, if there is one.
     pub(super) fn check(&self, https: Option<&str>) -> Result<(), String> {
@@ -106,6 +127,8 @@ impl TlsFlags {
             format!("{flag} has an https:// URL; add --secret-file or --peer-tls-cert, or use an http:// peer URL")
         } else if client_ca.is_some() && server.is_none() {
             "--tls-client-ca needs a certificate for the server; add --tls-cert and --tls-key, or --secret-file".into()
+        } else if self.tls_require_client_cert && client_ca.is_none() {
+            "--tls-require-client-cert needs a CA for clients; add --tls-client-ca or --secret-file".into()
         } else if self.tls_name.is_some() {
             "--tls-name adds names to the certificate from the secret; add --secret-file".into()
         } else {

@@ -9,7 +9,7 @@ use bytesize::ByteSize;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raftkv_http::origin::Origin;
 use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
-use raftkv_tls::NamePattern;
+use raftkv_tls::{NamePattern, Tls12Suite};
 
 /// The longest member name. The default name is the host name.
 const NAME_BYTES_MAX: usize = HOST_BYTES_MAX;
@@ -137,6 +137,10 @@ pub fn patterns(text: &str) -> Result<Vec<NamePattern>, String> {
     text.split(',').map(str::parse).collect()
 }
 
+pub fn cipher_suites(text: &str) -> Result<Vec<Tls12Suite>, String> {
+    if text == "none" { Ok(Vec::new()) } else { text.split(',').map(str::parse).collect() }
+}
+
 pub fn id(text: &str) -> Result<u64, String> {
     let id = digits::<u64>(text).filter(|id| *id != 0);
     id.ok_or_else(|| "use an integer from 1, this member's position in --cluster".to_owned())
@@ -151,6 +155,10 @@ pub fn host_port(text: &str) -> Result<String, String> {
     }
     digits::<u16>(port).ok_or_else(|| invalid("invalid port"))?;
     Ok(text.to_owned())
+}
+
+pub fn host_ports(text: &str) -> Result<Vec<String>, String> {
+    text.split(',').map(host_port).collect()
 }
 
 /// Parses a `HOST:PORT` that other machines can connect to.

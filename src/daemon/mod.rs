@@ -60,7 +60,7 @@ pub fn run(config: Config) -> ExitCode {
 /// Sets up the logging, the limits and the signals of this process, and runs `serve`. Its argument is
 /// cancelled when the member should stop.
 fn own_process(config: &Config, serve: impl AsyncFnOnce(CancellationToken) -> Result<(), Error>) -> Result<(), Error> {
-    logging::init(config.log_format).map_err(Error::Usage)?;
+    logging::init(config.log_format, config.log_level).map_err(Error::Usage)?;
     if let Some(file) = &config.file {
         info!(file = %file.display(), "read the configuration");
     }

@@ -37,7 +37,9 @@ pub struct Advertised {
 
 impl Advertised {
     pub fn new(config: &Config, id: u64, own_urls: &[PeerUrl], ports: &Ports) -> io::Result<Self> {
-        let client_url = client_url(ports.http_addresses()?[0], own_urls);
+        let addresses = ports.http_addresses()?;
+        let reachable = addresses.iter().find(|address| !address.ip().is_loopback());
+        let client_url = client_url(*reachable.unwrap_or(&addresses[0]), own_urls);
         let redis_address = ports.redis_address()?.map(|local| redis_address(local, own_urls));
         let redis_address = config.advertise_redis.clone().or(redis_address);
 
@@ -99,7 +101,7 @@ pub fn hosts(config: &Config) -> BTreeSet<String> {
     }
     hosts.extend(config.advertise_peer.iter().flatten().map(|url| url.host().to_owned()));
     hosts.extend(config.advertise_client.iter().flatten().map(|url| url.host().to_owned()));
-    for address in [&config.listen, &config.listen_redis, &config.advertise_redis].into_iter().flatten() {
+    for address in config.listen.iter().flatten().chain(&config.listen_redis).chain(&config.advertise_redis) {
         if let Some((host, _)) = address.rsplit_once(':')
             && !["0.0.0.0", "[::]"].contains(&host)
         {

@@ -40,7 +40,7 @@ impl Reloader {
         let sources = config.tls.sources();
         let warning = sources.secret.as_ref().and_then(|secret| secret.warning());
         let peer_names = Arc::new(PeerNames::new(config.tls.peer_tls_name.clone().unwrap_or_default()));
-        let keyring = Keyring::load(sources, peer_names.clone())?;
+        let keyring = Keyring::load(sources, peer_names.clone())?.with_policy(config.tls.client_policy());
         if let Some(warning) = warning {
             warn!("{warning}");
         }

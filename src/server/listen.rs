@@ -6,9 +6,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use raftkv_api::Api;
 use raftkv_log::{PeerUrl, Startup};
-use raftkv_net::Tls;
+use raftkv_net::{Listener, Tls, duplicate};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -81,6 +82,9 @@ fn is_local(urls: &[PeerUrl]) -> bool {
 /// Client ports that are bound but not yet served.
 pub struct Ports {
     http: Vec<TcpListener>,
+    /// More addresses of the HTTP port, without TLS.
+    plain: Vec<TcpListener>,
+    metrics: Vec<TcpListener>,
     redis: Option<TcpListener>,
 }
 
@@ -90,12 +94,16 @@ impl Ports {
             Some(address) => Some(bind("--listen-redis", address).await?),
             None => None,
         };
-        Ok(Ports { http: http(config, is_local).await?, redis })
+        let plain = bind_each("--listen-plain", config.listen_plain.as_deref().unwrap_or_default()).await?;
+        let metrics = bind_each("--listen-metrics", config.listen_metrics.as_deref().unwrap_or_default()).await?;
+        Ok(Ports { http: http(config, is_local).await?, plain, metrics, redis })
     }
 
     /// Rejects HTTP requests until the guard is dropped.
     fn reject(&self, tls: Tls) -> io::Result<DropGuard> {
-        let listeners = raftkv_net::duplicate(&self.http)?;
+        let mut plain = duplicate(&self.plain)?;
+        plain.extend(duplicate(&self.metrics)?);
+        let listeners = listeners(duplicate(&self.http)?, plain);
         let stop = CancellationToken::new();
         tokio::spawn(raftkv_http::serve_while_starting(listeners, tls, stop.clone()));
         Ok(stop.drop_guard())
@@ -107,6 +115,10 @@ impl Ports {
 
     pub fn http_addresses(&self) -> io::Result<Vec<SocketAddr>> {
         self.http.iter().map(TcpListener::local_addr).collect()
+    }
+
+    pub fn plain_addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        self.plain.iter().map(TcpListener::local_addr).collect()
     }
 
     pub fn redis_address(&self) -> io::Result<Option<SocketAddr>> {
@@ -129,15 +141,19 @@ impl Ports {
         let redis = self.redis.zip(advertised_redis);
         let redis = redis
             .map(|(listener, address)| raftkv_redis::serve(api.clone(), listener, address, tls.clone(), stop.clone()));
-        let http = raftkv_http::serve(api, options, self.http, tls, stop.clone());
+        let metrics =
+            (!self.metrics.is_empty()).then(|| raftkv_http::serve_metrics(api.clone(), self.metrics, stop.clone()));
+        let http = raftkv_http::serve(api, options, listeners(self.http, self.plain), tls, stop.clone());
         let task = tokio::spawn(async {
-            match redis {
-                Some(redis) => drop(tokio::join!(http, redis)),
-                None => http.await,
-            }
+            tokio::join!(http, OptionFuture::from(redis), OptionFuture::from(metrics));
         });
         Clients { task, stop }
     }
+}
+
+fn listeners(ordinary: Vec<TcpListener>, plain: Vec<TcpListener>) -> Vec<Listener> {
+    let plain = plain.into_iter().map(|socket| Listener { socket, is_exempt: true });
+    ordinary.into_iter().map(Listener::from).chain(plain).collect()
 }
 
 /// The task that serves clients.
@@ -163,8 +179,8 @@ impl Clients {
 
 /// Binds the HTTP port, on loopback only if all of this member's peer URLs are on loopback.
 async fn http(config: &Config, is_local: bool) -> Result<Vec<TcpListener>, Error> {
-    if let Some(address) = &config.listen {
-        return Ok(vec![bind("--listen", address).await?]);
+    if let Some(addresses) = &config.listen {
+        return bind_each("--listen", addresses).await;
     }
     if is_local {
         return loopback(config.port).await;
@@ -193,6 +209,14 @@ async fn loopback(port: u16) -> Result<Vec<TcpListener>, Error> {
 async fn bind_loopback(address: &str) -> Result<TcpListener, Error> {
     let bound = raftkv_net::bind(address).await;
     bound.map_err(|source| Error::Bind { flag: "--port", address: address.to_owned(), source })
+}
+
+async fn bind_each(flag: &'static str, addresses: &[String]) -> Result<Vec<TcpListener>, Error> {
+    let mut listeners = Vec::new();
+    for address in addresses {
+        listeners.push(bind(flag, address).await?);
+    }
+    Ok(listeners)
 }
 
 /// Binds the address in a flag, and waits for it if necessary.

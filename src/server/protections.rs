@@ -90,7 +90,11 @@ pub fn warn_about_exposure(
         let port = http[0].port();
         info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");
     }
-    if !is_client_local && !config.requires_certificate() {
+    let is_plain_local = is_local(&ports.plain_addresses()?);
+    if !is_plain_local {
+        warn!("--listen-plain lets anyone on its network connect without TLS or a certificate");
+    }
+    if !is_plain_local || (!is_client_local && !config.requires_certificate()) {
         tokio::spawn(warn_while_open(service.clone()));
     }
     Ok(())
@@ -124,9 +128,11 @@ async fn warn_while_open(service: Service) {
 
 /// Warns if other machines can reach a port that takes plain text.
 fn warn_if_plain(config: &Config, tls: &Tls, is_client_local: bool, own_urls: &[PeerUrl]) {
-    let is_peer_local = match config.listen_peer.as_ref().and_then(|address| address.rsplit_once(':')) {
-        // Only the host matters. The port may be 0, which no URL has.
-        Some((host, _)) => PeerUrl::parse(&format!("http://{host}:1")).is_ok_and(|url| url.is_loopback()),
+    // Only the host matters. The port may be 0, which no URL has.
+    let is_loopback =
+        |(host, _): (&str, &str)| PeerUrl::parse(&format!("http://{host}:1")).is_ok_and(|url| url.is_loopback());
+    let is_peer_local = match &config.listen_peer {
+        Some(addresses) => addresses.iter().all(|address| address.rsplit_once(':').is_some_and(is_loopback)),
         None => own_urls.iter().all(PeerUrl::is_loopback),
     };
     if tls.allows_plain {

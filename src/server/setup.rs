@@ -152,6 +152,7 @@ impl Setup {
         Limits {
             net: PortLimits { connections_max, budget, ..PortLimits::default() },
             requires_certificate: self.config.requires_certificate(),
+            allows_certificate_login: self.config.tls.tls_cert_login,
             allows_redis_flush: self.config.redis_allow_flush,
             allows_redis_scripts: self.config.redis_scripts,
             txn_ops_max: self.config.max_txn_ops,

@@ -59,7 +59,11 @@ impl TemporaryDir {
 /// The socket stays open, so no other process can take the port before the log serves it.
 pub fn bind_peer_port(options: &mut Options) -> Result<(), Error> {
     let startup = &mut options.startup;
-    let address = startup.listen.clone().unwrap_or_else(|| "127.0.0.1:0".to_owned());
+    let address = match startup.listen.as_deref() {
+        None => "127.0.0.1:0".to_owned(),
+        Some([address]) => address.clone(),
+        Some(_) => return Ok(()),
+    };
     // A wildcard or a host name does not tell how peers reach this member.
     let is_reachable = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_unspecified());
     if startup.members.is_empty() && startup.advertise.is_none() && is_reachable {

@@ -54,9 +54,10 @@ impl Api {
 
     /// Identifies a connection's client by its certificate.
     pub fn caller(&self, protocol: &'static str, connection: &Connection) -> io::Result<Caller> {
-        let login = connection.client_name().map(Login::certificate);
+        let name = connection.client_name();
+        let login = name.filter(|_| self.limits.allows_certificate_login).map(Login::certificate);
         let account = connection.account().clone();
-        let has_open_access = login.is_some() || !self.limits.requires_certificate;
+        let has_open_access = name.is_some() || connection.is_exempt() || !self.limits.requires_certificate;
         Ok(Caller { protocol, address: connection.peer_addr()?, account, login, has_open_access })
     }
 
@@ -101,6 +102,8 @@ pub struct Limits {
     pub net: PortLimits,
     /// Whether only clients with a certificate get in while authentication is off.
     pub requires_certificate: bool,
+    /// Whether the common name of a certificate identifies a user: `--tls-cert-login`.
+    pub allows_certificate_login: bool,
     /// Whether Redis clients may delete all keys: `--redis-allow-flush`.
     pub allows_redis_flush: bool,
     /// Whether Redis clients may run Lua scripts: `--redis-scripts`.
@@ -126,6 +129,7 @@ impl Default for Limits {
         Limits {
             net: PortLimits { budget: Budget::new(256 << 20), ..PortLimits::default() },
             requires_certificate: false,
+            allows_certificate_login: true,
             allows_redis_flush: false,
             allows_redis_scripts: true,
             txn_ops_max: 128,

@@ -29,4 +29,4 @@ pub mod rest;
 mod tests;
 
 pub use self::options::Options;
-pub use self::port::{serve, serve_while_starting};
+pub use self::port::{serve, serve_metrics, serve_while_starting};

@@ -64,7 +64,7 @@ fn member() -> Member {
 }
 
 fn options(dir: &TempDir) -> Options {
-    let startup = Startup { listen: Some("127.0.0.1:0".to_owned()), ..Startup::cluster(1, vec![member()]) };
+    let startup = Startup { listen: Some(vec!["127.0.0.1:0".to_owned()]), ..Startup::cluster(1, vec![member()]) };
     Options { segment_bytes: raftkv_log::SEGMENT_BYTES_MIN, ..Options::new(startup, dir.path().join("data")) }
 }
 

@@ -41,10 +41,14 @@ impl Acceptor {
     pub async fn accept<P: Protocol>(
         &self,
         socket: Socket,
+        is_exempt: bool,
         protocol: &P,
         stopping: &CancellationToken,
     ) -> Option<(Connection, Option<Counted>)> {
         let connection = |stream| Connection::new(stream, self.limits.linger_timeout);
+        if is_exempt {
+            return Some((connection(Plain(socket)).exempt(), None));
+        }
         if !self.tls.secures(P::PORT) {
             return Some((connection(Plain(socket)), None));
         }

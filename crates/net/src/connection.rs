@@ -35,6 +35,7 @@ pub struct Connection {
     ahead: Bytes,
     pause: Option<Pin<Box<Sleep>>>,
     linger_timeout: Duration,
+    is_exempt: bool,
 }
 
 /// A stream that is either [`Plain`] or [`Secured`].
@@ -46,7 +47,7 @@ impl Connection {
     }
 
     pub(crate) fn new(stream: Stream, linger_timeout: Duration) -> Self {
-        Connection { stream, ahead: Bytes::new(), pause: None, linger_timeout }
+        Connection { stream, is_exempt: false, ahead: Bytes::new(), pause: None, linger_timeout }
     }
 
     /// Returns the remote address.
@@ -62,6 +63,16 @@ impl Connection {
     /// Returns whether the connection is encrypted.
     pub fn is_tls(&self) -> bool {
         matches!(self.stream, Secured(_))
+    }
+
+    pub(crate) fn exempt(mut self) -> Self {
+        self.is_exempt = true;
+        self
+    }
+
+    /// Returns whether the client has connected to an address that is exempt from TLS.
+    pub fn is_exempt(&self) -> bool {
+        self.is_exempt
     }
 
     /// Returns the common name in the client's verified certificate, or `None` if it presented no

@@ -47,5 +47,5 @@ pub use self::limits::PortLimits;
 pub use self::log_throttle::LogThrottle;
 pub use self::protocol::{ConnectionRejection, Protocol};
 pub use self::route::source_address;
-pub use self::serve::serve;
+pub use self::serve::{Listener, serve};
 pub use self::tls::{DialError, PlainConnections, Tls};

@@ -28,17 +28,32 @@ const REJECTIONS_MAX: usize = 128;
 /// The delay after a failed accept, usually because file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// A listening socket of a port.
+#[derive(Debug)]
+pub struct Listener {
+    pub socket: TcpListener,
+    /// Whether the operator has exempted this address from the port's TLS.
+    pub is_exempt: bool,
+}
+
+impl From<TcpListener> for Listener {
+    fn from(socket: TcpListener) -> Self {
+        Listener { socket, is_exempt: false }
+    }
+}
+
 /// Accepts connections until `shutdown`. Then it closes the listeners, lets requests in flight
 /// finish, and returns when the last connection has ended. Dropping the future ends all connections
 /// immediately.
 pub async fn serve<P: Protocol>(
-    mut listeners: Vec<TcpListener>,
+    listeners: Vec<impl Into<Listener>>,
     tls: Tls,
     protocol: P,
     limits: PortLimits,
     open: Gauge,
     shutdown: CancellationToken,
 ) {
+    let mut listeners: Vec<Listener> = listeners.into_iter().map(Into::into).collect();
     let PortLimits { connections_max, budget, write_timeout, .. } = limits.clone();
     let acceptor = Arc::new(Acceptor::new(tls, limits));
     let (mut connections, mut served) = (JoinSet::new(), OpenConnections::default());
@@ -57,7 +72,7 @@ pub async fn serve<P: Protocol>(
         // Rotate, so that a busy listener cannot starve the others.
         listeners.rotate_left(1);
         match accepted {
-            Ok(stream) => {
+            Ok((stream, is_exempt)) => {
                 if !accepting {
                     info!("accepting connections again");
                     accepting = true;
@@ -75,7 +90,7 @@ pub async fn serve<P: Protocol>(
                     budget.record_unmeasured(account.socket_buffers().sizes().receive_bytes);
                     connections.spawn(async move {
                         let run = pin!(async {
-                            let accepted = acceptor.accept(socket, &protocol, &stopping).await;
+                            let accepted = acceptor.accept(socket, is_exempt, &protocol, &stopping).await;
                             let Some((connection, _counted)) = accepted else { return };
                             let _tls = account.charge(connection.tls_bytes());
                             match is_served {
@@ -117,12 +132,12 @@ pub async fn serve<P: Protocol>(
     }
 }
 
-/// Returns a connection from whichever listener has one.
-async fn accept(listeners: &[TcpListener]) -> io::Result<TcpStream> {
+/// Returns a connection from whichever listener has one, and whether that is exempt from TLS.
+async fn accept(listeners: &[Listener]) -> io::Result<(TcpStream, bool)> {
     poll_fn(|cx| {
         for listener in listeners {
-            if let Poll::Ready(accepted) = listener.poll_accept(cx) {
-                return Poll::Ready(accepted.map(|(stream, _)| stream));
+            if let Poll::Ready(accepted) = listener.socket.poll_accept(cx) {
+                return Poll::Ready(accepted.map(|(stream, _)| (stream, listener.is_exempt)));
             }
         }
         Poll::Pending

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoClientAuth, NoServerSessionStorage};
@@ -10,9 +11,10 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
 
-use crate::certificate::{Certificates, not_after, verifier};
+use crate::certificate::{Certificates, host_names, not_after, verifier};
 use crate::error::Error;
 use crate::peer::{PeerNames, PeerVerifier};
+use crate::policy::ClientPolicy;
 use crate::provider::provider;
 
 /// The ALPN protocol by which a member asks for the peer handshake, also on a client port.
@@ -69,11 +71,20 @@ struct ForPeers {
 
 impl MemberCredentials {
     /// Adds TLS for clients. They may present a certificate from one of the `authorities`.
-    pub(crate) fn serve_clients(&mut self, own: Arc<CertifiedKey>, authorities: &Certificates) -> Result<(), Error> {
-        let chain = if authorities.is_empty() { Arc::new(NoClientAuth) } else { verifier(authorities, false)? };
-        let http = server_config(&own, chain.clone(), ALL_VERSIONS, &[b"h2", b"http/1.1"])?;
+    pub(crate) fn serve_clients(
+        &mut self,
+        own: Arc<CertifiedKey>,
+        authorities: &Certificates,
+        policy: &ClientPolicy,
+    ) -> Result<(), Error> {
+        let chain = if authorities.is_empty() {
+            Arc::new(NoClientAuth)
+        } else {
+            verifier(authorities, policy.requires_certificate)?
+        };
+        let http = server_config(&own, chain.clone(), policy.provider(), ALL_VERSIONS, &[b"h2", b"http/1.1"])?;
         // A browser offers only HTTP, so a web page cannot use its certificate at the Redis port.
-        let redis = server_config(&own, chain.clone(), ALL_VERSIONS, &[b"redis"])?;
+        let redis = server_config(&own, chain.clone(), policy.provider(), ALL_VERSIONS, &[b"redis"])?;
         self.record_expiry("server", &own.cert);
         self.record_expiry("client-ca", authorities);
         self.clients = Some(ForClients { http, redis, chain });
@@ -87,9 +98,9 @@ impl MemberCredentials {
         authorities: &Certificates,
         names: Option<Arc<PeerNames>>,
     ) -> Result<(), Error> {
-        let verifier = Arc::new(PeerVerifier::new(authorities, names)?);
+        let verifier = Arc::new(PeerVerifier::new(authorities, names, host_names(&own.cert[0]))?);
         let chain = verifier.chain.clone();
-        let accept = server_config(&own, verifier.clone(), &[&TLS13], &[])?;
+        let accept = server_config(&own, verifier.clone(), provider(), &[&TLS13], &[])?;
         let mut dial = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
             .dangerous()
@@ -148,10 +159,11 @@ impl MemberCredentials {
 fn server_config(
     own: &Arc<CertifiedKey>,
     verifier: Arc<dyn ClientCertVerifier>,
+    provider: Arc<CryptoProvider>,
     versions: &[&'static SupportedProtocolVersion],
     protocols: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, Error> {
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())));

@@ -16,6 +16,7 @@ use crate::credentials::MemberCredentials;
 use crate::error::Error;
 use crate::explain::describe_certificate;
 use crate::peer::{PeerNames, PeerVerifier};
+use crate::policy::ClientPolicy;
 use crate::secret::{SecretSource, Secrets};
 
 /// Where a member's secrets and certificates come from. Certificate files take precedence over
@@ -46,7 +47,11 @@ impl PeerFiles {
         let now = UnixTime::now().as_secs();
         let time = validity(certificate).map_or(now, |valid| now.max(*valid.start()).min(*valid.end()));
         let time = UnixTime::since_unix_epoch(Duration::from_secs(time));
-        let why = match PeerVerifier::new(&authorities, None)?.verify_client_cert(certificate, intermediates, time) {
+        let why = match PeerVerifier::new(&authorities, None, Vec::new())?.verify_client_cert(
+            certificate,
+            intermediates,
+            time,
+        ) {
             Ok(_) => return Ok((own, authorities)),
             Err(rustls::Error::InvalidCertificate(why)) => describe_certificate(&why),
             Err(error) => format!("was rejected: {error}"),
@@ -62,6 +67,7 @@ pub struct Keyring {
     client_ca: Option<Loaded<Certificates>>,
     peer: Option<Loaded<(Identity, Certificates)>>,
     peer_names: Arc<PeerNames>,
+    policy: ClientPolicy,
 }
 
 /// Why the sources are read again.
@@ -96,14 +102,26 @@ impl Keyring {
         let server = sources.server.map(identity).transpose()?;
         let client_ca = sources.client_ca.map(authorities).transpose()?;
         let peer = sources.peer.map(peer).transpose()?;
-        Ok(Keyring { secrets, server, client_ca, peer, peer_names })
+        Ok(Keyring { secrets, server, client_ca, peer, peer_names, policy: ClientPolicy::default() })
+    }
+
+    /// Restricts the handshakes of clients.
+    pub fn with_policy(self, policy: ClientPolicy) -> Self {
+        Keyring { policy, ..self }
     }
 
     /// Returns a keyring whose secrets never change.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn with_secrets(secrets: Secrets) -> Self {
         let secrets = Loaded::new(false, move || Ok(secrets.clone())).ok();
-        Keyring { secrets, server: None, client_ca: None, peer: None, peer_names: Arc::default() }
+        Keyring {
+            secrets,
+            server: None,
+            client_ca: None,
+            peer: None,
+            peer_names: Arc::default(),
+            policy: ClientPolicy::default(),
+        }
     }
 
     /// Reads all sources again. It compares their content, so it also notices a swapped symlink.
@@ -130,11 +148,11 @@ impl Keyring {
         let mut authorities = derived(CaKind::Client)?;
         authorities.extend(self.client_ca.iter().flat_map(|file| file.content.clone()));
         if let Some(own) = &self.server {
-            credentials.serve_clients(own.content.key.clone(), &authorities)?;
+            credentials.serve_clients(own.content.key.clone(), &authorities, &self.policy)?;
         } else if let Some(secrets) = secrets {
             let hosts = hosts.iter().filter_map(|host| Some(server_name(host).ok()?.to_str().into_owned()));
             let own = secrets.signer(CaKind::Client).issue_server(BTreeSet::from_iter(hosts).into_iter().collect())?;
-            credentials.serve_clients(own.into_identity()?, &authorities)?;
+            credentials.serve_clients(own.into_identity()?, &authorities, &self.policy)?;
         }
 
         if let Some(Loaded { content: (own, authorities), .. }) = &self.peer {

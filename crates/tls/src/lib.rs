@@ -21,6 +21,7 @@ mod explain;
 pub mod fuzzing;
 mod keyring;
 mod peer;
+mod policy;
 mod provider;
 mod secret;
 #[cfg(test)]
@@ -36,5 +37,6 @@ pub use self::error::Error;
 pub use self::explain::{HandshakeFailure, annotate, explain, is_plain_server, is_rejection};
 pub use self::keyring::{Keyring, PeerFiles, Reload, Sources, Trigger};
 pub use self::peer::{NamePattern, PeerNames};
+pub use self::policy::{ClientPolicy, Tls12Suite};
 pub use self::provider::provider;
 pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets};

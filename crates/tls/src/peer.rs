@@ -115,11 +115,17 @@ pub struct PeerVerifier {
     roots: RootCertStore,
     /// `None` if the CA signs for members only.
     names: Option<Arc<PeerNames>>,
+    /// The hosts in this member's own certificate.
+    own_hosts: Vec<String>,
 }
 
 impl PeerVerifier {
-    pub fn new(authorities: &Certificates, names: Option<Arc<PeerNames>>) -> Result<Self, crate::Error> {
-        Ok(PeerVerifier { chain: verifier(authorities, true)?, roots: roots(authorities)?, names })
+    pub fn new(
+        authorities: &Certificates,
+        names: Option<Arc<PeerNames>>,
+        own_hosts: Vec<String>,
+    ) -> Result<Self, crate::Error> {
+        Ok(PeerVerifier { chain: verifier(authorities, true)?, roots: roots(authorities)?, names, own_hosts })
     }
 
     /// A member is both a client and a server, so its certificate must allow both usages.
@@ -133,6 +139,10 @@ impl PeerVerifier {
         self.chain.verify_client_cert(certificate, intermediates, now)?;
         let (parsed, algorithms) = (certificate.try_into()?, provider().signature_verification_algorithms.all);
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        // Members may share a wildcard certificate. The CA vouches for its holder exactly as for this member.
+        if !self.own_hosts.is_empty() && host_names(certificate) == self.own_hosts {
+            return Ok(());
+        }
         self.names.as_ref().map_or(Ok(()), |names| names.check(certificate, is_dialing))
     }
 }

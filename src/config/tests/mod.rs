@@ -23,7 +23,9 @@ const RECIPIENTS: [&str; 2] = [
 /// Returns each flag whose absence exposes or loses data, with a value other than its default.
 fn protective_flags() -> Value {
     json!({
-        "config": "/dev/null", "auto-rejoin": false, "redis-scripts": false, "listen-peer": "a:1",
+        "config": "/dev/null", "auto-rejoin": false, "redis-scripts": false, "listen-peer": ["a:1", "b:1"],
+        "tls-require-client-cert": true, "tls-cert-login": false,
+        "tls12-cipher-suites": ["TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"],
         "secret-file": "secret", "tls-cert": "a.pem", "tls-key": "a.pem", "tls-client-ca": "a.pem",
         "peer-tls-cert": "a.pem", "peer-tls-key": "a.pem", "peer-tls-ca": "a.pem",
         "backup-to": "/backups", "backup-retention": "90d", "backup-recipients": RECIPIENTS,
@@ -36,16 +38,17 @@ fn ordinary_flags() -> [Value; 4] {
     [
         json!({
             "id": 2, "cluster": urls, "join": urls, "moved-from": urls, "dead-voter-timeout": "1m",
-            "leader-priority": 0, "name": "a: #b", "port": 0, "listen": "a:1", "listen-redis": "a:1",
+            "leader-priority": 0, "name": "a: #b", "port": 0, "listen": ["a:1", "b:1"], "listen-redis": "a:1",
             "advertise-peer": urls, "advertise-client": urls, "advertise-redis": "a:1",
             "redis-allow-flush": true, "allow-origin": urls, "allow-plain": true, "tls-name": hosts,
-            "peer-tls-name": hosts,
+            "peer-tls-name": hosts, "listen-plain": ["a:1", "b:1"], "listen-metrics": ["a:1", "b:1"],
         }),
         json!({
             "data-dir": "data", "wal-segment-bytes": "1GiB", "memory-bytes": "1GiB", "quota-bytes": 2_000_000_000,
             "history-bytes": 0, "snapshot-count": 1_000_000, "snapshot-log-bytes": "1GiB", "snapshot-interval": "1h",
             "snapshot-keep": 3, "tick": "1s", "election-ticks": 20, "request-timeout": "1m", "max-value-bytes": 100,
             "max-txn-ops": 200, "client-memory-bytes": "1GiB", "worker-threads": 2, "log-format": "json",
+            "log-level": "warn",
         }),
         json!({"backup-interval": "1d", "backup-keep": 3, "backup-verify-interval": "2d", "backup-allow-plaintext": true}),
         json!({"etcd-metrics": true, "etcd-version": "3.5.13", "etcd-progress-interval": "5s"}),
@@ -98,7 +101,7 @@ impl Flag {
     fn meaning(&self, args: &[String], variable: Option<&str>) -> Meaning {
         let required: &[&str] = match self.name.as_str() {
             "advertise-redis" => &["listen-redis"],
-            "tls-name" | "tls-client-ca" => &["secret-file"],
+            "tls-name" | "tls-client-ca" | "tls-require-client-cert" => &["secret-file"],
             "tls-cert" | "tls-key" => &["tls-cert", "tls-key"],
             name if name.starts_with("peer-tls") => &["peer-tls-cert", "peer-tls-key", "peer-tls-ca"],
             _ => &[],

@@ -4,6 +4,7 @@ mod http1;
 mod http1_socket;
 mod http2;
 mod http2_socket;
+mod metrics;
 mod receive_buffer;
 mod starting;
 
@@ -11,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_api::Api;
-use raftkv_net::{Connection, ConnectionRejection, Protocol, TLS_FIRST_BYTE, Tls};
-use tokio::net::TcpListener;
+use raftkv_net::{Connection, ConnectionRejection, Listener, Protocol, TLS_FIRST_BYTE, Tls};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+pub use self::metrics::serve_metrics;
 pub use self::starting::serve_while_starting;
 use super::client::Client;
 use super::error::ApiError;
@@ -54,7 +55,13 @@ impl WireProtocol {
 }
 
 /// Serves clients until `stop` is cancelled. Returns when the requests in flight have finished.
-pub async fn serve(api: Arc<Api>, options: Options, listeners: Vec<TcpListener>, tls: Tls, stop: CancellationToken) {
+pub async fn serve(
+    api: Arc<Api>,
+    options: Options,
+    listeners: Vec<impl Into<Listener>>,
+    tls: Tls,
+    stop: CancellationToken,
+) {
     let (limits, open) = (api.limits.net.clone(), api.metrics.client_connections.clone());
     let port = Port { api, options: Arc::new(options), events: Arc::default() };
     raftkv_net::serve(listeners, tls, port, limits, open, stop).await;

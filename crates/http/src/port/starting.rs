@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
-use tokio::net::TcpListener;
+use raftkv_net::{Connection, ConnectionRejection, Listener, Port, PortLimits, Protocol, Tls};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -23,7 +22,7 @@ const WAITING: &str =
     "not applied: this member is loading its data, or waiting to bootstrap or join a cluster; its log says why";
 
 /// Rejects every request except `/livez`, until `started`.
-pub async fn serve_while_starting(listeners: Vec<TcpListener>, tls: Tls, started: CancellationToken) {
+pub async fn serve_while_starting(listeners: Vec<impl Into<Listener>>, tls: Tls, started: CancellationToken) {
     let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
     raftkv_net::serve(listeners, tls, Starting, limits, Default::default(), started).await;
 }

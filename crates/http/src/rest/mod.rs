@@ -29,6 +29,7 @@ use tokio::time::timeout;
 pub(super) use self::headers::Headers;
 use self::headers::is_read;
 pub(super) use self::labels::{operation, outcome};
+pub(super) use self::ops::respond_to_probe;
 use self::target::Route;
 pub(super) use self::v1::{PREFIX as V1_PREFIX, SharedEvents};
 use super::client::Client;

@@ -2,14 +2,15 @@
 //! Also rejects requests for reserved names.
 
 use hyper::http::HeaderValue;
-use hyper::{Method, StatusCode};
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode, Uri};
 use raftkv_api::{Api, ETCD_VERSION};
 use raftkv_kv::Session;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::HttpRequest;
-use super::target::{RESERVED, Service};
+use super::target::{RESERVED, Route, Service};
 use crate::client::Client;
 use crate::error::ApiError;
 use crate::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
@@ -35,23 +36,48 @@ pub async fn respond(
         }
         _ => Err(ApiError::method(ALLOW)),
     };
+    to_response(result, builder)
+}
+
+/// Responds to a request at the metrics port, which has only the services that need no credentials.
+pub async fn respond_to_probe(api: &Api, request: Parts) -> HttpResponse {
+    let route = Route::of(request.uri.path().trim_start_matches('/').as_bytes());
+    let result = match (request.method, route) {
+        (Method::GET | Method::HEAD, Route::Service(service)) => public_content(api, &request.uri, service).await,
+        (_, Route::Service(_)) => Err(ApiError::method(ALLOW)),
+        (_, Route::Key | Route::Reserved) => Err(not_public()),
+    };
+    to_response(result, ResponseBuilder::new(request.headers))
+}
+
+fn not_public() -> ApiError {
+    let reason = "this port serves only /metrics, /health, /livez, /readyz and /version; use the client port";
+    ApiError::new(StatusCode::NOT_FOUND, reason)
+}
+
+/// The status, the content type and the body of a response.
+type Content = (StatusCode, HeaderValue, String);
+
+fn to_response(result: Result<Content, ApiError>, builder: ResponseBuilder) -> HttpResponse {
     match result {
         Ok((status, kind, content)) => builder.content(status, kind, content),
         Err(rejection) => builder.rejection(&rejection),
     }
 }
 
-async fn content(
-    request: &HttpRequest<'_>,
-    kv: Session<'_>,
-    service: Service,
-) -> Result<(StatusCode, HeaderValue, String), ApiError> {
+async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: Service) -> Result<Content, ApiError> {
     request.headers.end()?;
-    let api = &*request.client.api;
+    if service == Service::Status {
+        return Ok((StatusCode::OK, JSON, status(request.client, kv).await?));
+    }
+    public_content(&request.client.api, request.uri, service).await
+}
+
+async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Content, ApiError> {
     let (kind, content) = match service {
         Service::Metrics => (PROMETHEUS, raftkv_api::metrics::scrape(api)),
         Service::Health => {
-            let reason = unhealthy_reason(api, request.uri.query().unwrap_or_default()).await;
+            let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             let health = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
             return Ok((status, JSON, format!("{health}\n")));
@@ -69,7 +95,7 @@ async fn content(
             });
             (JSON, format!("{version}\n"))
         }
-        Service::Status => (JSON, status(request.client, kv).await?),
+        Service::Status => return Err(not_public()),
     };
     Ok((StatusCode::OK, kind, content))
 }

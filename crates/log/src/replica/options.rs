@@ -85,8 +85,8 @@ pub struct Startup {
     pub advertise: Option<Vec<PeerUrl>>,
     /// If the log has this member at one of these URLs, it moves to its entry in the list.
     pub moved_from: Vec<PeerUrl>,
-    /// `HOST:PORT` for peers. `None` listens at this member's own URLs.
-    pub listen: Option<String>,
+    /// Each `HOST:PORT` for peers. `None` listens at this member's own URLs.
+    pub listen: Option<Vec<String>>,
     /// Whether a member that has lost its data waits until an operator removes its old ID, instead
     /// of replacing it.
     pub rejoins_manually: bool,
@@ -141,7 +141,7 @@ impl Options {
     }
 
     pub(super) fn validate(&self) -> Result<(), StartError> {
-        let Startup { members, id, join, advertise, .. } = &self.startup;
+        let Startup { members, id, join, advertise, listen, .. } = &self.startup;
         let is_unique = |id| members.iter().filter(|member| member.id == id).count() == 1;
         let is_invalid = |member: &&Member| member.id == 0 || !is_unique(member.id) || member.urls.is_empty();
         let reason = if self.segment_bytes < SEGMENT_BYTES_MIN {
@@ -160,6 +160,8 @@ impl Options {
             format!("member {} needs a unique, nonzero ID and at least one URL", member.id)
         } else if *id == Some(0) || advertise.as_ref().is_some_and(Vec::is_empty) {
             "this member needs a nonzero ID and at least one URL".to_owned()
+        } else if listen.as_ref().is_some_and(Vec::is_empty) {
+            "listen needs at least one address".to_owned()
         } else if join.as_ref().is_some_and(Vec::is_empty) && members.len() < 2 {
             "a joining member has no other member to ask".to_owned()
         } else {

@@ -17,15 +17,17 @@ use crate::replica::options::StartError;
 /// Timeout for resolving a host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Listens at `address`, or else at this member's own URLs.
+/// Listens at `addresses`, or else at this member's own URLs.
 ///
 /// A host name stands for all interfaces, because its address may change while the member runs. It
 /// may also be unknown until a pod has started, or resolve to a NAT gateway or to 127.0.1.1.
-pub async fn listen(address: Option<&str>, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, StartError> {
+pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, StartError> {
     let mut listeners = Vec::new();
-    if let Some(address) = address {
-        let bound = raftkv_net::bind_when_available(address).await;
-        listeners.push(bound.map_err(|source| StartError::Bind { address: address.to_owned(), source })?);
+    if let Some(addresses) = addresses {
+        for address in addresses {
+            let bound = raftkv_net::bind_when_available(address).await;
+            listeners.push(bound.map_err(|source| StartError::Bind { address: address.to_owned(), source })?);
+        }
     } else {
         let mut ports = BTreeSet::new();
         for url in own_urls.iter().filter(|url| url.has_name() && ports.insert(url.port())) {

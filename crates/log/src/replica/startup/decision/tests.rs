@@ -64,7 +64,7 @@ impl Startup {
     }
 
     fn behind_nat(self) -> Self {
-        Startup { listen: Some("0.0.0.0:9021".to_owned()), ..self }
+        Startup { listen: Some(vec!["0.0.0.0:9021".to_owned()]), ..self }
     }
 }
 

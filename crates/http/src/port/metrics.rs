@@ -1,0 +1,57 @@
+//! The metrics port. It serves probes and metrics in plain HTTP/1, and has no route to the keys.
+//!
+//! It has its own connection limit and no part in the client budget, so that clients cannot fail a probe.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::server::conn::http1::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use raftkv_api::Api;
+use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use crate::error::ApiError;
+use crate::rest;
+
+/// A further connection replaces the oldest one.
+const CONNECTIONS_MAX: usize = 64;
+const BUFFER_BYTES_MAX: usize = 16 << 10;
+
+/// Serves `/metrics`, `/health`, `/livez`, `/readyz` and `/version` until `stop` is cancelled.
+pub async fn serve_metrics(api: Arc<Api>, listeners: Vec<TcpListener>, stop: CancellationToken) {
+    let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
+    raftkv_net::serve(listeners, Tls::default(), MetricsPort(api), limits, Default::default(), stop).await;
+}
+
+#[derive(Clone)]
+struct MetricsPort(Arc<Api>);
+
+impl Protocol for MetricsPort {
+    const PORT: Port = Port::Client;
+
+    async fn serve(self, connection: Connection, stopping: CancellationToken) {
+        let api = &*self.0;
+        let service = service_fn(|request: Request<Incoming>| async move {
+            Ok::<_, Infallible>(rest::respond_to_probe(api, request.into_parts().0).await)
+        });
+        let served = Builder::new()
+            .half_close(true)
+            .timer(TokioTimer::new())
+            .header_read_timeout(api.limits.header_timeout)
+            .max_buf_size(BUFFER_BYTES_MAX)
+            .serve_connection(TokioIo::new(connection), service);
+        if let Some(Err(error)) = stopping.run_until_cancelled(served).await {
+            debug!(%error, "metrics connection failed");
+        }
+    }
+
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
+        connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await;
+    }
+}
