@@ -16,7 +16,7 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 fn main() -> ExitCode {
     match cli::run(env::args_os()) {
-        Next::Serve(config) => daemon::run(*config),
+        Next::Serve(config, notices) => daemon::run(*config, notices),
         Next::Exit(code) => code,
     }
 }

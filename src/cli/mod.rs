@@ -6,6 +6,7 @@ mod client;
 mod commands;
 mod confirm;
 mod error;
+mod etcd;
 mod keys;
 mod password;
 mod printer;
@@ -17,6 +18,7 @@ mod source;
 
 use std::env;
 use std::ffi::OsString;
+use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -24,6 +26,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use self::commands::{Command, Serve};
 use self::error::CommandError;
 use crate::config::{Config, sources};
+use crate::daemon::Notice;
 
 const EXAMPLES: &str = "\
 Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
@@ -60,21 +63,30 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Invocation {
     Serve(Box<Serve>),
+    Etcd(etcd::Etcd),
     #[command(flatten)]
     Command(Box<Command>),
 }
 
 /// What the program does after [`run`].
 pub enum Next {
-    Serve(Box<Config>),
+    Serve(Box<Config>, Vec<Notice>),
     Exit(ExitCode),
 }
 
 /// Runs the command in `args`, which start with the program name. For a server, it only parses the
 /// settings.
 pub fn run(args: impl Iterator<Item = OsString>) -> Next {
+    let variables = env::vars_os().collect();
     let outcome = match parse(args) {
-        Ok(Invocation::Serve(serve)) => return Next::Serve(Box::new(serve.config)),
+        Ok(Invocation::Serve(serve)) => {
+            return Next::Serve(Box::new(serve.config), Vec::from_iter(etcd::warn_about_variables(&variables)));
+        }
+        Ok(Invocation::Etcd(command)) => match command.translate(&variables) {
+            Ok(etcd::Outcome::Serve(config, notices)) => return Next::Serve(config, notices),
+            Ok(etcd::Outcome::Print(text)) => error::printed(io::stdout().write_all(text.as_bytes())),
+            Err(problem) => Err(CommandError::Usage(problem)),
+        },
         Ok(Invocation::Command(command)) => command.run(Cli::command),
         // clap also returns the help and the version as errors.
         Err(help) if !help.use_stderr() => error::printed(help.print()),
@@ -100,16 +112,17 @@ fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
 
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error> {
     let typed = Vec::from_iter(args);
-    let args = arguments::normalize(typed.iter().cloned());
+    let args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
     let variables = env::vars_os().collect();
     let (matches, settings) = sources::parse(Cli::command(), args.clone(), &variables).map_err(|error| {
-        let error = arguments::restore_single_dash(error, &typed);
+        let error = etcd::suggest_command(arguments::restore_single_dash(error, &typed), &args);
         server_flags::suggest_endpoints(error, &Cli::command(), &args)
     })?;
     let reads_variables = sources::reads_variables(&args);
     let mut invocation = Cli::from_arg_matches(&matches)?.invocation;
     match &mut invocation {
         Invocation::Serve(serve) => serve.config.tls.reads_secret_variable = reads_variables,
+        Invocation::Etcd(_) => {}
         Invocation::Command(command) => {
             if let Command::Config(show) = command.as_mut() {
                 show.config.tls.reads_secret_variable = reads_variables;

@@ -8,7 +8,7 @@ mod backups;
 mod etcd;
 mod file;
 pub(crate) mod kind;
-mod ranges;
+pub(crate) mod ranges;
 pub mod sources;
 mod tls;
 pub mod values;

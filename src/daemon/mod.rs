@@ -13,17 +13,30 @@ use std::process::{self, ExitCode};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{info, warn};
 
 pub use self::limits::raise_open_files_limit;
 pub use self::signals::Signals;
 use crate::server::{Shares, allocator};
 use crate::{Config, Error, Server, logging};
 
+/// A log line about the settings, which are parsed before logging starts.
+#[derive(Debug)]
+pub enum Notice {
+    Info(String),
+    Warning(String),
+}
+
 /// Runs a member until it receives SIGTERM or SIGINT, or fails. A second signal exits the process
 /// immediately.
-pub fn run(config: Config) -> ExitCode {
+pub fn run(config: Config, notices: Vec<Notice>) -> ExitCode {
     let outcome = own_process(&config, async |stop| {
+        for notice in notices {
+            match notice {
+                Notice::Info(text) => info!("{text}"),
+                Notice::Warning(text) => warn!("{text}"),
+            }
+        }
         let mut hangups = signal(SignalKind::hangup()).map_err(Error::Runtime)?;
         // The settings of the file are already in the other fields.
         let member = Config { owns_process: true, file: None, ..config.clone() };

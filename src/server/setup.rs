@@ -22,7 +22,7 @@ use super::listen::{Clients, Ports, StartingPorts};
 use super::memory::{self, Shares};
 use super::parts::StopBackups;
 use super::protections::{self, Protections};
-use super::{Member, resources, temporary};
+use super::{Member, etcd_directory, resources, temporary};
 use crate::config::Config;
 use crate::logging;
 
@@ -64,9 +64,11 @@ impl Setup {
         let reading = "reading the data directory";
         let data_dir = options.data_dir.clone();
         let owner = ports.during(reading, blocking::run(move || raftkv_log::owner(&data_dir))).await?;
+        let (data_dir, has_store) = (options.data_dir.clone(), !matches!(owner, Ok(None)));
+        ports.during(reading, blocking::run(move || etcd_directory::check(&data_dir, has_store))).await??;
         // A first start binds before it writes anything, so that a port conflict leaves no files
         // behind. If the directory is unreadable, the log reports that below.
-        if let Ok(None) = owner {
+        if !has_store {
             options.startup.check_id()?;
             ports.bind().await?;
         }

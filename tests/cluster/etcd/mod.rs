@@ -1,5 +1,7 @@
 //! Tests the etcd API through the JSON gateway, etcdctl and client libraries.
 
+mod flags;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 

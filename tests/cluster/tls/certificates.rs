@@ -15,13 +15,13 @@ use crate::harness::{Cluster, Node, free_port, wait_for};
 use crate::requirements::require_loopback_addresses;
 
 /// A CA, and a directory with its certificates.
-struct Pki {
-    ca: CertifiedIssuer<'static, KeyPair>,
-    dir: TempDir,
+pub struct Pki {
+    pub ca: CertifiedIssuer<'static, KeyPair>,
+    pub dir: TempDir,
 }
 
 impl Pki {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "etcd-ca");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -40,7 +40,7 @@ impl Pki {
     }
 
     /// Writes `NAME.crt` and `NAME.key`. A certificate without hosts is for a client.
-    fn issue(&self, name: &str, hosts: &[&str], end_year: i32) {
+    pub fn issue(&self, name: &str, hosts: &[&str], end_year: i32) {
         self.issue_for(if hosts.is_empty() { &[ClientAuth] } else { &[ServerAuth, ClientAuth] }, name, hosts, end_year);
     }
 
@@ -59,7 +59,7 @@ impl Pki {
         KeyFiles { certificate, key }
     }
 
-    fn client(&self, name: &str) -> Https {
+    pub fn client(&self, name: &str) -> Https {
         let ca = Some(self.dir.path().join("ca.crt"));
         Https::new(ClientSettings { ca, identity: Some(self.files(name)), secrets: None })
     }

@@ -1,7 +1,7 @@
 //! TLS on all ports, with a cluster secret and with certificate files.
 
-mod certificates;
-mod client;
+pub mod certificates;
+pub mod client;
 mod reload;
 mod secret;
 mod unauthenticated;

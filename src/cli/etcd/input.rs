@@ -1,0 +1,249 @@
+//! Reads etcd's flags, variables and configuration file, with etcd's syntax and precedence.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::fs;
+
+use yaml_serde::Value as Yaml;
+
+use super::table::{SETTINGS, Setting};
+use crate::config::sources::Variables;
+use crate::daemon::Notice;
+
+/// What the command line asks for.
+pub enum Request {
+    Serve(Values),
+    Help,
+    Version,
+}
+
+/// The settings that the operator has set, by their names in the table.
+#[derive(Default)]
+pub struct Values(BTreeMap<&'static str, Value>);
+
+pub struct Value {
+    pub setting: &'static Setting,
+    /// Never empty. A boolean is `true` or `false`, and a list has commas.
+    pub text: String,
+    /// The flag, the variable or the key, as the operator wrote it.
+    pub place: String,
+}
+
+impl Value {
+    /// Returns an error message about this value.
+    pub fn invalid(&self, advice: impl Display) -> String {
+        format!("{} is {:?}: {advice}", self.place, self.text)
+    }
+}
+
+impl Values {
+    pub fn get(&self, name: &str) -> Option<&Value> {
+        assert!(Setting::find(name).is_some(), "the table lacks {name}");
+        self.0.get(name)
+    }
+
+    pub fn text(&self, name: &str) -> Option<&str> {
+        self.get(name).map(|value| value.text.as_str())
+    }
+
+    /// Returns a setting if it is set to anything but `false`.
+    pub fn enabled(&self, name: &str) -> Option<&Value> {
+        self.get(name).filter(|value| value.text != "false")
+    }
+
+    /// Returns a positive number. For etcd, 0 stands for the default, and less for no limit.
+    pub fn number(&self, name: &str) -> Result<Option<u64>, String> {
+        let Some(value) = self.get(name) else { return Ok(None) };
+        let number: i128 = value.text.parse().map_err(|_| value.invalid("use an integer"))?;
+        Ok((number > 0).then(|| number.try_into().unwrap_or(u64::MAX)))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &Value> {
+        self.0.values()
+    }
+
+    /// Sets a value. As in etcd, an empty one stands for the default.
+    fn set(&mut self, setting: &'static Setting, text: &str, place: String) -> Result<(), String> {
+        let mut value = Value { setting, text: text.to_owned(), place };
+        if setting.is_boolean {
+            value.text = match text.to_ascii_lowercase().as_str() {
+                "1" | "t" | "true" | "y" | "yes" | "on" => true.to_string(),
+                "0" | "f" | "false" | "n" | "no" | "off" => false.to_string(),
+                _ => return Err(value.invalid("use true or false")),
+            };
+        }
+        if text.is_empty() {
+            self.0.remove(setting.name);
+        } else {
+            self.0.insert(setting.name, value);
+        }
+        Ok(())
+    }
+}
+
+/// Reads all sources. As in etcd, a configuration file replaces the other two.
+pub fn read(flags: &[String], variables: &Variables, notices: &mut Vec<Notice>) -> Result<Request, String> {
+    let mut values = match read_flags(flags)? {
+        Request::Serve(values) => values,
+        request @ (Request::Help | Request::Version) => return Ok(request),
+    };
+    for (name, variable) in read_variables(variables, notices)?.0 {
+        if let Some(flag) = values.get(name).filter(|flag| flag.text != variable.text) {
+            return Err(format!("{} and {} have different values; remove one of them", flag.place, variable.place));
+        }
+        values.0.entry(name).or_insert(variable);
+    }
+    let Some(Value { text: path, .. }) = values.0.remove("config-file") else { return Ok(Request::Serve(values)) };
+    let file = read_file(&path, notices)?;
+    for value in values.iter().filter(|value| file.text(value.setting.name) != Some(&value.text)) {
+        let problem = format!("{} has no effect, because {path} replaces all flags and variables", value.place);
+        if value.setting.is_security {
+            return Err(format!("{problem}; move it into that file, or remove it"));
+        }
+        notices.push(Notice::Warning(problem));
+    }
+    Ok(Request::Serve(file))
+}
+
+/// Reads flags as Go does: with one or two dashes, and a boolean takes a value only after `=`.
+fn read_flags(flags: &[String]) -> Result<Request, String> {
+    let mut values = Values::default();
+    let mut words = flags.iter().map(String::as_str);
+    while let Some(word) = words.next() {
+        let Some(flag) = word.strip_prefix("--").or(word.strip_prefix('-')) else {
+            return Err(format!(
+                "{word:?} is not a flag; write a boolean as --flag=false. There are no commands such as grpc-proxy, \
+                 and raftkv's own commands need the program name raftkv"
+            ));
+        };
+        let (name, attached) = flag.split_once('=').map_or((flag, None), |(name, text)| (name, Some(text)));
+        let setting = match name {
+            "h" | "help" => return Ok(Request::Help),
+            "version" => return Ok(Request::Version),
+            _ => Setting::find(name).ok_or_else(|| unknown_flag(name))?,
+        };
+        let text = match attached {
+            Some(text) => text,
+            None if setting.is_boolean => "true",
+            None => words.next().ok_or_else(|| format!("--{name} needs a value"))?,
+        };
+        values.set(setting, text, format!("--{name}"))?;
+    }
+    Ok(Request::Serve(values))
+}
+
+fn unknown_flag(name: &str) -> String {
+    const TYPOS_MAX: usize = 2;
+    let distance = |setting: &&Setting| strsim::damerau_levenshtein(name, setting.name);
+    match SETTINGS.iter().min_by_key(distance).filter(|setting| distance(setting) <= TYPOS_MAX) {
+        Some(similar) => format!("etcd has no flag --{name}; did you mean --{}?", similar.name),
+        None => {
+            format!("etcd has no flag --{name}; see `raftkv etcd --help`. Set raftkv's own flags as RAFTKV_* variables")
+        }
+    }
+}
+
+/// A variable whose name begins with `ETCD_`, and that is not empty.
+pub struct Variable<'a> {
+    pub name: &'a str,
+    pub setting: Option<&'static Setting>,
+    /// `None` if it is not valid UTF-8.
+    text: Option<&'a str>,
+}
+
+/// Returns etcd's variables, sorted by name.
+pub fn etcd_variables(variables: &Variables) -> Vec<Variable<'_>> {
+    let mut found = Vec::new();
+    for (name, text) in variables.iter().filter(|(_, text)| !text.is_empty()) {
+        if let Some(name) = name.to_str()
+            && let Some(flag) = name.strip_prefix("ETCD_")
+        {
+            let setting = Setting::find(&flag.to_ascii_lowercase().replace('_', "-"));
+            found.push(Variable { name, setting, text: text.to_str() });
+        }
+    }
+    found.sort_by_key(|variable| variable.name);
+    found
+}
+
+/// An unknown variable is no error, because Kubernetes injects some for a Service named etcd.
+fn read_variables(variables: &Variables, notices: &mut Vec<Notice>) -> Result<Values, String> {
+    let (mut values, mut unknown) = (Values::default(), Vec::new());
+    for Variable { name, setting, text } in etcd_variables(variables) {
+        match (setting, text) {
+            (Some(setting), Some(text)) => values.set(setting, text, name.to_owned())?,
+            (Some(_), None) => return Err(format!("{name} is not valid UTF-8")),
+            (None, _) => unknown.push(name),
+        }
+    }
+    if !unknown.is_empty() {
+        notices.push(Notice::Warning(format!("ignoring {}: etcd has no such setting", unknown.join(", "))));
+    }
+    Ok(values)
+}
+
+fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
+    let text =
+        fs::read_to_string(path).map_err(|error| format!("cannot read the configuration file {path}: {error}"))?;
+    let invalid = |error| format!("{path} is not valid YAML: {error}");
+    let mut document: Yaml = yaml_serde::from_str(text.trim_start_matches('\u{feff}')).map_err(invalid)?;
+    document.apply_merge().map_err(invalid)?;
+    let mut values = Values::default();
+    for (key, value) in entries(&document, path)? {
+        let place = format!("{key} in {path}");
+        if let Some(prefixes) = section_prefixes(key) {
+            for (inner, value) in entries(value, &place)? {
+                let place = format!("{key}.{inner} in {path}");
+                let setting = prefixes.iter().find_map(|prefix| Setting::find(&format!("{prefix}{inner}")));
+                match (setting, to_text(value, &place)?) {
+                    (_, text) if text.is_empty() => {}
+                    (Some(setting), text) => values.set(setting, &text, place)?,
+                    (None, _) => return Err(format!("{place} is not supported; correct or remove it")),
+                }
+            }
+        } else if let Some(setting) = Setting::find(key) {
+            let text = to_text(value, &place)?;
+            if !text.is_empty() {
+                values.set(setting, &text, place)?;
+            }
+        } else if value.is_mapping() {
+            return Err(format!("{place} is an unknown section; correct or remove it"));
+        } else {
+            notices.push(Notice::Warning(format!("ignoring {place}: etcd has no such setting")));
+        }
+    }
+    Ok(values)
+}
+
+/// Returns the prefixes that turn the keys of a section into the names of flags.
+fn section_prefixes(key: &str) -> Option<&'static [&'static str]> {
+    match key {
+        "client-transport-security" => Some(&["", "client-cert-"]),
+        "peer-transport-security" => Some(&["peer-", "peer-cert-"]),
+        "socket-options" => Some(&["socket-"]),
+        _ => None,
+    }
+}
+
+fn entries<'a>(mapping: &'a Yaml, place: &str) -> Result<Vec<(&'a str, &'a Yaml)>, String> {
+    let entries = match mapping {
+        Yaml::Null => Some(Vec::new()),
+        Yaml::Mapping(entries) => entries.iter().map(|(key, value)| Some((key.as_str()?, value))).collect(),
+        _ => None,
+    };
+    entries.ok_or_else(|| format!("{place} must have YAML lines like `key: value`"))
+}
+
+/// Returns a value as a flag would have it.
+fn to_text(value: &Yaml, place: &str) -> Result<String, String> {
+    match value {
+        Yaml::Null => Ok(String::new()),
+        Yaml::String(text) => Ok(text.clone()),
+        Yaml::Number(number) => Ok(number.to_string()),
+        Yaml::Bool(is_on) => Ok(is_on.to_string()),
+        Yaml::Sequence(items) => {
+            Ok(items.iter().map(|item| to_text(item, place)).collect::<Result<Vec<_>, _>>()?.join(","))
+        }
+        Yaml::Mapping(_) | Yaml::Tagged(_) => Err(format!("{place} must be a plain value or a list")),
+    }
+}

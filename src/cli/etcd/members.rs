@@ -1,0 +1,83 @@
+//! etcd's `--initial-*` settings.
+//!
+//! etcd reads them only at its first start. So once a member has a store, they may be stale or gone.
+
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, ToSocketAddrs};
+
+use super::input::Values;
+use super::urls::{Url, join};
+
+pub const PEER_PORT: u16 = 2380;
+
+/// etcd treats its default list as unset, whatever the member's name is.
+const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
+
+pub struct Membership {
+    /// The peer URLs by name. etcd allows any order, but raftkv needs the same on all members.
+    pub members: BTreeMap<String, Vec<Url>>,
+    /// If this is empty, the member keeps the URLs in its log.
+    pub own_urls: Vec<Url>,
+    pub may_bootstrap: bool,
+}
+
+impl Membership {
+    pub fn new(values: &Values, name: &str, has_store: bool) -> Result<Self, String> {
+        let may_bootstrap = match values.get("initial-cluster-state") {
+            None => true,
+            Some(state) if state.text == "new" => true,
+            Some(state) if state.text == "existing" => false,
+            Some(state) => return Err(state.invalid("use new or existing")),
+        };
+        let members = initial_cluster(values)?;
+        if !has_store && !may_bootstrap && members.len() < 2 {
+            return Err("--initial-cluster-state is existing, but the data directory has no store, and \
+                        --initial-cluster names no other member; check --data-dir, list the other members, or run \
+                        `raftkv restore`"
+                .to_owned());
+        }
+        let mut advertised =
+            Vec::from_iter(Url::list(values, "initial-advertise-peer-urls")?.into_iter().map(Url::dialed));
+        advertised.sort();
+        let own_urls = match members.get(name) {
+            Some(listed) if advertised.is_empty() || are_equivalent(listed, &advertised) => listed.clone(),
+            Some(listed) if !has_store => {
+                let [listed, advertised] = [listed, &advertised].map(|urls| join(urls, ","));
+                return Err(format!(
+                    "--initial-cluster lists {name:?} at {listed}, but --initial-advertise-peer-urls is {advertised}; \
+                     correct one of them, or --name"
+                ));
+            }
+            None if !has_store && !members.is_empty() => {
+                let names = join(members.keys(), ", ");
+                return Err(format!("--name is {name:?}, but --initial-cluster has only {names}; correct one of them"));
+            }
+            _ if !advertised.is_empty() => advertised,
+            _ if has_store && values.get("listen-peer-urls").is_some() => Vec::new(),
+            _ => vec![Url::localhost(PEER_PORT)],
+        };
+        Ok(Membership { members, own_urls, may_bootstrap })
+    }
+}
+
+fn initial_cluster(values: &Values) -> Result<BTreeMap<String, Vec<Url>>, String> {
+    let mut members = BTreeMap::<_, Vec<_>>::new();
+    if let Some(list) = values.get("initial-cluster").filter(|list| list.text != DEFAULT_CLUSTER) {
+        for entry in list.text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+            let (name, url) = entry.split_once('=').ok_or_else(|| list.invalid("use NAME=URL, separated by commas"))?;
+            let urls = members.entry(name.to_owned()).or_default();
+            urls.push(Url::parse(url).map_err(|why| list.invalid(why))?.dialed());
+            urls.sort();
+        }
+    }
+    Ok(members)
+}
+
+/// As in etcd, one list may have host names, and the other their addresses.
+fn are_equivalent(listed: &[Url], advertised: &[Url]) -> bool {
+    let resolve = |url: &Url| -> Vec<SocketAddr> {
+        format!("{}:{}", url.host, url.port).to_socket_addrs().into_iter().flatten().collect()
+    };
+    let is_listed = |url: &Url| listed.iter().flat_map(resolve).any(|address| resolve(url).contains(&address));
+    listed == advertised || advertised.iter().all(is_listed)
+}

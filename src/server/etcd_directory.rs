@@ -1,0 +1,78 @@
+//! Keeps a member from creating an empty store beside the data of etcd, which also has `--data-dir`.
+//!
+//! Clients would take that store for the truth. Kubernetes, for example, would stop all pods.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tracing::warn;
+
+use super::error::Error;
+
+/// Returns etcd's directory `member`, if `data_dir` has it, is it, or is one level too high.
+pub fn find(data_dir: &Path) -> Option<PathBuf> {
+    // etcd's files are often readable only by its own user.
+    let may_have = |member: &Path, name| match member.join(name).try_exists() {
+        Ok(exists) => exists,
+        Err(_) => member.is_dir(),
+    };
+    if data_dir.join("snap/db").is_file() {
+        return Some(data_dir.to_owned());
+    }
+    // The start explains a directory that cannot be listed.
+    let children = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let mut members = [data_dir.to_owned()].into_iter().chain(children).map(|parent| parent.join("member"));
+    members.find(|member| may_have(member, "snap") || may_have(member, "wal"))
+}
+
+/// Fails if the directory has etcd's data, and no store of raftkv.
+pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<(), Error> {
+    let Some(member) = find(data_dir) else { return Ok(()) };
+    if has_store {
+        warn!(
+            "{} has data of etcd, which raftkv neither reads nor updates; move it away after the migration",
+            member.display()
+        );
+        return Ok(());
+    }
+    if member == data_dir {
+        return Err(Error::Usage(format!("{} is inside etcd's data directory; use its parent", member.display())));
+    }
+    let [dir, member] = [data_dir, &member].map(quote);
+    Err(Error::Usage(format!(
+        "{member} has data of etcd, and raftkv would start with an empty store beside it. Nothing was changed.\n\
+         To migrate, stop the writers, and run this on one member:\n  \
+           etcdctl snapshot save etcd.db    # while etcd still runs\n  \
+           raftkv restore etcd.db --data-dir {dir}\n\
+         If etcd has already stopped, use the files of the member that stopped last:\n  \
+           raftkv restore {member}/snap/db --data-dir {dir}\n\
+         On each other member, which then copies the data from that one:\n  \
+           mv {member} {member}.etcd"
+    )))
+}
+
+/// Returns a path as one word of a shell command.
+fn quote(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|char| char.is_alphanumeric() || "/._-".contains(char));
+    if is_plain { text.into_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn etcd_data_is_found_one_level_up_and_down() {
+        let root = tempfile::tempdir().unwrap();
+        let member = root.path().join("etcd/default/member");
+        fs::create_dir_all(member.join("snap")).unwrap();
+        fs::write(member.join("snap/db"), "").unwrap();
+        for dir in member.ancestors().take(3) {
+            assert_eq!(find(dir).as_ref(), Some(&member));
+            assert!(check(dir, false).is_err() && check(dir, true).is_ok());
+        }
+        fs::rename(&member, member.with_extension("etcd")).unwrap();
+        assert!(member.ancestors().take(3).all(|dir| check(dir, false).is_ok()));
+    }
+}

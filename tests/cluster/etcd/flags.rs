@@ -1,0 +1,173 @@
+//! Members that start with etcd's settings. `scripts/compatibility` runs the real installers.
+
+use std::fs::{self, File};
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use raftkv_tls::{ClientConfig, ClientSettings};
+
+use crate::harness::{KillOnDrop, command, free_port, must_run, raftkv, request, run, stdout_of, wait_for, wait_ready};
+use crate::requirements::require_program;
+use crate::tls::certificates::Pki;
+use crate::tls::client::Https;
+
+/// Starts the binary under the name `etcd`, in `dir`.
+fn start(dir: &Path, name: &str, flags: &str) -> KillOnDrop {
+    let program = dir.join("etcd");
+    if !program.exists() {
+        symlink(raftkv(&[]).get_program(), &program).unwrap();
+    }
+    let mut etcd = command(program.to_str().unwrap());
+    etcd.args(flags.split_whitespace()).current_dir(dir).env("ETCD_NAME", name);
+    spawn(&mut etcd, &dir.join(format!("{name}.log")))
+}
+
+fn spawn(server: &mut Command, log: &Path) -> KillOnDrop {
+    KillOnDrop(server.env("RAFTKV_WAL_SEGMENT_BYTES", "16MiB").stderr(File::create(log).unwrap()).spawn().unwrap())
+}
+
+fn wait_logged(log: &Path, text: &str) {
+    wait_for(text, || fs::read_to_string(log).unwrap().contains(text).then_some(()));
+}
+
+fn status(method: &str, port: u16, path: &str) -> u16 {
+    request(method, port, path, b"").unwrap().status
+}
+
+#[test]
+fn cluster_starts_and_restarts_without_initial_flags() {
+    let (pki, names) = (Pki::new(), ["a", "b", "c"]);
+    // All members share this certificate, which names none of their hosts.
+    pki.issue("peer", &["*.etcd.example"], 2100);
+    let (dir, clients, peers) = (pki.dir.path(), names.map(|_| free_port()), names.map(|_| free_port()));
+    let listen = |at: usize| {
+        format!(
+            "--listen-client-urls http://localhost:{} --listen-peer-urls https://localhost:{},https://localhost:{} \
+             --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt",
+            clients[at],
+            free_port(),
+            peers[at]
+        )
+    };
+    let bootstrap = |at: usize| {
+        let mut list = [0, 1, 2].map(|at| format!("{}=https://127.0.0.1:{}", names[at], peers[at]));
+        list.rotate_left(at);
+        start(dir, names[at], &format!("{} --initial-cluster {}", listen(at), list.join(",")))
+    };
+    let majority = [0, 1].map(bootstrap);
+    wait_logged(&dir.join("a.log"), "needs 3 of its 3 members");
+    let last = bootstrap(2);
+    clients.into_iter().for_each(wait_ready);
+    assert_eq!(status("PUT", clients[0], "/key"), 204);
+
+    drop((majority, last));
+    let _members = [1, 2].map(|at| start(dir, names[at], &format!("{} --initial-cluster-state existing", listen(at))));
+    wait_ready(clients[2]);
+    assert_eq!(status("GET", clients[2], "/key"), 200);
+}
+
+#[test]
+fn each_address_has_the_protection_of_its_url() {
+    let (pki, [secure, plain, metrics]) = (Pki::new(), [(); 3].map(|()| free_port()));
+    pki.issue("root", &[], 2100);
+    let flags = format!(
+        "--listen-client-urls https://127.0.0.1:{secure},http://127.0.0.1:{plain} --listen-peer-urls http://localhost:0 \
+         --listen-metrics-urls http://127.0.0.1:{metrics} --cert-file server.crt --key-file server.key \
+         --trusted-ca-file ca.crt"
+    );
+    let member = start(pki.dir.path(), "a", &flags);
+    wait_ready(metrics);
+    for path in ["/metrics", "/livez", "/health?serializable=true"] {
+        assert_eq!(status("GET", metrics, path), 200, "{path}");
+    }
+    assert_eq!([secure, plain, metrics].map(|port| status("PUT", port, "/key")), [400, 204, 404]);
+    assert_eq!(["/key", "/status"].map(|path| status("GET", metrics, path)), [404, 404]);
+    let anonymous = Https::new(ClientSettings { ca: Some(pki.dir.path().join("ca.crt")), ..Default::default() });
+    assert!(anonymous.request(secure, "GET /livez", "").is_err());
+    let read_as_root = || pki.client("root").request(secure, "GET /key", "").unwrap().0;
+    assert_eq!(read_as_root(), 200);
+
+    let endpoint = format!("--endpoints=127.0.0.1:{plain}");
+    stdout_of(raftkv(&["user", "add", "root", &endpoint]).env("RAFTKV_NEW_PASSWORD", "correct horse"));
+    must_run(&["user", "grant", "root", "root", &endpoint]);
+    assert_eq!(request("POST", plain, "/v3/auth/enable", b"{}").unwrap().status, 200);
+    assert_eq!((read_as_root(), status("GET", plain, "/key")), (401, 401));
+
+    drop(member);
+    let _member = start(pki.dir.path(), "a", &format!("{flags} --client-cert-auth"));
+    wait_ready(metrics);
+    assert_eq!(read_as_root(), 200);
+}
+
+#[test]
+fn tls_version_and_cipher_suites_are_enforced() {
+    use rustls::CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384 as AES_256;
+    let (pki, mut roots) = (Pki::new(), rustls::RootCertStore::empty());
+    roots.add(pki.ca.der().clone()).unwrap();
+    let config = ClientConfig::builder_with_provider(raftkv_tls::provider());
+    let config = config.with_protocol_versions(&[&rustls::version::TLS12]).unwrap().with_root_certificates(roots);
+    let old = Https { config: Arc::new(config.with_no_client_auth()), host: "127.0.0.1" };
+    for (flag, expected) in
+        [(format!("--cipher-suites {AES_256:?}"), Some(AES_256)), ("--tls-min-version TLS1.3".into(), None)]
+    {
+        let port = free_port();
+        let flags = format!(
+            "--listen-client-urls https://127.0.0.1:{port} --listen-peer-urls http://localhost:0 \
+             --cert-file server.crt --key-file server.key {flag}"
+        );
+        let _member = start(pki.dir.path(), "a", &flags);
+        wait_for("TLS 1.3 works", || pki.client("peer").request(port, "GET /livez", "").ok());
+        let mut session = old.connect(port).unwrap();
+        assert_eq!(session.request("GET /livez", "").is_ok(), expected.is_some());
+        assert_eq!(session.0.get_ref().conn.negotiated_cipher_suite().map(|suite| suite.suite()), expected);
+    }
+}
+
+#[test]
+fn no_store_is_created_beside_the_data_of_etcd() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, port) = (root.path().join("a.etcd"), free_port());
+    fs::create_dir_all(dir.join("member/snap")).unwrap();
+    for mode in
+        [&["serve"][..], &["etcd"], &["etcd", "--initial-cluster-state=existing"], &["--join=http://127.0.0.1:1"]]
+    {
+        let (code, _, error) = run(&[mode, &["--data-dir", dir.to_str().unwrap()]].concat());
+        assert!(code == Some(2) && error.contains("raftkv restore etcd.db --data-dir"), "{mode:?}: {error}");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    }
+    let flags = format!("--listen-client-urls http://127.0.0.1:{port} --listen-peer-urls http://localhost:0");
+    for (from, to) in [("member", "member.etcd"), ("member.etcd", "member")] {
+        fs::rename(dir.join(from), dir.join(to)).unwrap();
+        let _member = start(root.path(), "a", &flags);
+        wait_ready(port);
+    }
+    wait_logged(&root.path().join("a.log"), "has data of etcd");
+}
+
+#[test]
+fn native_server_points_to_the_etcd_command() {
+    for flag in ["--listen-client-urls=http://localhost:2379", "-initial-cluster"] {
+        let (code, _, error) = run(&["--name=a", flag]);
+        assert!(code == Some(2) && error.contains("raftkv etcd"), "{error}");
+    }
+    let root = tempfile::tempdir().unwrap();
+    let (mut server, log) = (raftkv(&["--port=0", "--listen-peer=127.0.0.1:0"]), root.path().join("log"));
+    let _member = spawn(server.current_dir(&root).env("ETCD_DATA_DIR", "x").env("ETCD_ENDPOINTS", "x"), &log);
+    wait_logged(&log, "ignoring ETCD_DATA_DIR; to start with etcd's settings, use `raftkv etcd`");
+}
+
+#[test]
+fn help_has_each_flag_of_the_installed_etcd() {
+    assert!(must_run(&["etcd", "--version"]).starts_with("etcd Version: 3."));
+    if !require_program("etcd") {
+        return;
+    }
+    let (ours, theirs) = (must_run(&["etcd", "--help"]), stdout_of(command("etcd").arg("--help")));
+    let flags = Vec::from_iter(theirs.lines().filter_map(|line| line.strip_prefix("  --")?.split([' ', '=']).next()));
+    assert!(flags.len() > 50, "{theirs}");
+    for flag in flags {
+        assert!(ours.contains(&format!("\n  --{} ", flag.trim_start_matches("experimental-"))), "--{flag}");
+    }
+}
