@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_api::ETCD_VERSION;
+use raftkv_api::{ETCD_VERSION, EtcdVersion};
 
 use super::kind::Declare;
 use super::ranges;
@@ -28,7 +28,13 @@ pub struct EtcdFlags {
     pub etcd_progress_interval: Duration,
 }
 
+impl EtcdFlags {
+    /// Returns the version to report. The error says what to change.
+    pub(crate) fn version(&self) -> Result<EtcdVersion, String> {
+        self.etcd_version.parse().map_err(|why| format!("--etcd-version is {:?}: {why}", self.etcd_version))
+    }
+}
+
 fn version(text: &str) -> Result<String, String> {
-    let is_valid = text.split('.').count() == 3 && text.split('.').all(|part| part.parse::<u32>().is_ok());
-    if is_valid { Ok(text.to_owned()) } else { Err(format!("expected three numbers, such as {ETCD_VERSION}")) }
+    text.parse::<EtcdVersion>().map(|version| version.to_string())
 }

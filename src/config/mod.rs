@@ -354,6 +354,7 @@ impl Config {
         ranges::check(self)?;
         self.check_names()?;
         self.backups.schedule()?;
+        self.etcd.version()?;
         if let Some(data_dir) = self.data_dir.as_ref().filter(|_| self.temporary) {
             return Err(format!(
                 "--temporary deletes its data, so it cannot use --data-dir {}; remove one of them. TMPDIR selects \

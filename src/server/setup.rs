@@ -158,6 +158,8 @@ impl Setup {
             allows_redis_flush: self.config.redis_allow_flush,
             allows_redis_scripts: self.config.redis_scripts,
             txn_ops_max: self.config.max_txn_ops,
+            etcd_version: self.config.etcd.version().expect("the settings are checked"),
+            etcd_progress_interval: self.config.etcd.etcd_progress_interval,
             ..Limits::default()
         }
     }

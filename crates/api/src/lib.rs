@@ -8,6 +8,7 @@
 //! Each front end translates one protocol into calls on a session.
 
 mod availability;
+mod etcd_version;
 pub mod metrics;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../testing/constructors.rs"]
@@ -22,11 +23,8 @@ use raftkv_log::Rejection;
 use raftkv_net::{Budget, Connection, PortLimits};
 
 pub use self::availability::{Availability, Period};
+pub use self::etcd_version::{ETCD_VERSION, EtcdVersion};
 use self::metrics::{Measurement, Metrics, Operation, Protocol};
-
-/// The etcd version that clients see. Kubernetes requests watch progress only from 3.5.13 on, and
-/// Patroni accepts only digits and dots.
-pub const ETCD_VERSION: &str = "3.5.24";
 
 /// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
 pub const TXN_OPS_MAX: usize = raftkv_kv::OPS_MAX;
@@ -110,6 +108,10 @@ pub struct Limits {
     pub allows_redis_scripts: bool,
     /// The size of an etcd transaction: `--max-txn-ops`.
     pub txn_ops_max: usize,
+    /// The version that etcd clients see: `--etcd-version`.
+    pub etcd_version: EtcdVersion,
+    /// The idle time after which an etcd watcher with `progress_notify` gets a notification.
+    pub etcd_progress_interval: Duration,
     /// From the end of one request to the end of the next one's headers. On expiry, the connection
     /// is closed.
     pub header_timeout: Duration,
@@ -133,6 +135,8 @@ impl Default for Limits {
             allows_redis_flush: false,
             allows_redis_scripts: true,
             txn_ops_max: 128,
+            etcd_version: EtcdVersion::default(),
+            etcd_progress_interval: Duration::from_secs(10),
             header_timeout: Duration::from_secs(75),
             body_idle_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),

@@ -97,7 +97,7 @@ fn etcd_metrics_and_downgrade_are_served() {
     assert!(metrics.contains("\netcd_server_has_leader 1\n"), "{metrics}");
     assert!(metrics.contains("\nprocess_resident_memory_bytes "), "{metrics}");
     let validate = |version| call(node, "maintenance/downgrade", &json!({ "version": version })).0;
-    assert_eq!(["3.4", "3.3", "x"].map(validate), [200, 400, 400]);
+    assert_eq!(["3.6", "3.5", "x"].map(validate), [200, 400, 400]);
 }
 
 /// Compares see the state before the transaction, even in nested transactions. Patroni acquires its
@@ -328,6 +328,17 @@ fn json_watch_stream_takes_several_requests() {
         node.must_put(key, "1");
         assert_eq!(lines.next().unwrap()["result"]["events"][0]["kv"]["key"], BASE64_STANDARD.encode(key));
     }
+}
+
+#[test]
+fn flags_set_the_version_and_the_progress_interval() {
+    let mut cluster = Cluster::with_flags(1, &["--etcd-version=3.5.13", "--etcd-progress-interval=100ms"]);
+    cluster.start_all();
+    let node = &cluster.nodes[0];
+    assert_eq!(must_call(node, "maintenance/status", &json!({}))["version"], "3.5.13");
+    // At the default interval, this would exceed the deadline.
+    let mut lines = watch_lines(node, r#"{"create_request": {"key": "aw==", "progress_notify": true}}"#);
+    assert_eq!(lines.nth(13).unwrap()["result"]["header"]["revision"], "1");
 }
 
 /// The member restarts with an old state, and gets the missed writes after the watch was requested.

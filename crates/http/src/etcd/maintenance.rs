@@ -2,7 +2,7 @@
 
 use async_stream::try_stream;
 use futures_util::stream::{self, StreamExt};
-use raftkv_api::ETCD_VERSION;
+use raftkv_api::EtcdVersion;
 use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use raftkv_etcd_proto::etcdserverpb::*;
@@ -50,7 +50,8 @@ impl Etcd {
         let errors = [(node.leader == 0, "etcdserver: no leader"), (self.api.service.is_full(), "NOSPACE")];
         Ok(StatusResponse {
             header: self.header(self.api.service.position()),
-            version: ETCD_VERSION.to_owned(),
+            version: self.api.limits.etcd_version.to_string(),
+            storage_version: self.api.limits.etcd_version.without_patch().to_string(),
             db_size: size,
             db_size_in_use: size,
             db_size_quota: self.api.service.quota_bytes().cast_signed(),
@@ -60,7 +61,7 @@ impl Etcd {
             raft_applied_index: status.applied,
             errors: errors.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned()).collect(),
             is_learner: node.members.iter().any(|member| member.id == node.id && !member.votes),
-            ..StatusResponse::default()
+            downgrade_info: Some(DowngradeInfo::default()),
         })
     }
 
@@ -97,6 +98,7 @@ impl Etcd {
             Ok(denial) => error::status(denial),
             Err(other) => Status::internal(other.to_string()),
         };
+        let version = self.api.limits.etcd_version.without_patch().to_string();
         Ok(Box::pin(try_stream! {
             let (mut hash, mut sent_bytes, mut is_padded) = (Sha256::new(), 0, false);
             while !is_padded {
@@ -107,9 +109,9 @@ impl Etcd {
                 sent_bytes += blob.len() as u64;
                 // The size is an estimate, and only the last message may report 0.
                 let remaining_bytes = about_bytes.saturating_sub(sent_bytes).max(1);
-                yield SnapshotResponse { remaining_bytes, blob, ..Default::default() };
+                yield SnapshotResponse { remaining_bytes, blob, version: version.clone(), header: None };
             }
-            yield SnapshotResponse { blob: hash.finalize().to_vec().into(), ..Default::default() };
+            yield SnapshotResponse { blob: hash.finalize().to_vec().into(), version, ..Default::default() };
         }))
     }
 
@@ -130,11 +132,11 @@ impl Etcd {
     /// Validates the request as etcd does. There is no etcd storage format to convert.
     pub async fn downgrade(self, request: DowngradeRequest) -> Result<DowngradeResponse, Status> {
         let DowngradeRequest { action, version } = request;
-        let (major, minor) = major_and_minor(ETCD_VERSION).expect("the version is valid");
+        let EtcdVersion { major, minor, .. } = self.api.limits.etcd_version;
         if action != DowngradeAction::Cancel as i32 {
             let target =
                 major_and_minor(&version).ok_or_else(|| error::invalid("wrong downgrade target version format"))?;
-            if target != (major, minor - 1) {
+            if Some(target) != minor.checked_sub(1).map(|previous| (major, previous)) {
                 return Err(error::invalid("invalid downgrade target version"));
             }
         }

@@ -25,10 +25,8 @@ use tonic::Status;
 use super::convert::{key_value, keys};
 use super::{Etcd, Messages, error};
 
-/// Idle time after which a watcher with `progress_notify` sends a progress notification.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// The minimum interval between two searches for such watchers.
-const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often per progress interval a stream looks for idle watchers.
+const IDLE_CHECKS: u32 = 10;
 
 /// From this many watchers on, a stream's read barrier also serves its new watchers for this long.
 /// clientv3 waits for each `created` before its next request, so they cannot wait together.
@@ -222,7 +220,7 @@ impl WatchStream {
             [FilterType::Noput as i32, FilterType::Nodelete as i32].into_iter().filter(has_filter).collect();
         let last_sent = Instant::now();
         if request.progress_notify {
-            self.idle_check.get_or_insert(last_sent + PROGRESS_INTERVAL);
+            self.idle_check.get_or_insert(last_sent + self.etcd.api.limits.etcd_progress_interval);
         }
         let wake = Arc::new(Enqueue { id, is_queued: AtomicBool::new(false), ready: self.ready_sender.clone() });
         wake.clone().wake();
@@ -280,10 +278,10 @@ impl WatchStream {
 
     fn find_idle(&mut self) {
         let now = Instant::now();
+        let interval = self.etcd.api.limits.etcd_progress_interval;
         let notified = || self.watches.iter().filter(|(_, watch)| watch.options.progress_notify);
-        self.idle =
-            notified().filter(|(_, watch)| watch.last_sent + PROGRESS_INTERVAL <= now).map(|(id, _)| *id).collect();
-        self.idle_check = notified().next().map(|_| now + IDLE_CHECK_INTERVAL);
+        self.idle = notified().filter(|(_, watch)| watch.last_sent + interval <= now).map(|(id, _)| *id).collect();
+        self.idle_check = notified().next().map(|_| now + interval / IDLE_CHECKS);
     }
 
     fn notify_progress(&mut self, id: i64) -> Option<WatchResponse> {

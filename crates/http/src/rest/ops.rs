@@ -4,7 +4,7 @@
 use hyper::http::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
-use raftkv_api::{Api, ETCD_VERSION};
+use raftkv_api::Api;
 use raftkv_kv::Session;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -89,9 +89,11 @@ async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Conten
             (TEXT, "ok\n".into())
         }
         Service::Version => {
+            let server = api.limits.etcd_version;
+            let cluster = server.without_patch().to_string();
             let version = serde_json::json!({
                 "version": env!("CARGO_PKG_VERSION"), "api": ["raftexample", "v1", "etcd v3"],
-                "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION,
+                "etcdserver": server.to_string(), "etcdcluster": cluster, "storage": cluster,
             });
             (JSON, format!("{version}\n"))
         }

@@ -190,7 +190,20 @@ async fn alarm_is_listed_without_a_leader() {
 
 #[tokio::test]
 async fn downgrade_cancel_needs_no_version() {
-    run(&Server::start().await, r#" > maintenance/downgrade {"action": "CANCEL"} => {"version": "3.5"}"#).await;
+    run(&Server::start().await, r#" > maintenance/downgrade {"action": "CANCEL"} => {"version": "3.7"}"#).await;
+}
+
+#[tokio::test]
+async fn configured_version_is_reported_everywhere() {
+    let server = Server::with(Limits { etcd_version: "3.6.5".parse().unwrap(), ..Limits::default() }).await;
+    let script = r#"
+        > maintenance/status {} => {"version": "3.6.5", "storageVersion": "3.6.0"}
+        > maintenance/downgrade {"version": "3.5"} => {"version": "3.6"}
+        > maintenance/downgrade {"version": "3.6"} => {"code": 3}
+    "#;
+    run(&server, script).await;
+    let version: Value = serde_json::from_str(server.ask(get("version")).await.text()).unwrap();
+    assert_eq!(["etcdserver", "etcdcluster", "storage"].map(|name| &version[name]), ["3.6.5", "3.6.0", "3.6.0"]);
 }
 
 #[tokio::test]
