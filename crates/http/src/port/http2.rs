@@ -37,8 +37,8 @@ use crate::request_body::RequestBody;
 use crate::response::ResponseBuilder;
 use crate::rest::SharedEvents;
 
-/// Concurrent requests per connection. etcd clients send all calls and watches over one connection.
-const STREAMS_MAX: u32 = 10_000;
+/// The least number of streams that a connection may open, and the most that it may cancel at once.
+const STREAMS_MIN: usize = 10_000;
 
 /// Memory for a connection: its task, and h2's buffers and header tables.
 pub const CONNECTION_BYTES: usize = 30 << 10;
@@ -59,16 +59,24 @@ const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// HTTP/2 counts this much for each header, in addition to its name and its value.
 const HEADER_OVERHEAD_BYTES: usize = 32;
 
+/// Returns a limit on streams that requests in progress cannot reach within the budget.
+///
+/// At the limit, a gRPC client would silently queue all further calls behind its watches. The limit
+/// only bounds the finished streams that h2 keeps for a client that does not read.
+fn streams_max(limits: &Limits) -> u32 {
+    (limits.net.budget.bytes_max() / stream_bytes(0)).clamp(STREAMS_MIN, i32::MAX as usize) as u32
+}
+
 fn builder(limits: &Limits) -> Builder<TokioExecutor> {
     let window_bytes = limits.net.budget.bytes_max() / STREAM_WINDOW_DIVISOR;
     let mut http = Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_MAX)
+        .max_concurrent_streams(streams_max(limits))
         .max_header_list_size((HEAD_BYTES_MAX + HEADERS_MAX * HEADER_OVERHEAD_BYTES) as u32)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(window_bytes.clamp(STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES_MAX) as u32)
         // After a stall, a client may cancel all its calls at once. The batches bound their memory.
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_pending_accept_reset_streams(STREAMS_MIN)
         // Pings detect a process that hangs. TCP keepalive detects a dead machine sooner, but not
         // while a ping is in flight, so pings are rare.
         .keep_alive_interval(limits.pause_timeout)

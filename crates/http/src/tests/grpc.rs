@@ -462,3 +462,20 @@ async fn too_many_watchers_evict_their_connection() {
     server.other_client().put(b"k", b"v").await.unwrap();
     assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), 1);
 }
+
+/// jetcd opens one stream for each watcher, all on one connection.
+#[tokio::test]
+async fn many_watch_streams_do_not_block_other_calls() {
+    let server = Server::start().await;
+    let client = connect(&server).await;
+    let requests = [watch(b"quiet", WatchCreateRequest::default())];
+    let mut streams = Vec::new();
+    for _ in 0..100 {
+        let batch = (0..100).map(|_| client.open(WATCH, &requests));
+        streams.extend(futures_util::future::try_join_all(batch).await.unwrap());
+    }
+    for responses in &mut streams {
+        assert!(responses.must_next::<WatchResponse>().await.created);
+    }
+    assert_eq!(timeout(TIMEOUT, put_key(client)).await, Ok(0));
+}
