@@ -8,6 +8,11 @@ use crate::Availability;
 use crate::metrics::Metrics;
 
 impl Availability {
+    /// Returns the availability of a member that has not caught up since its start.
+    pub fn starting() -> Arc<Self> {
+        Availability::new()
+    }
+
     /// Returns the availability of a member that never loses its cluster.
     pub fn always() -> Arc<Self> {
         let availability = Availability::new();

@@ -13,10 +13,10 @@ use raftkv_kv::{Caller, Service};
 use raftkv_log::internal::channel::Request;
 use tokio::task::yield_now;
 
-use super::Etcd;
 use super::call::{Call, Input, Reply};
 use super::encoding::{Encoding, Splitter, grpc_prefix};
 use super::methods::{METHODS, Method};
+use super::{Etcd, Queued};
 use crate::body::BufferedBody;
 use crate::client::Client;
 
@@ -62,7 +62,7 @@ impl Connection {
         };
         if method.is_client_streaming {
             let count = requests.len();
-            return run(Input::Stream(stream::iter(requests).map(Ok).boxed()), count).await;
+            return run(queue(self.0.api.service.position().revision, requests.into_iter().map(Ok)), count).await;
         }
         let call = async |bytes| {
             run(Input::Request(&mut BufferedBody { bytes, charge: self.0.caller.account.charge_request() }), 1).await
@@ -83,7 +83,7 @@ pub fn call(bytes: &[u8]) {
     let input = if method.is_client_streaming {
         let (mut splitter, mut buffer) = (Splitter::default(), BytesMut::from(request));
         let requests = std::iter::from_fn(move || splitter.take_request(encoding, &mut buffer).transpose());
-        Input::Stream(stream::iter(requests.take(100)).boxed())
+        queue(1, requests.take(100))
     } else {
         if encoding == Encoding::Grpc {
             body.bytes = [&grpc_prefix(request.len() as u32), request].concat().into();
@@ -182,4 +182,13 @@ fn mutated_requests_pass() {
 #[ignore = "a long run, for scripts/check"]
 fn long_mutated_requests_pass() {
     check_mutated_requests(5000);
+}
+
+/// Returns a stream of requests that have all arrived at `revision`.
+fn queue(
+    revision: u64,
+    requests: impl Iterator<Item = Result<Bytes, tonic::Status>> + Send + 'static,
+) -> Input<'static> {
+    let queued = requests.map(move |request| Ok(Queued { request: request?, revision: Some(revision) }));
+    Input::Stream(stream::iter(queued).boxed())
 }

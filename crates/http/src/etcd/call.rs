@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use super::kv::RangeResult;
-use super::{Etcd, Messages, convert, error};
+use super::{Etcd, Messages, Queued, convert, error};
 use crate::body::BufferedBody;
 use crate::json;
 
@@ -36,7 +36,7 @@ pub struct Call<'a> {
 pub enum Input<'a> {
     /// The caller keeps the body, and so its charge, until the call has its reply.
     Request(&'a mut BufferedBody),
-    Stream(Messages<Bytes>),
+    Stream(Messages<Queued<Bytes>>),
 }
 
 /// The encoded result of a call.
@@ -97,16 +97,20 @@ impl Call<'_> {
 
     pub async fn bidirectional<Q: Message, A: Message>(
         mut self,
-        handler: impl FnOnce(Etcd, Messages<Q>) -> Messages<A>,
+        handler: impl FnOnce(Etcd, Messages<Queued<Q>>) -> Messages<A>,
     ) -> Result<Reply, Status> {
         self.check_leader().await?;
         let Input::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
         let requests = std::mem::replace(requests, empty().boxed());
         let (encoding, account) = (self.encoding, self.etcd.caller.account.clone());
         let charge = account.charge(0);
-        let requests = requests.then(move |request| {
+        let requests = requests.then(move |queued| {
             let mut charge = account.charge_request();
-            async move { encoding.decode(encoding.decompress(&mut charge, request?, STREAMED_BYTES_MAX).await?) }
+            async move {
+                let Queued { request, revision } = queued?;
+                let request = encoding.decompress(&mut charge, request, STREAMED_BYTES_MAX).await?;
+                Ok(Queued { request: encoding.decode(request)?, revision })
+            }
         });
         let responses = handler(self.etcd.clone(), requests.boxed());
         Ok(self.stream(responses, charge))

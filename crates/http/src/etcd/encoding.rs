@@ -16,8 +16,9 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::{Messages, error};
+use super::{Messages, Queued, error};
 use crate::body::BODY_COPIES;
+use crate::client::Client;
 use crate::json::{self, ITEMS_MAX};
 use crate::request_body::RequestBody;
 
@@ -128,7 +129,8 @@ impl Encoding {
     ///
     /// A task reads the body even while the call is busy. Many small frames would take far more
     /// memory in h2. The account bounds the queue.
-    pub fn split(self, account: Account, mut body: RequestBody) -> Messages<Bytes> {
+    pub fn split(self, client: &Client, mut body: RequestBody) -> Messages<Queued<Bytes>> {
+        let (api, account) = (client.api.clone(), client.account().clone());
         let (queue, mut requests) = mpsc::unbounded_channel();
         let reading = AbortOnDropHandle::new(tokio::spawn(async move {
             let read = async {
@@ -138,8 +140,10 @@ impl Encoding {
                     let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
                     buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
                     let received_bytes = buffer.len();
+                    let revision = (!api.availability.is_starting()).then(|| api.service.position().revision);
                     while let Some(request) = splitter.take_request(self, &mut buffer)? {
-                        queue.send(Ok(account.charge(request.len() + QUEUED_BYTES).attach(request))).ok();
+                        let request = account.charge(request.len() + QUEUED_BYTES).attach(request);
+                        queue.send(Ok(Queued { request, revision })).ok();
                     }
                     // An idle stream would keep the memory of its largest chunk.
                     if buffer.len() < received_bytes {

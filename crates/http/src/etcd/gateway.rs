@@ -64,7 +64,7 @@ pub async fn respond(
     };
     let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
     let input = match body.take_if(|_| method.is_client_streaming) {
-        Some(body) => Input::Stream(Encoding::Json.split(client.account().clone(), body)),
+        Some(body) => Input::Stream(Encoding::Json.split(client, body)),
         None => {
             let body = body.as_mut().expect("only a stream takes it");
             match body::read(client, body, request_bytes_max, error::body_too_large).await {

@@ -47,7 +47,7 @@ pub async fn respond(
     };
     let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
     let input = if method.is_client_streaming {
-        Input::Stream(Encoding::Grpc.split(client.account().clone(), body))
+        Input::Stream(Encoding::Grpc.split(client, body))
     } else {
         match body::read_framed(client, &mut body, request_bytes_max, error::body_too_large, grpc_length).await {
             Ok(whole) => Input::Request(buffered.insert(whole)),

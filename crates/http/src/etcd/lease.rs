@@ -6,7 +6,7 @@ use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_kv::Revisioned;
 use tonic::{Code, Status};
 
-use super::{Etcd, Messages, error};
+use super::{Etcd, Messages, Queued, error};
 
 /// etcd's default minimum TTL, and its maximum.
 const TTL_MIN: i64 = 2;
@@ -39,8 +39,11 @@ impl Etcd {
     }
 
     /// Renews the leases of all requests that have arrived together with one log entry.
-    pub fn lease_keep_alive(self, requests: Messages<LeaseKeepAliveRequest>) -> Messages<LeaseKeepAliveResponse> {
-        let batches = requests.map_ok(|request| request.id.cast_unsigned()).try_ready_chunks(KEEP_ALIVES_MAX);
+    pub fn lease_keep_alive(
+        self,
+        requests: Messages<Queued<LeaseKeepAliveRequest>>,
+    ) -> Messages<LeaseKeepAliveResponse> {
+        let batches = requests.map_ok(|queued| queued.request.id.cast_unsigned()).try_ready_chunks(KEEP_ALIVES_MAX);
         Box::pin(try_stream! {
             let mut batches = batches.take_until(Box::pin(async { self.kv().until_revoked().await }));
             while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {

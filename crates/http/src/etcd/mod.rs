@@ -43,6 +43,14 @@ use crate::client::Client;
 /// A stream of requests or responses.
 type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
+/// A request in a stream. It may wait there until the client has read earlier responses.
+struct Queued<T> {
+    request: T,
+    /// The member's revision when the request arrived, or `None` if the member had not yet caught up
+    /// since its start.
+    revision: Option<u64>,
+}
+
 /// The etcd services for one call.
 #[derive(Clone)]
 struct Etcd {

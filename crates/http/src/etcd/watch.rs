@@ -8,7 +8,6 @@ use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
-use std::time::Duration;
 
 use futures_util::stream::{StreamExt, try_unfold};
 use raftkv_etcd_proto::etcdserverpb::watch_create_request::FilterType;
@@ -16,22 +15,17 @@ use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use raftkv_etcd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
-use raftkv_kv::{self as kv, ApplyError, Denial, KeyEntry, Revisioned, WatchPosition, Watcher};
+use raftkv_kv::{self as kv, ApplyError, Denial, KeyEntry, Rejection, WatchPosition, Watcher};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::task::coop;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::convert::{key_value, keys};
-use super::{Etcd, Messages, error};
+use super::{Etcd, Messages, Queued, error};
 
 /// How often per progress interval a stream looks for idle watchers.
 const IDLE_CHECKS: u32 = 10;
-
-/// From this many watchers on, a stream's read barrier also serves its new watchers for this long.
-/// clientv3 waits for each `created` before its next request, so they cannot wait together.
-const SHARED_BARRIER_WATCHERS_MIN: usize = 4;
-const SHARED_BARRIER_TIME: Duration = Duration::from_secs(1);
 
 /// A response ends at this size if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
@@ -43,7 +37,7 @@ const ENDED_MAX: usize = 256;
 const EVENT_BYTES: usize = 256;
 
 impl Etcd {
-    pub fn watch(self, requests: Messages<WatchRequest>) -> Messages<WatchResponse> {
+    pub fn watch(self, requests: Messages<Queued<WatchRequest>>) -> Messages<WatchResponse> {
         let (ready_sender, ready) = mpsc::unbounded_channel();
         let stream = WatchStream {
             etcd: self,
@@ -51,7 +45,6 @@ impl Etcd {
             watches: HashMap::new(),
             ended: HashSet::new(),
             next_id: 0,
-            last_barrier: None,
             ready_sender,
             ready,
             fragmented: None,
@@ -68,12 +61,11 @@ impl Etcd {
 struct WatchStream {
     etcd: Etcd,
     /// `None` after the last request.
-    requests: Option<Messages<WatchRequest>>,
+    requests: Option<Messages<Queued<WatchRequest>>>,
     watches: HashMap<i64, Watch>,
     /// Watchers that ended because of a compaction or a denial. A client may still cancel them.
     ended: HashSet<i64>,
     next_id: i64,
-    last_barrier: Option<Instant>,
     /// The IDs of the watchers that may have events. Each is in the queue at most once.
     ready_sender: UnboundedSender<i64>,
     ready: UnboundedReceiver<i64>,
@@ -155,14 +147,8 @@ impl WatchStream {
         };
         let idle_check = self.idle_check;
         tokio::select! {
-            request = request => match request.transpose()?.map(|request| request.request_union) {
-                Some(Some(RequestUnion::CreateRequest(request))) => return self.create(request).await.map(Some),
-                Some(Some(RequestUnion::CancelRequest(request))) => return Ok(self.cancel(request.watch_id)),
-                Some(Some(RequestUnion::ProgressRequest(_))) => {
-                    self.waiting_progress += 1;
-                    self.start_progress();
-                }
-                Some(None) => {}
+            request = request => match request.transpose()? {
+                Some(queued) => return self.serve(queued).await,
                 None => self.requests = None,
             },
             Some(id) = self.ready.recv() => if let Some(watch) = self.watches.get(&id) {
@@ -177,16 +163,32 @@ impl WatchStream {
         Ok(None)
     }
 
-    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<WatchResponse, Status> {
-        let shares_barrier = self.watches.len() >= SHARED_BARRIER_WATCHERS_MIN
-            && self.last_barrier.is_some_and(|last| last.elapsed() < SHARED_BARRIER_TIME);
-        // A member that is behind would report old changes as new.
-        if request.start_revision == 0 && !shares_barrier {
-            self.last_barrier = Some(Instant::now());
-            self.etcd.api.service.caught_up().await.map_err(|_| error::behind())?;
+    async fn serve(&mut self, queued: Queued<WatchRequest>) -> Result<Option<WatchResponse>, Status> {
+        match queued.request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => self.create(request, queued.revision).await.map(Some),
+            Some(RequestUnion::CancelRequest(request)) => Ok(self.cancel(request.watch_id)),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.waiting_progress += 1;
+                self.start_progress();
+                Ok(None)
+            }
+            None => Ok(None),
         }
-        let at = self.etcd.api.service.position();
-        let created = WatchResponse { header: self.etcd.header(at), created: true, ..Default::default() };
+    }
+
+    /// Creates a watcher. By default, it starts after the revision at which its request arrived,
+    /// because clients send their next write without waiting for the response.
+    async fn create(
+        &mut self,
+        mut request: WatchCreateRequest,
+        arrived_at: Option<u64>,
+    ) -> Result<WatchResponse, Status> {
+        // A member that has just started would report all changes since it stopped as new.
+        if request.start_revision == 0 && arrived_at.is_none() {
+            self.wait_for_start().await?;
+        }
+        let revision = arrived_at.unwrap_or_else(|| self.etcd.api.service.position().revision);
+        let created = WatchResponse { created: true, ..self.response(-1, revision) };
         let (key, range_end) = (std::mem::take(&mut request.key), std::mem::take(&mut request.range_end));
         let ends_early = !matches!(range_end[..], [] | [0]) && range_end <= key;
         let rejection = match request.start_revision {
@@ -198,20 +200,18 @@ impl WatchStream {
             _ => None,
         };
         if let Some(reason) = rejection {
-            return Ok(WatchResponse { watch_id: -1, canceled: true, cancel_reason: reason.to_owned(), ..created });
+            return Ok(WatchResponse { canceled: true, cancel_reason: reason.to_owned(), ..created });
         }
         let first_revision = match request.start_revision {
-            0 => at.revision + 1,
+            0 => revision + 1,
             revision => revision.cast_unsigned(),
         };
         // An empty key means the smallest key.
         let keys = keys(if key.is_empty() { &[0] } else { &key }, &range_end);
         let watcher = match self.etcd.kv().resume(keys, WatchPosition::start_of(first_revision)).await {
             Ok(watcher) => watcher.value,
-            Err(Revisioned { value: kv::Error::Apply(ApplyError::Denied(denial)), .. }) => {
-                return Ok(WatchResponse { watch_id: -1, ..denied(denial, created) });
-            }
-            Err(other) => return Err(error::of(other)),
+            Err(failure) if self.ends_stream(&failure.value) => return Err(error::behind()),
+            Err(failure) => return Ok(canceled(failure.value, created)),
         };
         let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
         // The list may have any length.
@@ -227,6 +227,26 @@ impl WatchStream {
         self.ended.remove(&id);
         self.watches.insert(id, Watch { watcher, options: request, last_sent, wake });
         Ok(WatchResponse { watch_id: id, ..created })
+    }
+
+    /// Waits until the member has caught up. Only a stream without watchers times out, so that its
+    /// client tries another member.
+    async fn wait_for_start(&mut self) -> Result<(), Status> {
+        if self.watches.is_empty() {
+            return self.etcd.api.service.caught_up().await.map_err(|_| error::behind());
+        }
+        self.etcd.api.availability.until_started().await;
+        Ok(())
+    }
+
+    /// Returns whether a failure to create a watcher ends the stream. Clients retry that on another
+    /// member, but it must not interrupt watchers that this member can still serve.
+    fn ends_stream(&self, failure: &kv::Error) -> bool {
+        match failure {
+            kv::Error::Apply(_) => false,
+            kv::Error::NotApplied(Rejection::Diverged | Rejection::Stopping) => true,
+            _ => self.watches.is_empty(),
+        }
     }
 
     fn unused_id(&mut self) -> i64 {
@@ -313,8 +333,7 @@ impl WatchStream {
                 Err(ended @ ApplyError::Denied(Denial::NoCredentials | Denial::InvalidCredentials)) => {
                     return Err(Status::unavailable(error::status(ended.into()).message()));
                 }
-                Err(ApplyError::Denied(denial)) => return Ok(Some(denied(denial, self.end(id, 0)))),
-                Err(other) => return Err(error::status(other.into())),
+                Err(other) => return Ok(Some(canceled(other.into(), self.end(id, 0)))),
             };
             revision = found.events.last().map_or(revision, |event| event.revision);
             for event in found.events.into_iter().filter_map(|event| watch.event(event)) {
@@ -363,8 +382,8 @@ impl WatchStream {
 }
 
 /// Cancels a watcher. clientv3 compares the reason with Go's text for a gRPC error, and logs in again.
-fn denied(denial: Denial, response: WatchResponse) -> WatchResponse {
-    let status = error::status(ApplyError::Denied(denial).into());
+fn canceled(failure: kv::Error, response: WatchResponse) -> WatchResponse {
+    let status = error::status(failure);
     let cancel_reason = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
     WatchResponse { canceled: true, cancel_reason, ..response }
 }

@@ -7,7 +7,7 @@ use super::*;
 
 /// Runs the calls of a script. Each is `> path request => response`, and may span several lines. The
 /// actual response may have more fields, and `null` stands for an absent one.
-async fn run(server: &Server, script: &str) {
+pub async fn run(server: &Server, script: &str) {
     let mut client = server.client().await;
     for call in script.split(" > ").skip(1) {
         let (path, rest) = call.split_once(' ').unwrap();
@@ -219,4 +219,20 @@ async fn stream_without_requests_gets_empty_response() {
     let server = Server::start().await;
     let received = server.ask(post("/v3/lease/keepalive", "")).await;
     assert_eq!((received.status, received.header("content-length")), (200, Some("0")));
+}
+
+#[tokio::test]
+async fn watch_on_a_starting_member_waits_to_catch_up() {
+    let server =
+        Server::with_availability(Limits::default(), OriginPolicy::default(), u64::MAX, Availability::starting()).await;
+    server.mode.send_replace(rejected(Rejection::NoLeader));
+    let status = async |request| {
+        let mut client = server.client().await;
+        client.send(post("/v3/watch", request)).await;
+        client.head().await.status
+    };
+    assert_eq!(status(r#"{"create_request": {"key": "key1"}}"#).await, 503);
+    assert_eq!(status(r#"{"create_request": {"key": "key1", "start_revision": 1}}"#).await, 200);
+    server.mode.send_replace(Mode::Apply);
+    assert_eq!(status(r#"{"create_request": {"key": "key1"}}"#).await, 200);
 }

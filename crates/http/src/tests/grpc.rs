@@ -235,15 +235,72 @@ async fn watch_replays_filtered_history_unless_compacted() {
     }
 }
 
-/// After "no leader", clientv3 would give up instead of resuming its watchers.
 #[tokio::test]
-async fn watch_without_leader_reports_a_timeout() {
+async fn watch_without_a_quorum_is_confirmed() {
     let server = Server::start().await;
     server.mode.send_replace(rejected(Rejection::NoLeader));
     let client = connect(&server).await;
-    let responses = client.send(WATCH, frame(&watch(b"k", WatchCreateRequest::default()))).await.unwrap();
+    let mut responses = client.open(WATCH, &[watch(b"k", WatchCreateRequest::default())]).await.unwrap();
+    let created: WatchResponse = responses.must_next().await;
+    assert!(created.created && !created.canceled, "{created:?}");
+    server.mode.send_replace(Mode::Apply);
+    server.other_client().put(b"k", b"v").await.unwrap();
+    assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), 1);
+}
+
+/// jetcd writes without waiting for `created`. Here, the request waits behind unread events.
+#[tokio::test]
+async fn watch_starts_when_its_request_arrives() {
+    let server = Server::start().await;
+    for _ in 0..100 {
+        server.other_client().put(b"large", &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let replay = watch(b"large", WatchCreateRequest { start_revision: 2, ..Default::default() });
+    let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
+    let requests = [replay, progress, watch(b"k", WatchCreateRequest::default())];
+    let client = connect(&server).await;
+    let mut responses = client.send(WATCH, requests.each_ref().map(frame).concat()).await.unwrap();
+    assert!(responses.must_next::<WatchResponse>().await.created);
+    server.other_client().put(b"k", b"v").await.unwrap();
+    while responses.must_next::<WatchResponse>().await.watch_id != -1 {}
+    assert_eq!(responses.must_next::<WatchResponse>().await.header.unwrap().revision, 101);
+    let event: WatchResponse = responses.must_next().await;
+    assert_eq!((event.watch_id, event.header.unwrap().revision), (1, 102));
+}
+
+/// Without a quorum, the member cannot find out whether the missing permission was just granted.
+#[tokio::test]
+async fn failed_watcher_leaves_the_others_running() {
+    let server = Server::start().await;
+    let script = r#"
+        > auth/user/add {"name": "root", "options": {"no_password": true}} => {}
+        > auth/user/grant {"user": "root", "role": "root"} => {}
+        > auth/role/add {"name": "app"} => {}
+        > auth/role/grant {"name": "app", "perm": {"permType": "READWRITE", "key": "aw=="}} => {}
+        > auth/user/add {"name": "app", "password": "secret"} => {}
+        > auth/user/grant {"user": "app", "role": "app"} => {}
+        > auth/enable {} => {}
+    "#;
+    gateway::run(&server, script).await;
+    let login = server.ask(post("/v3/auth/authenticate", r#"{"name": "app", "password": "secret"}"#)).await;
+    let login: serde_json::Value = serde_json::from_str(login.text()).unwrap();
+    let client = connect(&server).await.with_header("token", login["token"].as_str().unwrap());
+    server.mode.send_replace(rejected(Rejection::NoLeader));
+    let requests = [b"k", b"x"].map(|key| watch(key, WatchCreateRequest::default()));
+    let mut responses = client.open(WATCH, &requests).await.unwrap();
+    for expected in [(0, false), (-1, true)] {
+        let created: WatchResponse = responses.must_next().await;
+        assert_eq!((created.watch_id, created.canceled), expected);
+    }
+
+    // After "no leader", clientv3 would give up instead of trying another member.
+    let alone = client.send(WATCH, frame(&requests[1])).await.unwrap();
     let message = "etcdserver: request timed out, waiting for the applied index took too long";
-    assert_eq!(responses.end().await, Err(Error::Status(14, message.to_owned())));
+    assert_eq!(alone.end().await, Err(Error::Status(14, message.to_owned())));
+
+    server.mode.send_replace(Mode::Apply);
+    assert_eq!(put_key(client.clone()).await, 0);
+    assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), 1);
 }
 
 /// A client times out, retries, and then disconnects.

@@ -90,6 +90,15 @@ impl Server {
     }
 
     pub async fn with_quota(limits: Limits, origins: OriginPolicy, quota_bytes: u64) -> Self {
+        Self::with_availability(limits, origins, quota_bytes, Availability::always()).await
+    }
+
+    pub async fn with_availability(
+        limits: Limits,
+        origins: OriginPolicy,
+        quota_bytes: u64,
+        availability: Arc<Availability>,
+    ) -> Self {
         let metrics = Arc::new(Metrics::default());
         let applier = Applier::new(raftkv_kv::Store::from(State::bootstrapped(1)));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
@@ -108,7 +117,6 @@ impl Server {
         let listener = TcpListener::bind("[::]:0").await.unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let shutdown = CancellationToken::new();
-        let availability = Availability::always();
         let api = Api::new(service, availability.clone(), metrics.clone(), limits);
         let budget = api.limits.net.budget.clone();
         let options = Options { origins, ..Options::default() };
