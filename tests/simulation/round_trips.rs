@@ -57,7 +57,7 @@ impl Request {
             Request::StaleRead => (0.0, 0, 0),
             Request::Read | Request::ReadBesideWrite => (read, 0, 2),
             Request::Write | Request::Grant | Request::Renewal | Request::Compaction => (1.0 + hop, 1, 5),
-            Request::Event => (1.0 + hop / 2.0, 1, 10),
+            Request::Event => (1.0 + hop / 2.0, 1, 5),
             Request::Script | Request::Lock | Request::Handover => (1.0 + hop + read, 1, 7),
             Request::MemberList => (read + hop, 0, 2),
             Request::AddLearner | Request::RemoveLearner => (2.0 + hop, 1, 0),

@@ -48,6 +48,11 @@ impl<S: StateMachine> Handle<S> {
         }
     }
 
+    /// Returns the value of the last [`Handle::report_watchers`].
+    pub fn has_watchers(&self) -> bool {
+        self.view.checks.has_watchers.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Returns a handle that sees only this shared setting.
     pub fn with_setting(self, name: &str, value: u64) -> Self {
         let own = [(name.to_owned(), Setting::new(value))].into();

@@ -2,7 +2,8 @@
 //!
 //! The commit index is piggybacked on the next append or heartbeat. A separate round trip for each
 //! commit would double the replication cost, so the leader waits up to 5 ms for the next entries.
-//! It skips the wait if a follower's client is waiting for the commit.
+//! It skips the wait if a follower's client is waiting for the commit, or if a follower has
+//! watchers.
 //!
 //! For example, a client sends a write to follower 2, which forwards it to the leader. The leader
 //! appends it at index 7. Follower 2 cannot respond until it knows that 7 is committed, so the
@@ -22,6 +23,10 @@ use super::timer::Timer;
 /// A lagging follower whose replication is paused learns of the commit later, with the missing
 /// entries or a heartbeat.
 const WAIT_MAX: Duration = Duration::from_millis(5);
+
+/// The context of an append response from a follower with watchers. Raft does not use that field,
+/// so a leader of version 0.1 ignores it.
+pub const WATCHERS_CONTEXT: &[u8] = b"w";
 
 #[derive(Default)]
 pub struct CommitNotifier {

@@ -7,6 +7,7 @@ use super::commit_notifier::CommitNotifier;
 use super::core::Core;
 use super::members::Members;
 use super::notice::Notice;
+use super::peer_table::PeerTable;
 use crate::channel::{self, Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
 use crate::cluster::ClusterId;
 
@@ -40,8 +41,12 @@ impl<A> Commits<A> {
     }
 
     /// Sends the commit index to the followers if it cannot wait for the next batch.
-    pub fn notify_followers(&mut self, core: &mut Core) {
-        if self.notifier.is_due(core.unsent_commits()) {
+    pub fn notify_followers(&mut self, core: &mut Core, peers: &PeerTable, now: u64) {
+        let unsent = core.unsent_commits();
+        if !unsent.is_empty() && peers.any_has_watchers(now) {
+            self.notifier.await_commit(unsent.start);
+        }
+        if self.notifier.is_due(unsent) {
             core.send_commit();
         }
     }

@@ -45,7 +45,7 @@ impl<A: Send + 'static> Node<A> {
         if self.members.cluster_id().is_some() {
             self.reads.request_index(&mut self.core, now);
         }
-        self.commits.notify_followers(&mut self.core);
+        self.commits.notify_followers(&mut self.core, &self.peer_table, now);
     }
 
     /// Queues the writes for the disk and the messages for the peers, which then work in parallel.

@@ -1,6 +1,8 @@
 //! Sends raft messages, and handles peer events: messages, forwarded writes, handshakes and
 //! transport reports.
 
+use std::sync::atomic::Ordering;
+
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_net::rare_paths::mark_reached;
@@ -9,6 +11,7 @@ use tracing::{debug, info, warn};
 
 use super::admit::{AdmitError, admit};
 use super::call::{Call, to_json};
+use super::commit_notifier::WATCHERS_CONTEXT;
 use super::durable_log::OnDurable;
 use super::integrity::Loss;
 use super::members::DirectoryCheck;
@@ -41,8 +44,12 @@ impl<A: Send + 'static> Node<A> {
             return;
         }
         let header = self.header();
+        let has_watchers = self.integrity.checks.has_watchers.load(Ordering::Relaxed);
         let add_header = |mut message: Message| {
             self.succession.mark_transfer(&mut message);
+            if has_watchers && message.get_msg_type() == MessageType::MsgAppendResponse {
+                message.context = WATCHERS_CONTEXT.into();
+            }
             // The log may have changed while a former leader's append waited for the disk.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
             let previous_log_hash = if is_append { self.core.log_hash(message.index) } else { None };
@@ -250,6 +257,7 @@ impl<A: Send + 'static> Node<A> {
             }
             MessageType::MsgAppendResponse => {
                 self.peer_table.note_append_response(message.from, self.now);
+                self.peer_table.note_watchers(message.from, message.context == WATCHERS_CONTEXT);
                 self.core.step(message);
             }
             MessageType::MsgHeartbeatResponse => {

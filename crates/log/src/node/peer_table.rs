@@ -33,6 +33,8 @@ pub struct Peer {
     pub append_response_at: u64,
     /// The number of the newest liveness check to which it has responded.
     pub last_check: u64,
+    /// Whether it had watchers when it last responded to an append.
+    has_watchers: bool,
     /// When its last message arrived, unless the connection has failed since.
     heard_at: Option<u64>,
     /// The first whole tick without a message, under the current leader.
@@ -76,6 +78,11 @@ impl PeerTable {
     /// Returns the voters that are up.
     pub fn live_voters(&self, core: &Core, now: u64) -> Vec<u64> {
         core.conf_state().voters.iter().copied().filter(|id| self.is_up(*id, now)).collect()
+    }
+
+    /// Whether a follower that is up has watchers.
+    pub fn any_has_watchers(&self, now: u64) -> bool {
+        self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_up(*id, now))
     }
 
     /// Whether a member is up and could serve as leader immediately.
@@ -146,6 +153,10 @@ impl PeerTable {
 
     pub fn note_append_response(&mut self, id: u64, now: u64) {
         self.row(id).append_response_at = now;
+    }
+
+    pub fn note_watchers(&mut self, id: u64, has_watchers: bool) {
+        self.row(id).has_watchers = has_watchers;
     }
 
     /// Records a heartbeat response from the current term, if it belongs to a liveness check.

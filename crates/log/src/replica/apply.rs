@@ -30,7 +30,7 @@ pub struct SharedState<S> {
     is_joining: AtomicBool,
     changes: watch::Receiver<()>,
     pub(super) clock: Arc<Clock>,
-    pub(super) checks: Arc<StateChecks>,
+    pub(crate) checks: Arc<StateChecks>,
 }
 
 impl<S> SharedState<S> {

@@ -174,6 +174,12 @@ impl<S: StateMachine> Handle<S> {
         self.view.changes()
     }
 
+    /// Sets whether clients wait for changes of this member's state. If so, the leader sends each
+    /// commit at once. Otherwise it waits up to 5 ms for the next entries, which saves messages.
+    pub fn report_watchers(&self, has_watchers: bool) {
+        self.view.checks.has_watchers.store(has_watchers, Ordering::Relaxed);
+    }
+
     /// Changes the membership or the leader. Returns the ID of the affected member.
     ///
     /// # Errors

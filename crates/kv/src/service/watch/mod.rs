@@ -412,7 +412,9 @@ struct Gap {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        self.watchers.interests.lock().remove(self.id);
+        let mut interests = self.watchers.interests.lock();
+        interests.remove(self.id);
+        self.log.report_watchers(!interests.watchers.is_empty());
     }
 }
 
@@ -437,6 +439,7 @@ impl Watcher {
         let id = {
             let mut interests = watchers.interests.lock();
             backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
+            log.report_watchers(true);
             interests.add(&keys, newest, signal.clone())
         };
         watchers.arrived.notify_one();

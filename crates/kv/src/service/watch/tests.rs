@@ -367,3 +367,13 @@ async fn other_clients_run_only_after_a_large_read() {
         assert_eq!(other.is_finished(), yields, "{changes} changes");
     }
 }
+
+#[tokio::test]
+async fn log_knows_whether_any_watcher_is_left() {
+    let fixture = Fixture::start().await;
+    for watcher in [fixture.watch(KeyRange::ALL), fixture.watch(KeyRange::ALL)] {
+        assert!(fixture.log.has_watchers());
+        drop(watcher);
+    }
+    assert!(!fixture.log.has_watchers());
+}

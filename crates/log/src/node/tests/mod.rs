@@ -12,6 +12,7 @@ mod replacement;
 mod requests;
 mod slow_link;
 mod snapshots;
+mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -113,6 +114,8 @@ pub struct FakePeersState {
     up: BTreeSet<u64>,
     /// Members without a log, which need a snapshot, and how many transfers to them fail.
     without_log: BTreeMap<u64, u32>,
+    /// Members that report watchers.
+    watched: BTreeSet<u64>,
     /// Members that always lack the newest entries.
     behind: BTreeSet<u64>,
     /// Members behind slow links, with the last index received, or 0 if the next message is still
@@ -214,6 +217,12 @@ impl Peers for FakePeers {
                     continue;
                 }
                 (response.reject, response.reject_hint) = (message.index > *end, *end);
+            }
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
+                && self.state().watched.contains(&message.to)
+            {
+                response.context = commit_notifier::WATCHERS_CONTEXT.into();
             }
             response.into_iter().for_each(|response| self.deliver(response));
         }
