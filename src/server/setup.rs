@@ -43,7 +43,7 @@ impl Setup {
     pub async fn new(config: Config, raft_runtime: runtime::Handle) -> Result<Self, Error> {
         let started = Instant::now();
         let shares = Shares::new(&config);
-        let (metrics, backup_metrics) = register_metrics();
+        let (metrics, backup_metrics) = register_metrics(&config);
         metrics.memory_limit_bytes.set(shares.memory_bytes.try_into().unwrap_or(i64::MAX));
         let (certificates, tls) = Reloader::load(&config, metrics.clone()).await?;
         if tls.secures(Port::Client) || tls.secures(Port::Peer) {
@@ -166,10 +166,14 @@ impl Setup {
 }
 
 /// Returns the metrics behind `/metrics`, and the part of them that the backups update.
-fn register_metrics() -> (Arc<Metrics>, Arc<backup::Metrics>) {
+fn register_metrics(config: &Config) -> (Arc<Metrics>, Arc<backup::Metrics>) {
     let mut registry = Registry::default();
     let prefixed = registry.sub_registry_with_prefix("raftkv");
     prefixed.register("log_lines_dropped", "Log lines dropped because stderr was not read", logging::DROPPED.clone());
     let backup_metrics = backup::Metrics::new(prefixed);
-    (Arc::new(Metrics::new(registry)), Arc::new(backup_metrics))
+    let mut metrics = Metrics::new(registry);
+    if config.etcd.etcd_metrics {
+        metrics = metrics.with_etcd(raftkv_http::grpc_methods());
+    }
+    (Arc::new(metrics), Arc::new(backup_metrics))
 }

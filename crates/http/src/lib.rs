@@ -28,5 +28,6 @@ pub mod rest;
 #[cfg(test)]
 mod tests;
 
+pub use self::etcd::grpc_methods;
 pub use self::options::Options;
 pub use self::port::{serve, serve_metrics, serve_while_starting};

@@ -1,9 +1,11 @@
 //! Metrics of one member's log, for Prometheus. Each member has its own, so that several can run in
 //! one process.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 use std::sync::atomic::AtomicU64;
 
+use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
@@ -43,6 +45,7 @@ pub struct Metrics {
     pub raft_leader_changes: Counter,
     pub raft_voters: Gauge,
     pub raft_learners: Gauge,
+    pub raft_is_learner: Gauge,
     pub raft_commit_index: Gauge,
     pub member_replacements: Counter,
     pub proposals_pending: Gauge,
@@ -67,6 +70,8 @@ pub struct Metrics {
     pub peer_snapshot_received_bytes: Family<Peer, Counter>,
     pub peer_dropped_messages: Family<Peer, Counter>,
     pub peer_round_trip_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
+    /// The round trips of all probes, in seconds, for each current peer. It is not registered.
+    pub peer_round_trips: Mutex<BTreeMap<u64, Histogram>>,
     pub peer_clock_drift_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
     pub transport_rejected: Family<Reason, Counter>,
     pub transport_duplicates: Counter,
@@ -83,6 +88,7 @@ impl Metrics {
             raft_leader_changes: add(to, "raft_leader_changes", "Times that this member has learned of a new leader"),
             raft_voters: add(to, "raft_voters", "Members that vote"),
             raft_learners: add(to, "raft_learners", "Members that do not vote"),
+            raft_is_learner: add(to, "raft_is_learner", "1 if this member does not vote"),
             raft_commit_index: add(to, "raft_commit_index", "Highest index known committed"),
             member_replacements: add(to, "member_replacements", "Members that lost their data and were replaced"),
             proposals_pending: add(to, "proposals_pending", "Writes that wait for their outcome"),
@@ -109,10 +115,17 @@ impl Metrics {
             ),
             peer_dropped_messages: add(to, "peer_dropped_messages", "Messages dropped for a slow or unreachable peer"),
             peer_round_trip_seconds: add(to, "peer_round_trip_seconds", "Round trip of the last probe"),
+            peer_round_trips: Mutex::default(),
             peer_clock_drift_seconds: add(to, "peer_clock_drift_seconds", "The peer's clock minus this member's"),
             transport_rejected: add(to, "transport_rejected", "Connections and frames rejected"),
             transport_duplicates: add(to, "transport_duplicates", "Duplicate frames received"),
         }
+    }
+
+    /// Returns a peer's entry in `peer_round_trips`, and adds it if it is missing.
+    pub fn round_trips_to(&self, peer: u64) -> Histogram {
+        let new = || Histogram::new(exponential_buckets(0.000_1, 2.0, 16));
+        self.peer_round_trips.lock().entry(peer).or_insert_with(new).clone()
     }
 }
 

@@ -32,10 +32,19 @@ fn wait_series(node: &Node, prefix: &str, expected: &[&str]) {
 
 #[test]
 fn documentation_lists_exactly_the_exported_metrics() {
-    let cluster = Cluster::start(1);
+    check_documented(&[], &["| Metric |"]);
+    check_documented(&["--etcd-metrics"], &["| Metric |", "| etcd's metric |"]);
+}
+
+/// Checks that a member with these flags exports the metrics in the tables with these heads.
+fn check_documented(flags: &[&str], heads: &[&str]) {
+    let mut cluster = Cluster::with_flags(1, flags);
+    cluster.start_all();
     let (metrics, page) = (metrics(&cluster.nodes[0]), read("docs/monitoring.md"));
     let exported = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
-    let rows = page.lines().skip_while(|line| !line.starts_with("| Metric |")).take_while(|line| !line.is_empty());
+    let rows = heads.iter().flat_map(|head| {
+        page.lines().skip_while(move |line| !line.starts_with(head)).take_while(|line| !line.is_empty())
+    });
     let (exported, listed) = (BTreeSet::from_iter(exported), rows.filter_map(|row| row.split('`').nth(1)).collect());
     let differences = Vec::from_iter(exported.symmetric_difference(&listed));
     assert!(differences.is_empty(), "only in /metrics or only in docs/monitoring.md: {differences:?}");
@@ -43,7 +52,8 @@ fn documentation_lists_exactly_the_exported_metrics() {
 
 #[test]
 fn peer_is_down_while_paused_and_gone_once_removed() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::with_flags(3, &["--etcd-metrics"]);
+    cluster.start_all();
     cluster.leader();
     let [one, two, three] = &cluster.nodes[..] else { unreachable!() };
     let others = [(one, r#"{peer="2"} 1"#), (two, r#"{peer="1"} 1"#)];
@@ -61,6 +71,7 @@ fn peer_is_down_while_paused_and_gone_once_removed() {
         wait_series(node, "raftkv_peer_up", &[other]);
         wait_series(node, "raftkv_raft_voters ", &["2"]);
         assert!(!metrics(node).contains(r#"peer="3""#));
+        assert!(!metrics(node).contains(r#"To="3""#));
     }
 }
 
@@ -177,6 +188,59 @@ fn dashboard_and_alerts_work_with_prometheus() {
     wait_data(&format!("absent({alerts})"));
     cluster.nodes[2].kill();
     wait_for("alerts for the killed member", || prometheus.has_data(&format!("count({alerts}) == 2")).then_some(()));
+}
+
+/// Checks the conditions of etcd's standard alerts, over seconds instead of minutes.
+#[test]
+fn alerts_of_etcd_fire_only_after_faults() {
+    if !require_program("prometheus") {
+        return;
+    }
+    let flags = ["--allow-plain", "--etcd-metrics", "--quota-bytes=1MiB", "--request-timeout=1s"];
+    let mut cluster = Cluster::secured(3, &flags);
+    let prometheus = Prometheus::start(&cluster);
+    cluster.start_all();
+    let wait_data = |query: &str, action: &dyn Fn()| {
+        wait_for(query, || {
+            action();
+            prometheus.has_data(query).then_some(())
+        });
+    };
+    let call = |node: &Node, path, body: &str| drop(request("POST", node.port, path, body.as_bytes()).unwrap());
+    let delete = |node: &Node| call(node, "/v3/kv/deleterange", r#"{"key": "YQ=="}"#);
+    let p99 = |name| format!("histogram_quantile(0.99, rate({name}_seconds_bucket[10s]))");
+
+    let elections = "increase(etcd_server_leader_changes_seen_total[10s]) >= 4";
+    let low_space = "etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.95";
+    let growth = "predict_linear(etcd_mvcc_db_total_size_in_bytes[10s], 600) > etcd_server_quota_backend_bytes";
+    let member_down = "sum by (To) (rate(etcd_network_peer_sent_failures_total[10s])) > 0.01";
+    let no_leader = "etcd_server_has_leader == 0";
+    let failed_proposals = "rate(etcd_server_proposals_failed_total[10s]) > 0";
+    let failed_calls = r#"sum by (grpc_method) (rate(grpc_server_handled_total{grpc_code="Unavailable"}[10s]))
+        / sum by (grpc_method) (rate(grpc_server_handled_total[10s])) > 0.05"#;
+
+    // On a busy machine, these latencies may exceed any threshold.
+    for name in ["etcd_disk_wal_fsync_duration", "etcd_network_peer_round_trip_time", "grpc_server_handling"] {
+        wait_data(&format!("{} > 0", p99(name)), &|| delete(&cluster.nodes[0]));
+    }
+    for alert in [elections, low_space, growth, member_down, no_leader, failed_proposals, failed_calls] {
+        wait_data(&format!("absent({alert})"), &|| ());
+    }
+
+    wait_data(elections, &|| {
+        for node in &cluster.nodes {
+            call(node, "/v3/maintenance/transfer-leadership", &format!(r#"{{"targetID": {}}}"#, node.id % 3 + 1));
+        }
+    });
+    let fill =
+        || drop(request("PUT", cluster.nodes[0].port, &format!("/{}", fastrand::u64(..)), &[0; 30_000]).unwrap());
+    wait_data(growth, &fill);
+    wait_data(low_space, &fill);
+
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    let slow_calls = format!("{} > 0.15", p99("grpc_server_handling"));
+    let outage = [member_down, no_leader, failed_proposals, failed_calls, &slow_calls].join(" and on () ");
+    wait_data(&outage, &|| delete(&cluster.nodes[0]));
 }
 
 /// Returns the queries of all panels, with the variables replaced as Grafana does.

@@ -2,8 +2,11 @@
 //!
 //! Reading them never waits for the node or the disk. `docs/monitoring.md` describes each one.
 
+mod etcd;
+mod grpc;
 mod process;
 mod requests;
+mod series;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,6 +20,7 @@ use raftkv_kv::{AuditEvent, AuditOutcome, Service};
 use raftkv_log::metrics::{self as log, add};
 use raftkv_net::PlainConnections;
 
+pub use self::grpc::{GrpcMethod, GrpcMetrics};
 pub use self::process::{ProcessMemory, process_memory};
 pub use self::requests::{Measurement, Operation, Outcome, Protocol, Requests};
 use crate::Api;
@@ -31,6 +35,8 @@ pub struct Metrics {
     pub started: Instant,
     pub log: Arc<log::Metrics>,
     pub requests: Requests,
+    /// `None` unless the member exports etcd's metrics.
+    pub grpc: Option<GrpcMetrics>,
     pub memory_limit_bytes: Gauge,
     pub defragmentations: Counter,
     pub client_connections: Gauge,
@@ -52,6 +58,7 @@ impl Metrics {
             started: Instant::now(),
             log: Arc::new(log::Metrics::new(to)),
             requests,
+            grpc: None,
             memory_limit_bytes: add(to, "memory_limit_bytes", "The detected memory limit, or --memory-bytes"),
             defragmentations: add(to, "memory_defragmentations", "Completed passes of the active defragmentation"),
             client_connections: add(to, "client_connections", "Open client connections"),
@@ -73,6 +80,11 @@ impl Metrics {
         }
     }
 
+    /// Also exports etcd's metrics, including those of these methods.
+    pub fn with_etcd(self, methods: impl Iterator<Item = GrpcMethod>) -> Self {
+        Metrics { grpc: Some(GrpcMetrics::new(methods)), ..self }
+    }
+
     /// Records when a certificate ends.
     pub fn record_expiry(&self, certificate: &'static str, unix_seconds: i64) {
         self.certificate_expiry.get_or_create(&[("certificate", certificate)]).set(unix_seconds);
@@ -90,6 +102,10 @@ pub fn scrape(api: &Api) -> String {
     // It has the name that etcd tools expect.
     let has_leader = api.metrics.log.raft_leader.get() != 0;
     gauge(&mut sampled, "etcd_server_has_leader", "1 if this member knows a leader", has_leader);
+    if let Some(grpc) = &api.metrics.grpc {
+        etcd::sample(&mut sampled, api);
+        grpc.sample(&mut sampled);
+    }
     process::sample(&mut sampled);
 
     let to = sampled.sub_registry_with_prefix("raftkv");

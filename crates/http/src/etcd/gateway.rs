@@ -12,7 +12,8 @@ use tonic::{Code, Status};
 use super::call::{Call, Input, Reply};
 use super::encoding::Encoding;
 use super::methods::Method;
-use super::{Messages, error};
+use super::metrics::CallCounter;
+use super::{Messages, error, grpc};
 use crate::body;
 use crate::client::Client;
 use crate::credentials::Authorization;
@@ -58,9 +59,10 @@ pub async fn respond(
     let GatewayRequest { method: Some(method), needs_leader } = request else {
         return builder.content(StatusCode::NOT_FOUND, TEXT, "Not Found\n");
     };
+    let counter = CallCounter::start(client, method);
     let etcd = match method.admit(client, authorization).await {
         Ok(etcd) => etcd,
-        Err(error) => return failure(method, &error, builder, measurement),
+        Err(error) => return failure(method, &counter.reject(error), builder, measurement),
     };
     let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
     let input = match body.take_if(|_| method.is_client_streaming) {
@@ -69,12 +71,17 @@ pub async fn respond(
             let body = body.as_mut().expect("only a stream takes it");
             match body::read(client, body, request_bytes_max, error::body_too_large).await {
                 Ok(whole) => Input::Request(buffered.insert(whole)),
-                Err(rejection) => return builder.rejection(&rejection),
+                Err(rejection) => {
+                    let response = builder.rejection(&rejection);
+                    counter.reject(grpc::status(rejection));
+                    return response;
+                }
             }
         }
     };
+    let input = counter.receive(input);
     let call = Call { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
-    let reply = match method.start(call, measurement).await {
+    let reply = match counter.reply(method.start(call, measurement).await) {
         Ok(Reply::Stream(lines)) if method.is_client_streaming => with_first_line(lines).await,
         reply => reply,
     };

@@ -15,6 +15,7 @@ use tonic::Status;
 use super::call::{Call, Input, Reply};
 use super::encoding::{Encoding, grpc_length};
 use super::methods::Method;
+use super::metrics::CallCounter;
 use super::{Messages, error};
 use crate::body;
 use crate::client::Client;
@@ -41,9 +42,10 @@ pub async fn respond(
     };
     let mut headers = head.headers;
     let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
+    let counter = CallCounter::start(client, method);
     let etcd = match method.admit(client, Authorization::of_grpc(&mut headers)).await {
         Ok(etcd) => etcd,
-        Err(status) => return reject(client, body, status, measurement).await,
+        Err(status) => return reject(client, body, counter.reject(status), measurement).await,
     };
     let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
     let input = if method.is_client_streaming {
@@ -56,12 +58,13 @@ pub async fn respond(
                 if rejection.status.is_client_error() {
                     measurement.conclude(Outcome::ClientError);
                 }
-                return reject(client, body, status(rejection), measurement).await;
+                return reject(client, body, counter.reject(status(rejection)), measurement).await;
             }
         }
     };
+    let input = counter.receive(input);
     let call = Call { etcd, encoding: Encoding::Grpc, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
-    let body = match method.start(call, measurement).await {
+    let body = match counter.reply(method.start(call, measurement).await) {
         Ok(Reply::Response(first)) => ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) },
         Ok(Reply::Stream(responses)) => {
             ResponseBody { first: Bytes::new(), rest: Some(frames(responses, client.account().clone())) }

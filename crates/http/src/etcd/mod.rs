@@ -8,6 +8,7 @@
 //! encoding.rs  reads and writes messages     cluster.rs      membership
 //! convert.rs   messages to and from kv       maintenance.rs  Status, HashKV, Alarm, …
 //! error.rs     etcd's codes and messages     auth.rs         users and roles
+//! metrics.rs   counts calls as etcd does
 //! ```
 
 mod auth;
@@ -26,6 +27,7 @@ mod lease;
 mod lock;
 mod maintenance;
 mod methods;
+mod metrics;
 mod txn;
 mod watch;
 
@@ -38,6 +40,7 @@ use raftkv_kv::{Caller, Header, Session};
 use tonic::Status;
 
 pub use self::methods::Method;
+pub use self::metrics::grpc_methods;
 use crate::client::Client;
 
 /// A stream of requests or responses.

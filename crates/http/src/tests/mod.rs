@@ -1,6 +1,7 @@
 //! Tests the client port with raw bytes over real sockets. A fake node applies proposals to a real
 //! store, rejects them, or holds them.
 
+mod etcd_metrics;
 mod gateway;
 mod grpc;
 mod hostile;
@@ -99,7 +100,7 @@ impl Server {
         quota_bytes: u64,
         availability: Arc<Availability>,
     ) -> Self {
-        let metrics = Arc::new(Metrics::default());
+        let metrics = Arc::new(Metrics::default().with_etcd(crate::grpc_methods()));
         let applier = Applier::new(raftkv_kv::Store::from(State::bootstrapped(1)));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
         let (proposals, proposed) = mpsc::channel(1);

@@ -377,6 +377,7 @@ impl Service {
             applied: state.applied(),
             keys: state.len(),
             revision: state.revision(),
+            compacted: state.compacted(),
             size_bytes: state.size_bytes(),
             leases: state.leases().len(),
             watchers,
@@ -404,6 +405,8 @@ pub struct StoreStats {
     pub keys: usize,
     /// The store's current revision.
     pub revision: u64,
+    /// The oldest revision that can be read.
+    pub compacted: u64,
     /// The size that counts for the quota.
     pub size_bytes: u64,
     /// The number of leases.

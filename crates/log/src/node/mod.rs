@@ -480,6 +480,7 @@ impl<A: Send + 'static> Node<A> {
         self.snapshotter.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
         self.metrics.raft_voters.set(self.core.conf_state().voters.len() as i64);
         self.metrics.raft_learners.set(self.core.conf_state().learners.len() as i64);
+        self.metrics.raft_is_learner.set((!self.core.conf_state().voters.contains(&self.settings.id)).into());
     }
 
     fn transfer_if_outranked(&mut self) {

@@ -10,6 +10,7 @@ use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
 use raftkv_net::LogThrottle;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -54,6 +55,7 @@ pub struct Peer {
     pub sent_bytes: Counter,
     pub received_bytes: Counter,
     pub dropped_messages: Counter,
+    pub round_trips: Histogram,
     pub log_throttles: LogThrottles,
     /// Cancelled when the peer is removed. Stops its tasks.
     pub stop: CancellationToken,
@@ -149,6 +151,7 @@ impl Peer {
             sent_bytes: metrics.peer_sent_bytes.get_or_create(&label).clone(),
             received_bytes: metrics.peer_received_bytes.get_or_create(&label).clone(),
             dropped_messages: metrics.peer_dropped_messages.get_or_create(&label).clone(),
+            round_trips: metrics.round_trips_to(id),
             log_throttles: LogThrottles::default(),
             address: Mutex::new(Address {
                 urls: urls.into(),

@@ -66,6 +66,7 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         };
         let drift = drift_seconds(local_micros, probe.unix_micros, round_trip);
         peer.record_probe(round_trip, drift, probe.secrets);
+        peer.round_trips.observe(round_trip.as_secs_f64());
         if round_trip <= CLOCK_ROUND_TRIP_MAX {
             peer.record_system_clock(Duration::from_micros(probe.unix_micros) + round_trip / 2);
         }

@@ -188,6 +188,7 @@ fn remove_metrics(metrics: &Metrics, peer: u64) {
     metrics.peer_snapshot_received_bytes.remove(&label);
     metrics.peer_dropped_messages.remove(&label);
     metrics.peer_round_trip_seconds.remove(&label);
+    metrics.peer_round_trips.lock().remove(&peer);
     metrics.peer_clock_drift_seconds.remove(&label);
 }
 

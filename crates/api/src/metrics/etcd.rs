@@ -1,0 +1,80 @@
+//! etcd's metrics, for existing dashboards and alerts. Each is a value that raftkv measures anyway.
+//! A metric without a counterpart is absent.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use raftkv_log::metrics::{self as log, Peer, Reason};
+
+use super::series::family;
+use super::{counter, gauge};
+use crate::Api;
+
+pub fn sample(to: &mut Registry, api: &Api) {
+    let to = to.sub_registry_with_prefix("etcd");
+    sample_member(to, api);
+    sample_store(to, api);
+    sample_log(to, &api.metrics.log);
+    sample_peers(to.sub_registry_with_prefix("network"), &api.metrics.log, api.service.id());
+}
+
+fn sample_member(to: &mut Registry, api: &Api) {
+    let (id, version) = (api.service.id(), api.limits.etcd_version);
+    for (name, value) in [
+        ("server_id", hex(id)),
+        ("server_version", version.to_string()),
+        ("cluster_version", format!("{}.{}", version.major, version.minor)),
+    ] {
+        family(to, name, "Always 1, with the value as a label", [(vec![(name, value)], ConstGauge::new(1_i64))]);
+    }
+    gauge(to, "server_is_leader", "1 if this member is the leader", api.service.leadership().leader == id);
+    gauge(to, "server_is_learner", "1 if this member does not vote", api.metrics.log.raft_is_learner.get());
+}
+
+fn sample_store(to: &mut Registry, api: &Api) {
+    let stats = api.service.stats();
+    gauge(to, "server_proposals_applied_total", "Highest index applied by the store", stats.applied);
+    gauge(to, "server_quota_backend_bytes", "Size above which writes are rejected", api.service.quota_bytes());
+    for name in ["mvcc_db_total_size_in_bytes", "mvcc_db_total_size_in_use_in_bytes"] {
+        gauge(to, name, "Size of the store, as it counts for the quota", stats.size_bytes);
+    }
+    gauge(to, "debugging_mvcc_keys_total", "Keys in the store", stats.keys);
+    gauge(to, "debugging_mvcc_current_revision", "Revision of the store", stats.revision);
+    gauge(to, "debugging_mvcc_compact_revision", "Oldest revision that can be read", stats.compacted);
+    gauge(to, "debugging_mvcc_watcher_total", "Watchers that this member serves", stats.watchers);
+}
+
+fn sample_log(to: &mut Registry, log: &log::Metrics) {
+    let timed_out = |reason| log.proposals_unresolved.get(&Reason { reason }).map_or(0, |count| count.get());
+    counter(to, "server_leader_changes_seen", "New leaders that this member has seen", log.raft_leader_changes.get());
+    gauge(to, "server_proposals_committed_total", "Highest index known committed", log.raft_commit_index.get());
+    gauge(to, "server_proposals_pending", "Writes that wait for their outcome", log.proposals_pending.get());
+    counter(to, "server_proposals_failed", "Writes that timed out", timed_out("rejected") + timed_out("unknown"));
+    counter(to, "server_read_indexes_failed", "Linearizable reads that timed out", timed_out("read"));
+    counter(to, "disk_wal_write_bytes", "Bytes written to the log", log.wal_written_bytes.get());
+    to.register("disk_wal_fsync_duration_seconds", "Duration of a log fsync", log.wal_fsync_seconds.clone());
+}
+
+fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
+    let peers = log.peer_round_trips.lock().clone();
+    let mut relabel = |name, help, label, counters: &Family<Peer, Counter>| {
+        let series = |&peer: &u64| Some((vec![(label, hex(peer))], counters.get(&Peer { peer })?.clone()));
+        family(to, name, help, peers.keys().filter_map(series));
+    };
+    relabel("peer_sent_bytes", "Bytes sent to a peer", "To", &log.peer_sent_bytes);
+    relabel("peer_received_bytes", "Bytes received from a peer", "From", &log.peer_received_bytes);
+    relabel("peer_sent_failures", "Messages dropped for a slow or unreachable peer", "To", &log.peer_dropped_messages);
+
+    let active = peers.keys().filter_map(|&peer| {
+        Some((vec![("Local", hex(id)), ("Remote", hex(peer))], log.peer_up.get(&Peer { peer })?.clone()))
+    });
+    family(to, "active_peers", "1 while this member is connected to a peer", active);
+    let round_trips = peers.into_iter().map(|(peer, histogram)| (vec![("To", hex(peer))], histogram));
+    family(to, "peer_round_trip_time_seconds", "Round trips of the probes", round_trips);
+}
+
+/// Formats a member ID as etcd does.
+fn hex(id: u64) -> String {
+    format!("{id:x}")
+}

@@ -1,0 +1,125 @@
+//! Counts calls for etcd's gRPC metrics. As in etcd, they include the calls of the JSON gateway.
+
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Instant;
+
+use bytes::Bytes;
+use futures_util::stream::{StreamExt, TryStreamExt, poll_fn};
+use raftkv_api::metrics::{GrpcMethod, Operation};
+use tonic::{Code, Status};
+
+use super::Messages;
+use super::call::{Input, Reply};
+use super::methods::{METHODS, Method};
+use crate::client::Client;
+
+/// Returns new metrics for each method of the etcd API.
+pub fn grpc_methods() -> impl Iterator<Item = GrpcMethod> {
+    METHODS.iter().map(|method| {
+        let kind = match (method.is_client_streaming, method.is_server_streaming) {
+            (true, _) => "bidi_stream",
+            (false, true) => "server_stream",
+            (false, false) => "unary",
+        };
+        // Streams and locks wait by design. A contended lock would raise etcd's alert for slow calls.
+        let is_timed = !method.is_server_streaming && method.operation != Operation::Lock;
+        GrpcMethod::new(method.grpc_path, kind, is_timed)
+    })
+}
+
+/// Counts one call, if the member exports etcd's metrics. A dropped call counts as canceled.
+pub struct CallCounter(Option<OpenCall>);
+
+impl CallCounter {
+    pub fn start(client: &Arc<Client>, method: &Method) -> Self {
+        let metrics = client.api.metrics.grpc.as_ref().and_then(|grpc| grpc.method(method.grpc_path));
+        CallCounter(metrics.map(|metrics| {
+            metrics.started.inc();
+            OpenCall {
+                client: client.clone(),
+                metrics: metrics.clone(),
+                is_server_streaming: method.is_server_streaming,
+                started: Instant::now(),
+                code: None,
+            }
+        }))
+    }
+
+    /// Counts the requests.
+    pub fn receive<'a>(&self, input: Input<'a>) -> Input<'a> {
+        let Some(call) = &self.0 else { return input };
+        let metrics = call.metrics.clone();
+        let count = move |request: &Bytes| {
+            metrics.received.inc();
+            metrics.received_bytes.inc_by(request.len() as u64);
+        };
+        match input {
+            Input::Request(body) => {
+                count(&body.bytes);
+                Input::Request(body)
+            }
+            Input::Stream(requests) => Input::Stream(requests.inspect_ok(move |queued| count(&queued.request)).boxed()),
+        }
+    }
+
+    /// Ends a call that has not reached its handler, and returns its error.
+    pub fn reject(self, error: Status) -> Status {
+        if let Some(mut call) = self.0 {
+            call.fail(&error);
+        }
+        error
+    }
+
+    /// Counts the responses, and ends the call after the last one.
+    pub fn reply(self, reply: Result<Reply, Status>) -> Result<Reply, Status> {
+        let Some(mut call) = self.0 else { return reply };
+        match reply.inspect_err(|error| call.fail(error))? {
+            Reply::Response(response) => {
+                call.metrics.sent.inc();
+                call.metrics.sent_bytes.inc_by(response.len() as u64);
+                call.code = Some(Code::Ok);
+                Ok(Reply::Response(response))
+            }
+            Reply::Stream(responses) => Ok(Reply::Stream(call.stream(responses))),
+        }
+    }
+}
+
+struct OpenCall {
+    client: Arc<Client>,
+    metrics: Arc<GrpcMethod>,
+    is_server_streaming: bool,
+    started: Instant,
+    code: Option<Code>,
+}
+
+impl OpenCall {
+    fn fail(&mut self, error: &Status) {
+        // The call of an HTTP/1 client that has left ends with `Unavailable`, but nothing has failed.
+        self.code = Some(if self.client.closing.is_cancelled() { Code::Cancelled } else { error.code() });
+    }
+
+    fn stream(mut self, mut responses: Messages<Bytes>) -> Messages<Bytes> {
+        // The chunks of a long range form one message.
+        self.metrics.sent.inc_by((!self.is_server_streaming).into());
+        Box::pin(poll_fn(move |cx| {
+            let next = ready!(responses.poll_next_unpin(cx));
+            match &next {
+                Some(Ok(response)) => {
+                    self.metrics.sent.inc_by(self.is_server_streaming.into());
+                    self.metrics.sent_bytes.inc_by(response.len() as u64);
+                }
+                Some(Err(error)) => self.fail(error),
+                None => self.code = self.code.or(Some(Code::Ok)),
+            }
+            Poll::Ready(next)
+        }))
+    }
+}
+
+impl Drop for OpenCall {
+    fn drop(&mut self) {
+        self.metrics.record_end(self.code.unwrap_or(Code::Cancelled) as usize, self.started.elapsed());
+    }
+}
