@@ -59,13 +59,14 @@ stop() {
     ((status == 0 || status == 128 + 15)) || fail "$2 on node$1 has exited with status $status"
 }
 
-# `has_voters N...` succeeds if exactly these machines are members, and all of them vote. It calls
+# `has_voters SCHEME N...` succeeds if exactly these machines are members, and all vote. It calls
 # the test's function `ctl N ARGUMENT...`, which runs etcdctl on a machine.
 has_voters() {
-    local node expected=() members
+    local scheme=$1 node expected=() members
+    shift
     for node; do
-        expected+=("started, node$node, 10.0.0.$node:2380, 10.0.0.$node:2379, false")
+        expected+=("started, node$node, $scheme://10.0.0.$node:2380, $scheme://10.0.0.$node:2379, false")
     done
-    members=$(ctl "$1" member list | cut -d ' ' -f 2- | sed -E 's|https?://||g' | sort) &&
+    members=$(ctl "$1" member list | cut -d ' ' -f 2- | sort) &&
         diff <(printf '%s\n' "${expected[@]}") - <<<"$members"
 }
