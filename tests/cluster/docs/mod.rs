@@ -111,6 +111,9 @@ fn run_page(shell: Shell, page: &str, blocks: &[Block]) {
     if !["etcdctl", "redis-cli"].into_iter().filter(uses).all(require_program) {
         return;
     }
+    if page == "docs/etcd-migration.md" && !require_program("etcd") {
+        return;
+    }
     let checkout = Checkout::with_shell(shell);
     let mut servers = Vec::new();
     let mut exports = String::new();
