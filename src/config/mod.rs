@@ -441,6 +441,7 @@ impl Config {
                 moved_from: self.moved_from.clone().unwrap_or_default(),
                 listen: self.listen_peer.clone(),
                 rejoins_manually: !self.auto_rejoin,
+                has_seen_cluster: false,
             },
             data_dir: self.data_dir(),
             durability: if self.temporary { Durability::Temporary } else { Durability::Durable },

@@ -19,21 +19,40 @@ pub fn find(data_dir: &Path) -> Option<PathBuf> {
     if data_dir.join("snap/db").is_file() {
         return Some(data_dir.to_owned());
     }
-    // The start explains a directory that cannot be listed.
-    let children = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let mut members = [data_dir.to_owned()].into_iter().chain(children).map(|parent| parent.join("member"));
+    let mut members = [data_dir.to_owned()].into_iter().chain(children(data_dir)).map(|parent| parent.join("member"));
     members.find(|member| may_have(member, "snap") || may_have(member, "wal"))
 }
 
+/// The start explains a directory that cannot be listed.
+fn children(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(data_dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// How a member may start in a directory.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Permit {
+    Any,
+    /// The operator has moved etcd's data aside, so that this member joins a restored one.
+    JoinOnly,
+}
+
 /// Fails if the directory has etcd's data, and no store of raftkv.
-pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<(), Error> {
-    let Some(member) = find(data_dir) else { return Ok(()) };
+pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<Permit, Error> {
+    let Some(member) = find(data_dir) else {
+        let is_moved = |path: &PathBuf| path.ends_with("member.etcd") || path.join("snap/db").is_file();
+        let Some(moved) = children(data_dir).find(is_moved).filter(|_| !has_store) else { return Ok(Permit::Any) };
+        warn!(
+            "{} has data of etcd, so this member only joins a cluster; run `raftkv restore` on one member",
+            moved.display()
+        );
+        return Ok(Permit::JoinOnly);
+    };
     if has_store {
         warn!(
             "{} has data of etcd, which raftkv neither reads nor updates; move it away after the migration",
             member.display()
         );
-        return Ok(());
+        return Ok(Permit::Any);
     }
     if member == data_dir {
         return Err(Error::Usage(format!("{} is inside etcd's data directory; use its parent", member.display())));
@@ -47,7 +66,8 @@ pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<(), Error> {
          If etcd has already stopped, use the files of the member that stopped last:\n  \
            raftkv restore {member}/snap/db --data-dir {dir}\n\
          On each other member, which then copies the data from that one:\n  \
-           mv {member} {member}.etcd"
+           mv {member} {member}.etcd\n\
+         With kubeadm, restore on the machine of `kubeadm init`, and run `etcdctl member add` for the others."
     )))
 }
 
@@ -73,6 +93,7 @@ mod tests {
             assert!(check(dir, false).is_err() && check(dir, true).is_ok());
         }
         fs::rename(&member, member.with_extension("etcd")).unwrap();
-        assert!(member.ancestors().take(3).all(|dir| check(dir, false).is_ok()));
+        assert_eq!(check(member.parent().unwrap(), false).unwrap(), Permit::JoinOnly);
+        assert_eq!(check(root.path(), false).unwrap(), Permit::Any);
     }
 }

@@ -18,11 +18,12 @@ use tracing::info;
 use super::advertise::Advertised;
 use super::certificates::Reloader;
 use super::error::Error;
+use super::etcd_directory::{self, Permit};
 use super::listen::{Clients, Ports, StartingPorts};
 use super::memory::{self, Shares};
 use super::parts::StopBackups;
 use super::protections::{self, Protections};
-use super::{Member, etcd_directory, resources, temporary};
+use super::{Member, resources, temporary};
 use crate::config::Config;
 use crate::logging;
 
@@ -65,7 +66,8 @@ impl Setup {
         let data_dir = options.data_dir.clone();
         let owner = ports.during(reading, blocking::run(move || raftkv_log::owner(&data_dir))).await?;
         let (data_dir, has_store) = (options.data_dir.clone(), !matches!(owner, Ok(None)));
-        ports.during(reading, blocking::run(move || etcd_directory::check(&data_dir, has_store))).await??;
+        let checked = blocking::run(move || etcd_directory::check(&data_dir, has_store));
+        options.startup.has_seen_cluster = ports.during(reading, checked).await?? == Permit::JoinOnly;
         // A first start binds before it writes anything, so that a port conflict leaves no files
         // behind. If the directory is unreadable, the log reports that below.
         if !has_store {

@@ -1,6 +1,7 @@
 //! Decides whether a certificate belongs to a member. Both ends of a connection apply the same rule.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -51,6 +52,8 @@ pub struct PeerNames {
     patterns: Vec<NamePattern>,
     hosts: Mutex<Hosts>,
     accepts_all: bool,
+    /// The names in the last certificate from the peer CA that could not connect, because none counted.
+    rejected_caller: Mutex<Vec<String>>,
 }
 
 #[derive(Debug, Default)]
@@ -76,6 +79,16 @@ impl PeerNames {
         *self.hosts.lock() = Hosts { members, servers };
     }
 
+    /// Returns a host of the last caller that was rejected only for its names, as a URL has it.
+    pub fn take_rejected_caller(&self) -> Option<String> {
+        let names = std::mem::take(&mut *self.rejected_caller.lock());
+        match names.iter().filter_map(|name| name.parse::<IpAddr>().ok()).find(|ip| !ip.is_loopback()) {
+            Some(IpAddr::V4(ip)) => Some(ip.to_string()),
+            Some(IpAddr::V6(ip)) => Some(format!("[{ip}]")),
+            None => names.into_iter().find(|name| name != "localhost" && !name.contains('*')),
+        }
+    }
+
     /// Checks the subject alternative names. The common name never counts, because it names users.
     fn check(&self, certificate: &CertificateDer<'_>, is_dialing: bool) -> Result<(), Error> {
         let (parsed, names) = (ParsedCertificate::try_from(certificate)?, host_names(certificate));
@@ -90,6 +103,9 @@ impl PeerNames {
         let is_known = hosts.members.iter().any(is_named) || (is_dialing && hosts.servers.iter().any(is_named));
         if self.accepts_all || is_known || self.patterns.iter().any(is_matched) {
             return Ok(());
+        }
+        if !is_dialing {
+            self.rejected_caller.lock().clone_from(&names);
         }
         let why = if names.is_empty() { NotAMember::NoHost } else { NotAMember::OtherHosts(names) };
         Err(CertificateError::Other(OtherError(Arc::new(why))).into())

@@ -68,6 +68,23 @@ fn cluster_starts_and_restarts_without_initial_flags() {
     assert_eq!(status("GET", clients[2], "/key"), 200);
 }
 
+/// kubeadm lists only the earlier members, so one that loses its disk does not trust the later ones.
+#[test]
+fn untrusted_caller_of_the_peer_ca_stops_bootstrap() {
+    let (pki, peers) = (Pki::new(), [free_port(), free_port()]);
+    pki.issue("later", &["later.raftkv.invalid"], 2100);
+    let flags = format!(
+        "--listen-client-urls http://localhost:0 --listen-peer-urls https://localhost:{0} \
+         --initial-cluster a=https://127.0.0.1:{0},b=https://127.0.0.1:{1} \
+         --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt",
+        peers[0], peers[1]
+    );
+    let (_member, log) = (start(pki.dir.path(), "a", &flags), pki.dir.path().join("a.log"));
+    wait_logged(&log, "needs 2 of its 2 members");
+    pki.client("later").request(peers[0], "GET /v1/discovery", "").unwrap_err();
+    wait_logged(&log, &format!("later.raftkv.invalid:{} has data", peers[0]));
+}
+
 #[test]
 fn each_address_has_the_protection_of_its_url() {
     let (pki, [secure, plain, metrics]) = (Pki::new(), [(); 3].map(|()| free_port()));
@@ -138,7 +155,11 @@ fn no_store_is_created_beside_the_data_of_etcd() {
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
     }
     let flags = format!("--listen-client-urls http://127.0.0.1:{port} --listen-peer-urls http://localhost:0");
-    for (from, to) in [("member", "member.etcd"), ("member.etcd", "member")] {
+    fs::rename(dir.join("member"), dir.join("member.etcd")).unwrap();
+    let waiting = start(root.path(), "a", &flags);
+    wait_logged(&root.path().join("a.log"), "belongs to an existing cluster");
+    drop(waiting);
+    for (from, to) in [("member.etcd", "../elsewhere"), ("../elsewhere", "member")] {
         fs::rename(dir.join(from), dir.join(to)).unwrap();
         let _member = start(root.path(), "a", &flags);
         wait_ready(port);

@@ -90,6 +90,9 @@ pub struct Startup {
     /// Whether a member that has lost its data waits until an operator removes its old ID, instead
     /// of replacing it.
     pub rejoins_manually: bool,
+    /// Whether the caller knows that this member has had a cluster. Then neither it nor an empty peer
+    /// that meets it bootstraps a new one.
+    pub has_seen_cluster: bool,
 }
 
 impl Startup {

@@ -118,7 +118,15 @@ impl Environment for RealEnvironment {
     }
 
     fn take_inbound_peers(&self) -> BTreeSet<PeerUrl> {
-        self.inbound_peers.take()
+        let mut peers = self.inbound_peers.take();
+        // An empty member trusts only the hosts in its flags, so its former peers may fail the handshake.
+        // They must still prevent a bootstrap. Their port is a guess, but an unreachable peer does that, too.
+        if let Some((own_urls, _)) = &*self.bound.lock()
+            && let Some(host) = self.tls.peer_names.take_rejected_caller()
+        {
+            peers.extend(PeerUrl::parse(&format!("https://{host}:{}", own_urls[0].port())));
+        }
+        peers
     }
 
     fn trust_hosts(&self, members: &[Member]) {

@@ -279,7 +279,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         let loading = Report::Loading { directory_id: 0, boot: 0 };
         environment.listen(&self.identify(&mut found).await?.urls, loading).await?;
         let mut identity = data_dir.provisional_identity(None)?;
-        let mut has_seen_cluster = identity.cluster_id.is_some() || data_dir.has_set_aside()?;
+        let mut has_seen_cluster =
+            self.flags.has_seen_cluster || identity.cluster_id.is_some() || data_dir.has_set_aside()?;
         // The member may have restarted between setting its files aside and joining.
         if self.healing.cluster_id.is_none() && data_dir.has_set_aside()? {
             self.read_former_member::<S>(DataDir { path: data_dir.path.join(SET_ASIDE), ..data_dir.clone() }).await?;
