@@ -4,8 +4,10 @@
 use std::fs;
 use std::process::Stdio;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::keys;
-use crate::harness::{Cluster, KillOnDrop, command, free_port, stdout_of, wait_for};
+use crate::harness::{Cluster, KillOnDrop, command, free_port, raftkv, request, stdout_of, wait_for};
 use crate::pages::root;
 use crate::requirements::require_program;
 use crate::security::Shell;
@@ -67,6 +69,30 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     whole[20_000] ^= 1;
     fs::write(file("flipped.db"), whole).unwrap();
     shell.must_fail("import flipped.db", 3, &["flipped.db", "SHA-256"]);
+}
+
+#[test]
+fn database_of_a_killed_etcd_is_not_restored() {
+    if !require_program("etcd") {
+        return;
+    }
+    let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+    let [url, peer] = [port, free_port()].map(|port| format!("http://127.0.0.1:{port}"));
+    let mut etcd = command("etcd");
+    etcd.args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer]);
+    etcd.arg("--backend-batch-interval=1h").current_dir(&directory).stderr(Stdio::null());
+    for (signal, expected) in [(Signal::KILL, "lacks committed writes"), (Signal::TERM, "at revision 7")] {
+        let mut server = KillOnDrop(etcd.spawn().unwrap());
+        let call = |path| request("POST", port, path, br#"{"key": "YQ=="}"#).ok().filter(|reply| reply.status == 200);
+        wait_for("etcd", || call("/v3/kv/range"));
+        (0..3).for_each(|_| drop(call("/v3/kv/put").unwrap()));
+        kill_process(Pid::from_child(&server.0), signal).unwrap();
+        server.0.wait().unwrap();
+        let mut restore = raftkv(&["restore", "default.etcd/member/snap/db", "--data-dir", "new"]);
+        let errors = String::from_utf8(restore.current_dir(&directory).output().unwrap().stderr).unwrap();
+        assert!(errors.contains(expected), "{errors}");
+        assert_eq!(directory.path().join("new").exists(), signal == Signal::TERM);
+    }
 }
 
 #[test]

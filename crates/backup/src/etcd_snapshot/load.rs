@@ -16,7 +16,7 @@ use raftkv_kv::backup::{
 use raftkv_log::offline::CREATED;
 
 use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS};
-use super::{revision_of, warn_of_large_values};
+use super::{revision_of, wal, warn_of_large_values};
 use crate::bolt::corrupt;
 
 /// A message shows this much of a key or a name.
@@ -56,13 +56,33 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
     }
     warnings.extend(warn_of_large_values(&state, "--max-value-bytes"));
     if !snapshot.has_checksum {
+        warnings.extend(check_wal(path, &snapshot)?);
         warnings.push(format!(
-            "this is one member's database, at revision {}. If that member was killed or was behind the others, the \
-             last writes are only in etcd's WAL; in that case, start etcd again and use `etcdctl snapshot save`",
+            "this is one member's database, at revision {}; check that no other member has a higher revision",
             state.revision()
         ));
     }
     Ok(Loaded { state, warnings })
+}
+
+/// Fails if `member/snap/db` lacks committed writes. Returns a warning if that cannot be ruled out.
+fn check_wal(path: &Path, snapshot: &Snapshot) -> io::Result<Option<String>> {
+    const ADVICE: &str = "start etcd again, and use `etcdctl snapshot save`";
+    let path = path.canonicalize()?;
+    let dir = path.with_file_name("../wal");
+    if !path.ends_with("snap/db") || !dir.try_exists()? {
+        return Ok(Some(format!("found no WAL to check this file against; if its member was killed, {ADVICE}")));
+    }
+    match wal::unapplied_writes(&dir, snapshot.applied_index()?)? {
+        wal::Unapplied { committed: 0, pending: 0 } => Ok(None),
+        wal::Unapplied { committed: 0, pending } => {
+            Ok(Some(format!("etcd's WAL has writes that were in progress ({pending}); if it was killed, {ADVICE}")))
+        }
+        wal::Unapplied { committed, .. } => Err(io::Error::other(format!(
+            "it lacks committed writes that only etcd's WAL has ({committed}); {ADVICE}. To give those writes up, \
+             copy the file to another directory, and restore the copy"
+        ))),
+    }
 }
 
 struct Loader {

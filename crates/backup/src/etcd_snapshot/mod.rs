@@ -18,6 +18,7 @@
 mod load;
 #[cfg(test)]
 mod tests;
+mod wal;
 mod write;
 
 use std::collections::BTreeMap;
@@ -46,6 +47,7 @@ const ROLES: &[u8] = b"authRoles";
 const ALARMS: &[u8] = b"alarm";
 
 const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
+const APPLIED_INDEX: &[u8] = b"consistent_index";
 const AUTH_ENABLED: &[u8] = b"authEnabled";
 const AUTH_REVISION: &[u8] = b"authRevision";
 
@@ -119,6 +121,18 @@ impl Snapshot {
             Ok(())
         })?;
         Ok(compacted)
+    }
+
+    /// Returns the index of the last log entry that the database has.
+    fn applied_index(&self) -> io::Result<u64> {
+        let mut index = 0;
+        self.database.visit(META, &mut |name, value| {
+            if name == APPLIED_INDEX {
+                index = revision_of(value)?;
+            }
+            Ok(())
+        })?;
+        Ok(index)
     }
 
     /// Visits the revision, the key and the new version of each change, from old to new.

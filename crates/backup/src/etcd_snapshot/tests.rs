@@ -273,7 +273,7 @@ fn restore_lists_all_that_does_not_fit() {
     etcd.add_user("slow", &bcrypt::hash("", 4).unwrap().replace("$04$", "$15$"));
     etcd.set(ALARMS, AlarmMember { member_id: 1, alarm: 1 }.encode_to_vec(), "");
     let warnings = etcd.report().unwrap();
-    for part in ["cost 15", "NOSPACE", "--max-value-bytes", "etcd's WAL"] {
+    for part in ["cost 15", "NOSPACE", "--max-value-bytes", "no WAL"] {
         assert!(warnings.contains(part), "{warnings}");
     }
 

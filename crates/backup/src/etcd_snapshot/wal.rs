@@ -1,0 +1,102 @@
+//! Checks a member's database against its WAL.
+//!
+//! etcd acknowledges a write once it is in the WAL, and saves the database up to 100 ms later. So the
+//! database of a killed member can lack acknowledged writes.
+//!
+//! A WAL file is a sequence of frames: a little-endian u64, a [`Record`], and padding to 8 bytes. The
+//! lower 56 bits of the number are the length of the record. Zeros follow the last frame.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use prost::Message;
+
+const LENGTH_MASK: u64 = (1 << 56) - 1;
+const ENTRY_RECORD: u64 = 2;
+const STATE_RECORD: u64 = 3;
+
+/// The newest file may have just begun.
+const FILES_READ: usize = 2;
+
+#[derive(Message)]
+struct Record {
+    #[prost(uint64, tag = "1")]
+    kind: u64,
+    #[prost(bytes, tag = "3")]
+    data: Vec<u8>,
+}
+
+#[derive(Message)]
+struct HardState {
+    #[prost(uint64, tag = "3")]
+    commit: u64,
+}
+
+#[derive(Message)]
+struct Entry {
+    #[prost(uint64, tag = "3")]
+    index: u64,
+    #[prost(bytes, tag = "4")]
+    data: Vec<u8>,
+}
+
+/// The fields that mark a write to keys. For other requests, etcd 3.4 does not save its applied index.
+#[derive(Message)]
+struct Request {
+    #[prost(message, optional, tag = "4")]
+    put: Option<()>,
+    #[prost(message, optional, tag = "5")]
+    delete: Option<()>,
+    #[prost(message, optional, tag = "6")]
+    txn: Option<()>,
+    #[prost(message, optional, tag = "100")]
+    header: Option<()>,
+}
+
+/// The numbers of writes that only the WAL has.
+#[derive(Debug, Default)]
+pub struct Unapplied {
+    pub committed: usize,
+    /// etcd saves its commit index lazily, so these may be committed, too.
+    pub pending: usize,
+}
+
+/// Counts the writes after the index `applied`, in the WAL files of `dir`.
+pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
+    let mut paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    paths.sort();
+    let (mut writes, mut commit) = (BTreeSet::new(), 0);
+    for path in &paths[paths.len().saturating_sub(FILES_READ)..] {
+        let bytes = fs::read(path)?;
+        let mut rest = &bytes[..];
+        while let Some(record) = next_record(&mut rest) {
+            if record.kind == STATE_RECORD {
+                commit = HardState::decode(&record.data[..])?.commit;
+            } else if record.kind == ENTRY_RECORD {
+                let entry = Entry::decode(&record.data[..])?;
+                // A new leader overwrites the entries from this index on.
+                writes.split_off(&entry.index);
+                if entry.index > applied && is_write(&entry) {
+                    writes.insert(entry.index);
+                }
+            }
+        }
+    }
+    let committed = writes.range(..=commit).count();
+    Ok(Unapplied { committed, pending: writes.len() - committed })
+}
+
+/// Returns `None` at the end of the frames, or at a torn one.
+fn next_record(rest: &mut &[u8]) -> Option<Record> {
+    let (length, frame) = rest.split_first_chunk()?;
+    let length = (u64::from_le_bytes(*length) & LENGTH_MASK) as usize;
+    *rest = frame.get(length.next_multiple_of(8)..).filter(|_| length > 0)?;
+    Record::decode(&frame[..length]).ok()
+}
+
+fn is_write(entry: &Entry) -> bool {
+    let Ok(Request { put, delete, txn, header }) = Request::decode(&entry.data[..]) else { return false };
+    header.is_some() && put.or(delete).or(txn).is_some()
+}
