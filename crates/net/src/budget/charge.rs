@@ -177,10 +177,14 @@ impl Charge {
         {
             self.queue().overdrafts.lock().open.remove(&own);
         }
+        self.end_bypass();
+        self.account.budget().release(less);
+    }
+
+    fn end_bypass(&mut self) {
         if let own @ 1.. = mem::take(&mut self.bypass_bytes) {
             self.queue().bypass_bytes.fetch_sub(own, Relaxed);
         }
-        self.account.budget().release(less);
     }
 
     /// Raises the size to at least `bytes` if that needs no wait.
@@ -203,7 +207,7 @@ impl Charge {
     }
 
     /// Waits until `more_bytes` may be added for work that has not begun. Unlike [`Charge::grow`], it
-    /// also waits for a small size. The reservation ends when the charge shrinks.
+    /// also waits for a small size. The reservation ends when the charge shrinks or is attached.
     pub async fn reserve(&mut self, more_bytes: usize) -> Result<(), OverBudget> {
         let bytes = self.bytes + more_bytes;
         let is_granted = more_bytes <= UNRESERVED_BYTES_MAX || self.account.is_granted_now(self.queue(), more_bytes);
@@ -298,7 +302,8 @@ impl Charge {
     }
 
     /// Keeps the charge until the last clone of `bytes` is dropped, typically by the socket writer.
-    pub fn attach(self, bytes: Bytes) -> Bytes {
+    pub fn attach(mut self, bytes: Bytes) -> Bytes {
+        self.end_bypass();
         Bytes::from_owner(Charged { bytes, _charge: self })
     }
 }
