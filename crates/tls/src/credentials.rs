@@ -59,6 +59,7 @@ pub struct MemberCredentials {
 struct ForClients {
     http: Arc<ServerConfig>,
     redis: Arc<ServerConfig>,
+    requires_certificate: bool,
     chain: Arc<dyn ClientCertVerifier>,
 }
 
@@ -87,7 +88,7 @@ impl MemberCredentials {
         let redis = server_config(&own, chain.clone(), policy.provider(), ALL_VERSIONS, &[b"redis"])?;
         self.record_expiry("server", &own.cert);
         self.record_expiry("client-ca", authorities);
-        self.clients = Some(ForClients { http, redis, chain });
+        self.clients = Some(ForClients { http, redis, requires_certificate: policy.requires_certificate, chain });
         Ok(())
     }
 
@@ -132,9 +133,11 @@ impl MemberCredentials {
     pub fn accept(&self, port: Port, hello: &ClientHello<'_>) -> Option<(Arc<ServerConfig>, Remote)> {
         let is_member = hello.alpn().is_some_and(|mut offered| offered.any(|name| name == MEMBER_PROTOCOL));
         let member = self.peers.as_ref().map(|peers| (peers.accept.clone(), Remote::Member));
+        // The peer handshake would bypass the CAs of clients, and grant root.
+        let admits_members = !self.clients.as_ref().is_some_and(|clients| clients.requires_certificate);
         match port {
             Port::Peer => member,
-            Port::Client if is_member && member.is_some() => member,
+            Port::Client if is_member && admits_members && member.is_some() => member,
             Port::Client => Some((self.clients.as_ref()?.http.clone(), Remote::Client)),
             Port::Redis => Some((self.clients.as_ref()?.redis.clone(), Remote::Client)),
         }

@@ -107,6 +107,17 @@ fn client_of_same_ca_cannot_open_peer_port() {
 }
 
 #[test]
+fn mandatory_certificate_excludes_the_peer_handshake() {
+    let pki = Pki::new();
+    let mut member = pki.client("peer");
+    std::sync::Arc::make_mut(&mut member.config).alpn_protocols = vec![b"raftkv-member".to_vec()];
+    for is_mandatory in [false, true] {
+        let cluster = pki.start(1, &[&format!("--tls-require-client-cert={is_mandatory}")]);
+        assert_eq!(member.request(cluster.nodes[0].port, "GET /status", "").is_err(), is_mandatory);
+    }
+}
+
+#[test]
 fn join_host_is_not_a_member() {
     let pki = Pki::new();
     let mut cluster = pki.start(1, &[]);
