@@ -19,13 +19,23 @@ pub fn find(data_dir: &Path) -> Option<PathBuf> {
     if data_dir.join("snap/db").is_file() {
         return Some(data_dir.to_owned());
     }
-    let mut members = [data_dir.to_owned()].into_iter().chain(children(data_dir)).map(|parent| parent.join("member"));
+    let mut members = parents(data_dir).map(|parent| parent.join("member"));
     members.find(|member| may_have(member, "snap") || may_have(member, "wal"))
 }
 
+/// Returns the directories that may have been etcd's data directory.
+fn parents(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    [data_dir.to_owned()].into_iter().chain(children(data_dir))
+}
+
+/// Returns whether a directory has files of etcd's WAL.
+pub fn has_wal(dir: &Path) -> bool {
+    children(dir).any(|path| path.extension().is_some_and(|extension| extension == "wal"))
+}
+
 /// The start explains a directory that cannot be listed.
-fn children(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(data_dir).into_iter().flatten().flatten().map(|entry| entry.path())
+fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 /// How a member may start in a directory.
@@ -40,7 +50,8 @@ pub(super) enum Permit {
 pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<Permit, Error> {
     let Some(member) = find(data_dir) else {
         let is_moved = |path: &PathBuf| path.ends_with("member.etcd") || path.join("snap/db").is_file();
-        let Some(moved) = children(data_dir).find(is_moved).filter(|_| !has_store) else { return Ok(Permit::Any) };
+        let moved = parents(data_dir).flat_map(|parent| children(&parent)).find(is_moved);
+        let Some(moved) = moved.filter(|_| !has_store) else { return Ok(Permit::Any) };
         warn!(
             "{} has data of etcd, so this member only joins a cluster; run `raftkv restore` on one member",
             moved.display()
@@ -93,7 +104,9 @@ mod tests {
             assert!(check(dir, false).is_err() && check(dir, true).is_ok());
         }
         fs::rename(&member, member.with_extension("etcd")).unwrap();
-        assert_eq!(check(member.parent().unwrap(), false).unwrap(), Permit::JoinOnly);
+        for dir in member.ancestors().skip(1).take(2) {
+            assert_eq!(check(dir, false).unwrap(), Permit::JoinOnly);
+        }
         assert_eq!(check(root.path(), false).unwrap(), Permit::Any);
     }
 }

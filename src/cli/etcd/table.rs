@@ -24,7 +24,7 @@ pub const SETTINGS: &[Setting] = &[
     reject_unless("discovery-user", Unset, DISCOVERY).security(),
     reject_unless("discovery-password", Unset, DISCOVERY).security(),
     reject_unless("discovery-insecure-skip-tls-verify", Is("false"), DISCOVERY).boolean().security(),
-    reject_unless("discovery-insecure-transport", Is("false"), DISCOVERY).boolean().security(),
+    reject_unless("discovery-insecure-transport", Is("true"), DISCOVERY).boolean().security(),
     ignore("discovery-fallback", NO_DISCOVERY),
     ignore("discovery-proxy", NO_DISCOVERY),
     ignore("discovery-srv-name", NO_DISCOVERY),

@@ -117,6 +117,15 @@ fn existing_cluster_is_never_bootstrapped() {
 }
 
 #[test]
+fn wal_of_etcd_prevents_an_empty_store() {
+    let wal = tempfile::tempdir().unwrap();
+    let line = format!("--wal-dir {}", wal.path().display());
+    start(&line).unwrap();
+    fs::write(wal.path().join("0-0.wal"), "").unwrap();
+    assert!(start(&line).unwrap_err().contains("it has etcd's WAL"));
+}
+
+#[test]
 fn quota_never_exceeds_what_the_memory_holds() {
     for (bytes, expected) in
         [(64 << 20, Some(64 << 20)), ((64 << 20) + 1, None), (1, Some(1 << 20)), (0, None), (-1, None)]

@@ -68,6 +68,15 @@ impl Translation<'_> {
         };
         // The start explains an unreadable directory, and one that etcd has written.
         let has_store = !matches!(raftkv_log::owner(&data_dir), Ok(None)) || etcd_directory::find(&data_dir).is_some();
+        if let Some(wal) =
+            self.values.get("wal-dir").filter(|wal| !has_store && etcd_directory::has_wal(wal.text.as_ref()))
+        {
+            return Err(wal.invalid(format!(
+                "it has etcd's WAL, but {} has no store; mount that directory, or run `raftkv restore`. If another \
+                 member is restored, move the WAL aside",
+                data_dir.display()
+            )));
+        }
         let Membership { members, own_urls, may_bootstrap } = Membership::new(self.values, name, has_store)?;
         self.set("name", name);
         self.set("data-dir", data_dir.display());
