@@ -15,7 +15,7 @@ use raftkv_kv::backup::{
 };
 use raftkv_log::offline::CREATED;
 
-use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS};
+use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, META, ROLES, Snapshot, USERS};
 use super::{revision_of, wal, warn_of_large_values};
 use crate::bolt::corrupt;
 
@@ -35,6 +35,12 @@ pub struct Loaded {
 /// Reads a whole snapshot. Fails with a list if raftkv cannot hold all of it.
 pub fn load(path: &Path) -> io::Result<Loaded> {
     let snapshot = Snapshot::open(path)?;
+    // A member's database has no checksum, and damage must not turn authentication off.
+    for bucket in [META, LEASES, AUTH, USERS, ROLES] {
+        if !snapshot.database.visit(bucket, &mut |_, _| Ok(()))? {
+            return Err(corrupt(&format!("it is corrupt: the bucket {} is missing", quote(bucket))));
+        }
+    }
     // etcd records no times.
     let saved = path.metadata()?.modified()?.min(SystemTime::now());
     let saved_millis = saved.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
@@ -122,7 +128,7 @@ impl Loader {
             match name {
                 AUTH_ENABLED => is_enabled = value != [0],
                 AUTH_REVISION => version = revision_of(value)?,
-                _ => {}
+                _ => return Err(corrupt(&format!("it has the unknown authentication setting {}", quote(name)))),
             }
             Ok(())
         })?;

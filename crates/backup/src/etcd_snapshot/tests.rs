@@ -53,7 +53,9 @@ impl Etcd {
     }
 
     fn file(&mut self) -> NamedTempFile {
-        self.0.entry(KEYS).or_default();
+        for bucket in [KEYS, META, LEASES, AUTH, USERS, ROLES] {
+            self.0.entry(bucket).or_default();
+        }
         let file = NamedTempFile::new().unwrap();
         let mut out = bolt::Writer::new(file.as_file());
         for (name, bucket) in &self.0 {
@@ -112,6 +114,18 @@ fn keys_at(state: &State, revision: u64) -> Vec<KeyValue> {
         keys.push(KeyValue { key: key.to_vec().into(), value, create_revision, mod_revision, version, lease });
     }
     keys
+}
+
+#[test]
+fn damaged_name_does_not_turn_authentication_off() {
+    for (name, damaged) in [("authEnabled", b'D'), ("authUsers", b'S')] {
+        let mut etcd = Etcd::default();
+        etcd.set(AUTH, AUTH_ENABLED, [1]);
+        let file = etcd.file();
+        let offset = fs::read(&file).unwrap().windows(name.len()).position(|bytes| bytes == name.as_bytes()).unwrap();
+        file.as_file().write_all_at(&[damaged], (offset + name.len() - 1) as u64).unwrap();
+        assert!(load(file.path()).is_err(), "{name}");
+    }
 }
 
 #[test]
