@@ -82,7 +82,7 @@ fn check_wal(path: &Path, snapshot: &Snapshot) -> io::Result<Option<String>> {
     match wal::unapplied_writes(&dir, snapshot.applied_index()?)? {
         wal::Unapplied { committed: 0, pending: 0 } => Ok(None),
         wal::Unapplied { committed: 0, pending } => {
-            Ok(Some(format!("etcd's WAL has writes that were in progress ({pending}); if it was killed, {ADVICE}")))
+            Ok(Some(format!("etcd's WAL has requests that this file may lack ({pending}); if it was killed, {ADVICE}")))
         }
         wal::Unapplied { committed, .. } => Err(io::Error::other(format!(
             "it lacks committed writes that only etcd's WAL has ({committed}); {ADVICE}. To give those writes up, \

@@ -6,7 +6,7 @@
 //! A WAL file is a sequence of frames: a little-endian u64, a [`Record`], and padding to 8 bytes. The
 //! lower 56 bits of the number are the length of the record. Zeros follow the last frame.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
@@ -41,7 +41,7 @@ struct Entry {
     data: Vec<u8>,
 }
 
-/// The fields that mark a write to keys. For other requests, etcd 3.4 does not save its applied index.
+/// The header of any request, and the fields that mark a write to keys.
 #[derive(Message)]
 struct Request {
     #[prost(message, optional, tag = "4")]
@@ -57,8 +57,10 @@ struct Request {
 /// The numbers of writes that only the WAL has.
 #[derive(Debug, Default)]
 pub struct Unapplied {
+    /// These changed keys, and are certainly missing.
     pub committed: usize,
-    /// etcd saves its commit index lazily, so these may be committed, too.
+    /// These may be missing. etcd saves its commit index lazily, and 3.4 saves its applied index only
+    /// after a write to keys.
     pub pending: usize,
 }
 
@@ -67,7 +69,7 @@ pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
     let mut paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
     paths.sort();
-    let (mut writes, mut commit) = (BTreeSet::new(), 0);
+    let (mut writes, mut commit) = (BTreeMap::new(), 0);
     for path in &paths[paths.len().saturating_sub(FILES_READ)..] {
         let bytes = fs::read(path)?;
         let mut rest = &bytes[..];
@@ -78,13 +80,17 @@ pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
                 let entry = Entry::decode(&record.data[..])?;
                 // A new leader overwrites the entries from this index on.
                 writes.split_off(&entry.index);
-                if entry.index > applied && is_write(&entry) {
-                    writes.insert(entry.index);
+                if entry.index > applied
+                    && let Ok(request) = Request::decode(&entry.data[..])
+                    && request.header.is_some()
+                {
+                    writes.insert(entry.index, request);
                 }
             }
         }
     }
-    let committed = writes.range(..=commit).count();
+    let changes_keys = |request: &Request| request.put.or(request.delete).or(request.txn).is_some();
+    let committed = writes.range(..=commit).filter(|(_, request)| changes_keys(request)).count();
     Ok(Unapplied { committed, pending: writes.len() - committed })
 }
 
@@ -94,9 +100,4 @@ fn next_record(rest: &mut &[u8]) -> Option<Record> {
     let length = (u64::from_le_bytes(*length) & LENGTH_MASK) as usize;
     *rest = frame.get(length.next_multiple_of(8)..).filter(|_| length > 0)?;
     Record::decode(&frame[..length]).ok()
-}
-
-fn is_write(entry: &Entry) -> bool {
-    let Ok(Request { put, delete, txn, header }) = Request::decode(&entry.data[..]) else { return false };
-    header.is_some() && put.or(delete).or(txn).is_some()
 }
