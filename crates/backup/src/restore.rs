@@ -25,6 +25,9 @@ const SHORT_REVISION_MAX: u64 = 10_u64.pow(14) - 1;
 /// How long a cluster may keep writing at the highest rate after an export to etcd.
 const EXPORT_MARGIN: Duration = Duration::from_secs(3600);
 
+/// The least default increase for a snapshot of etcd. Copying the file resets its time, so its age is unknown.
+const ETCD_BUMP_MIN: u64 = 1_000_000_000;
+
 /// The command format of version 0.1, whose restores jumped to the Unix time in microseconds.
 const FORMAT_OF_0_1: u32 = 11;
 
@@ -182,8 +185,12 @@ pub fn restore(
 /// history.
 pub fn restore_etcd(state: State, data_dir: &Path, own: Member, bump: Option<u64>) -> Result<String, Error> {
     let mut store = Store::from(state);
-    if bump != Some(0) {
-        begin_new_cluster(&mut store, bump)?;
+    let bump = match bump {
+        Some(bump) => bump,
+        None => default_bump(&store, Duration::ZERO)?.max(ETCD_BUMP_MIN),
+    };
+    if bump > 0 {
+        begin_new_cluster(&mut store, Some(bump))?;
     } else if store.revision() > BUMPED_REVISION_MAX {
         return Err(Error::RevisionTooHigh(store.revision()));
     }
@@ -193,7 +200,12 @@ pub fn restore_etcd(state: State, data_dir: &Path, own: Member, bump: Option<u64
 
 /// Returns the `--bump-revision` that takes etcd past all revisions of the exported cluster.
 pub fn bump_for_etcd(state: &State) -> Result<u64, Error> {
-    let switched = UNIX_EPOCH.elapsed().unwrap_or_default() + EXPORT_MARGIN;
+    default_bump(state, EXPORT_MARGIN)
+}
+
+/// Returns the increase of the revision for a cluster that may still write for `margin`.
+fn default_bump(state: &State, margin: Duration) -> Result<u64, Error> {
+    let switched = UNIX_EPOCH.elapsed().unwrap_or_default() + margin;
     Ok(first_revision(state, None, switched)? - state.revision())
 }
 
@@ -380,6 +392,14 @@ mod tests {
             assert_eq!(first_revision(&state(last, time(9)), Some(5), now).unwrap(), last + 5);
         }
         assert!(first_revision(&state(7, time(9)), Some(u64::MAX), time(10)).is_err());
+    }
+
+    #[test]
+    fn copied_etcd_snapshot_still_raises_the_revision() {
+        let copied = state(9 * 10_u64.pow(13), UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(1));
+        let (dir, own) = (tempfile::tempdir().unwrap(), Member { id: 1, urls: vec![PeerUrl::default()] });
+        let summary = restore_etcd(copied, dir.path(), own, None).unwrap();
+        assert!(summary.ends_with("revision 90001000000000"), "{summary}");
     }
 
     #[test]
