@@ -1,5 +1,6 @@
 //! `raftkv export --format etcd`.
 
+use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{self, Path, PathBuf};
 
@@ -27,7 +28,7 @@ pub struct EtcdExport {
     #[arg(long, conflicts_with = "at")]
     keep_revision: bool,
 
-    /// File with root's password for etcd, if one is needed, or set RAFTKV_NEW_PASSWORD
+    /// File with root's password for etcd [default: if one is needed, RAFTKV_NEW_PASSWORD or a prompt]
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
 
@@ -53,7 +54,10 @@ impl EtcdExport {
             _ => {}
         }
         let state = match (&source.from, at) {
-            (Some(url), _) => source.access.read_state(url, at).await?,
+            (Some(url), _) => {
+                check_stopped(url.as_ref())?;
+                source.access.read_state(url, at).await?
+            }
             (None, None) => {
                 let (backup, _) = download(client, None, &Recipients::default()).await?;
                 restore::read_backup(backup.path()).map_err(|error| CommandError::File(error.to_string()))?
@@ -78,11 +82,13 @@ impl EtcdExport {
     }
 
     fn root_password(&self, state: &State) -> Result<Option<PasswordHash>> {
-        if self.no_password || !etcd_snapshot::needs_root_password(state) {
-            return Ok(None);
-        }
-        warn("authentication stays on, so root needs a new password for etcd, or a certificate and --no-password");
         let file = self.new_password_file.as_deref();
+        if file.is_none() {
+            if self.no_password || !etcd_snapshot::needs_root_password(state) {
+                return Ok(None);
+            }
+            warn("authentication stays on, so root needs a new password for etcd, or a certificate and --no-password");
+        }
         let source = PasswordSource { file, flag: "new-password-file", variable: "RAFTKV_NEW_PASSWORD" };
         etcd_snapshot::hash_password(&source.read_new("root")?).map(Some).map_err(CommandError::Usage)
     }
@@ -117,4 +123,13 @@ impl EtcdExport {
         }
         Ok(warnings)
     }
+}
+
+/// Fails if a member has locked this directory. etcd would reuse the revisions of its later writes.
+fn check_stopped(path: &Path) -> Result<()> {
+    let is_locked = |dir: File| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock));
+    if path.join(raftkv_log::offline::IDENTITY).exists() && File::open(path).is_ok_and(is_locked) {
+        return Err(CommandError::File(format!("a member still runs in {}; stop it, or omit --from", path.display())));
+    }
+    Ok(())
 }

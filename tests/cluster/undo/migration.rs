@@ -58,6 +58,8 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
         assert!(exported == shell.must_run("export --from etcd.db"), "member {nth} has other keys");
     }
 
+    let running = format!("export --format etcd --file back.db --from {}", cluster.nodes[0].dir.display());
+    shell.must_fail(&running, 3, &["still runs"]);
     shell.must_fail("restore default.etcd/member/snap/db --data-dir new", 1, &["etcd is still running"]);
     stdout_of(&mut etcdctl(&format!("put {} v", "k".repeat(5000))));
     stdout_of(&mut etcdctl("snapshot save overlong.db"));
