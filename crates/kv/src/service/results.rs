@@ -7,8 +7,8 @@
 use bytes::Bytes;
 use raftkv_net::{Account, Charge, OverBudget, UNRESERVED_BYTES_MAX};
 
-use crate::command::{Block, Command, Envelope, KEY_BYTES_MAX, KeyRange, Op, Query, VALUE_BYTES_MAX};
-use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Page, Results, State};
+use crate::command::{Envelope, KEY_BYTES_MAX, KeyRange, Op, VALUE_BYTES_MAX};
+use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Page, Results};
 
 /// Returns the most memory that the store allocates for the keys and values that an envelope
 /// returns.
@@ -42,25 +42,6 @@ fn op_bytes_max(op: &Op<'_>, entry_bytes: usize) -> usize {
         KeyRange::One(key) => key.len() + entry_bytes,
         _ => (count as usize).saturating_mul(KEY_BYTES_MAX + entry_bytes).min(Cost::LONG.bytes),
     }
-}
-
-/// Estimates the large values that the results will share with the store, from their current sizes.
-///
-/// They need no allocation. But they are charged, because a result keeps them after they are replaced.
-pub(super) fn shared_bytes(envelope: &Envelope<'_>, state: &State) -> usize {
-    let mut bytes = 0;
-    for op in envelope.commands.iter().flat_map(Command::blocks).flat_map(Block::ops) {
-        if let Op::Get(Query { keys: KeyRange::One(key), keys_only: false, .. })
-        | Op::Delete { keys: KeyRange::One(key), prev: true }
-        | Op::Put { key, prev: true, .. } = op
-        {
-            let value_bytes = state.value_bytes(key);
-            if value_bytes > COPIED_VALUE_BYTES_MAX {
-                bytes += value_bytes;
-            }
-        }
-    }
-    bytes
 }
 
 /// Returns the largest reservation. A larger one could wait for the memory of idle connections.

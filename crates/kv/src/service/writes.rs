@@ -195,8 +195,7 @@ impl Session<'_> {
         // Only one envelope at a time may return more than it has reserved.
         let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
         let permit = if runs_alone { Some(self.wait_for_turn(envelope).await?) } else { None };
-        let shared_bytes = self.service.log.read_stale(|store| results::shared_bytes(envelope, store));
-        let reservation = results::reserve(self.account(), result_bytes + shared_bytes).await?;
+        let reservation = results::reserve(self.account(), result_bytes).await?;
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if runs_alone || is_audited(envelope) {
             return self.propose_detached(encoded, callers, reservation, permit).await;

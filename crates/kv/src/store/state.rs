@@ -328,11 +328,6 @@ impl State {
         self.keys.get(key).map(Value::read)
     }
 
-    /// Returns the size of a key's value with its revisions, or 0 if it is missing.
-    pub(crate) fn value_bytes(&self, key: &[u8]) -> usize {
-        self.keys.get(key).map_or(0, |value| value.packed().len())
-    }
-
     /// Returns the revision of a key's last write, or 0 if it is missing.
     pub fn mod_revision(&self, key: &[u8]) -> u64 {
         self.keys.get(key).map_or(0, |value| value.parts().0.modify)

@@ -80,20 +80,6 @@ async fn results_are_charged_from_proposal_to_drop() {
     }
 }
 
-#[tokio::test]
-async fn reservation_covers_values_that_the_store_shares() {
-    let mut member = member_with(0);
-    member.apply(2, Command::Put { key: b"\0", value: &[7; 20_000] });
-    let (service, caller, mut reserved) = (member.service.clone(), caller(), 0);
-    let session = service.session(&caller);
-    let result = member.serve(session.transact(txn(vec![get(); 40]), None), |member, request| {
-        reserved = caller.account.bytes();
-        member.commit(request);
-    });
-    let _result = result.await.unwrap();
-    assert!((40 * 20_000..=reserved).contains(&caller.account.bytes()), "{} of {reserved}", caller.account.bytes());
-}
-
 /// Ten transactions arrive together, and none commits.
 #[tokio::test(start_paused = true)]
 async fn only_large_results_wait_for_memory() {
