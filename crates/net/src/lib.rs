@@ -32,7 +32,9 @@ mod socket_buffers;
 mod tests;
 mod tls;
 
-pub use raftkv_tls::{Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, Sources as TlsSources, explain};
+pub use raftkv_tls::{
+    Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, Sources as TlsSources, explain, is_other_protocol,
+};
 
 pub use self::acceptor::TLS_FIRST_BYTE;
 pub use self::authority::AuthorityFilter;

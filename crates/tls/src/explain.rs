@@ -94,6 +94,11 @@ pub fn is_plain_server(error: &(dyn Error + 'static)) -> bool {
     find(error).is_some_and(is_plain)
 }
 
+/// Returns whether a handshake failed because the server has none of the offered ALPN protocols.
+pub fn is_other_protocol(error: &(dyn Error + 'static)) -> bool {
+    matches!(find(error), Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
+}
+
 /// Returns whether the server has rejected the client's certificate, and so has read no request.
 pub fn is_rejection(error: &(dyn Error + 'static)) -> bool {
     use AlertDescription as Alert;

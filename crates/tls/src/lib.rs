@@ -34,7 +34,7 @@ pub use self::certificate::{KeyFiles, common_name};
 pub use self::client::{ClientSettings, server_name};
 pub use self::credentials::{Expiry, MemberCredentials, Port, Remote};
 pub use self::error::Error;
-pub use self::explain::{HandshakeFailure, annotate, explain, is_plain_server, is_rejection};
+pub use self::explain::{HandshakeFailure, annotate, explain, is_other_protocol, is_plain_server, is_rejection};
 pub use self::keyring::{Keyring, PeerFiles, Reload, Sources, Trigger};
 pub use self::peer::{NamePattern, PeerNames};
 pub use self::policy::{ClientPolicy, Tls12Suite};

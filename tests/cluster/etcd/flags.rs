@@ -168,6 +168,31 @@ fn no_store_is_created_beside_the_data_of_etcd() {
 }
 
 #[test]
+fn restored_member_waits_until_etcd_has_stopped() {
+    if !require_program("etcd") || !require_program("etcdctl") {
+        return;
+    }
+    let (dir, [old, old_peer, new, new_peer]) = (tempfile::tempdir().unwrap(), [(); 4].map(|()| free_port()));
+    let listen = |client, peer| {
+        format!(
+            "--listen-client-urls=http://127.0.0.1:{client} --advertise-client-urls=http://127.0.0.1:{client} \
+             --listen-peer-urls=http://127.0.0.1:{peer}"
+        )
+    };
+    let etcd = spawn(command("etcd").args(listen(old, old_peer).split(' ')).current_dir(&dir), &dir.path().join("log"));
+    wait_for("etcd", || request("GET", old, "/health", b"").ok().filter(|response| response.status == 200));
+    let endpoint = format!("--endpoints=127.0.0.1:{old}");
+    stdout_of(command("etcdctl").args([&endpoint, "snapshot", "save", "etcd.db"]).current_dir(&dir));
+    stdout_of(raftkv(&["restore", "etcd.db", "--data-dir", "a.etcd"]).current_dir(&dir));
+
+    let list = format!("a=http://127.0.0.1:{new_peer},b=http://127.0.0.1:{old_peer}");
+    let _member = start(dir.path(), "a", &format!("{} --initial-cluster {list}", listen(new, new_peer)));
+    wait_logged(&dir.path().join("a.log"), "stop all members of the previous store");
+    drop(etcd);
+    wait_ready(new);
+}
+
+#[test]
 fn native_server_points_to_the_etcd_command() {
     for flag in ["--listen-client-urls=http://localhost:2379", "-initial-cluster"] {
         let (code, _, error) = run(&["--name=a", flag]);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
-use raftkv_net::{DialError, Tls, explain};
+use raftkv_net::{DialError, Tls, explain, is_other_protocol};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
@@ -108,6 +108,7 @@ async fn exchange<T: DeserializeOwned>(
 ) -> Result<T, DiscoveryError> {
     // A member with the wrong secret must not take a peer for absent, and bootstrap without it.
     let connection = dial_url(tls, url).await.map_err(|error| match &error.cause {
+        DialError::Handshake(cause) if is_other_protocol(cause) => DiscoveryError::OtherProgram(url.clone()),
         DialError::Handshake(cause) if explain(cause).is_some() => DiscoveryError::Untrusted(error.to_string()),
         DialError::Handshake(_) => DiscoveryError::Unusable(error.to_string()),
         DialError::Connect(_) => DiscoveryError::Unreachable(error.to_string()),
@@ -126,6 +127,7 @@ async fn exchange<T: DeserializeOwned>(
     match serde_json::from_slice(response.body()) {
         Ok(body) if response.status() == StatusCode::OK => Ok(body),
         _ if needs_tls(response.headers()) => Err(DiscoveryError::NeedsTls(url.clone())),
+        _ if response.status() == StatusCode::NOT_FOUND => Err(DiscoveryError::OtherProgram(url.clone())),
         _ => Err(unusable(describe_failure(&response))),
     }
 }

@@ -118,6 +118,27 @@ impl Startup {
             );
             return wait(OtherCluster, why);
         }
+        for (url, response) in &survey.responses {
+            let is_listed = self.members.iter().any(|entry| entry.urls.contains(url));
+            match response {
+                // A join URL may name a load balancer.
+                Err(error @ DiscoveryError::OtherProgram(_)) if is_listed || !seeds.contains(url) => {
+                    let why = format!("this member was restored, but {error}; stop all members of the previous store");
+                    return wait(OtherCluster, why);
+                }
+                // That member may be restored, too. Once both have seen each other, the lower URL starts.
+                Ok(Report::Loading { .. })
+                    if is_listed && (!survey.has_listened || own_urls.iter().all(|own| url < own)) =>
+                {
+                    let why = format!(
+                        "this member was restored, but {url} is loading data, too; restore only one member, and start \
+                         the others with empty data directories"
+                    );
+                    return wait(OtherCluster, why);
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
         // Without a list, only its inbound peers reveal such a cluster.
         if seeds.iter().all(|url| own_urls.contains(url))
             && !survey.has_listened
@@ -373,7 +394,7 @@ impl Startup {
             let errors = || survey.responses.values().filter_map(|response| response.as_ref().err());
             let hint = match errors().find(|error| !matches!(error, DiscoveryError::Unreachable(_))) {
                 None => ". A member on another machine must advertise a peer URL other than loopback",
-                Some(DiscoveryError::Unusable(_)) => {
+                Some(DiscoveryError::Unusable(_) | DiscoveryError::OtherProgram(_)) => {
                     ". If only one of a member's two ports has TLS, join through the peer URL"
                 }
                 Some(_) => "",

@@ -442,6 +442,15 @@ fn restored_member_waits_while_a_cluster_claims_it() {
     check(check_restored(without_id().running(view(2, 2))), Waits("kv2:9021 belongs to a working cluster"));
     check(check_restored(without_id().running(view(2, 0)).running(view(3, 0))), Waits("working cluster"));
     check(check_restored(without_id().running(view(2, 0)).empty("kv3")), Is(()));
+    let other_program = |facts: Facts| facts.response("kv2", Err(DiscoveryError::OtherProgram(url("kv2"))));
+    check(check_restored(other_program(without_id())), Waits("previous store"));
+    check(check_restored(other_program(single())), Waits("previous store"));
+    check(check_restored(other_program(Facts::new(join("kv2")))), Is(()));
+    let loading =
+        |host| Facts::new(list("kv0 kv1 kv2")).response(host, Ok(Report::Loading { directory_id: 2, boot: 1 }));
+    check(check_restored(loading("kv2").just_started()), Waits("restore only one"));
+    check(check_restored(loading("kv2")), Is(()));
+    check(check_restored(loading("kv0")), Waits("restore only one"));
     check(check_restored(single().just_started()), Waits("listening"));
     check(check_restored(single().running(view(2, 2))), Waits("working cluster"));
     check(check_restored(single().running(without_member_1(2))), Is(()));
