@@ -259,10 +259,10 @@ impl Service {
     }
 
     /// Returns the member that the `NOSPACE` alarm names: the one that an operator has raised it for,
-    /// or else, if the store exceeds its quota, the voter that caps the quota or this member.
+    /// or else, if the store has reached its quota, the voter that caps the quota or this member.
     pub fn alarm(&self) -> Option<u64> {
         let limit = self.quota.limit(&self.log);
-        let full = (self.size_bytes() > limit.bytes).then_some(limit.capped_by.unwrap_or(self.id));
+        let full = limit.is_reached(self.size_bytes()).then_some(limit.capped_by.unwrap_or(self.id));
         self.log.read_stale(|store| store.alarm()).or(full)
     }
 

@@ -325,6 +325,18 @@ mod tests {
         }
     }
 
+    /// The quota rejects a write in advance, so the store never exceeds it.
+    #[tokio::test]
+    async fn alarm_is_raised_just_below_the_quota() {
+        let member = Member::start();
+        member.apply(2, Command::Put { key: b"k", value: &[0; 10_000] });
+        for (room_bytes, alarm) in [(1000, None), (100, Some(3))] {
+            let bytes = member.service.size_bytes() + room_bytes;
+            *member.service.quota.capacity.lock() = Some(Limit { bytes, capped_by: Some(3) });
+            assert_eq!(member.service.alarm(), alarm);
+        }
+    }
+
     #[tokio::test]
     async fn concurrent_writes_count_together() {
         let (mut member, caller) = (start(), caller());
