@@ -58,15 +58,15 @@ pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<Permit, Error> {
         );
         return Ok(Permit::JoinOnly);
     };
+    if member == data_dir {
+        return Err(Error::Usage(format!("{} is inside etcd's data directory; use its parent", member.display())));
+    }
     if has_store {
         warn!(
             "{} has data of etcd, which raftkv neither reads nor updates; move it away after the migration",
             member.display()
         );
         return Ok(Permit::Any);
-    }
-    if member == data_dir {
-        return Err(Error::Usage(format!("{} is inside etcd's data directory; use its parent", member.display())));
     }
     let [dir, member] = [data_dir, &member].map(quote);
     Err(Error::Usage(format!(
@@ -101,7 +101,7 @@ mod tests {
         fs::write(member.join("snap/db"), "").unwrap();
         for dir in member.ancestors().take(3) {
             assert_eq!(find(dir).as_ref(), Some(&member));
-            assert!(check(dir, false).is_err() && check(dir, true).is_ok());
+            assert!(check(dir, false).is_err() && check(dir, true).is_err() == (dir == member));
         }
         fs::rename(&member, member.with_extension("etcd")).unwrap();
         for dir in member.ancestors().skip(1).take(2) {

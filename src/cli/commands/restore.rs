@@ -1,7 +1,7 @@
 //! `raftkv restore`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_backup::etcd_snapshot::{self, Loaded};
@@ -15,6 +15,7 @@ use crate::cli::client::block_on;
 use crate::cli::error::{CommandError, Result, succeed, warn};
 use crate::cli::source::{BackupAccess, MomentArg};
 use crate::config::CLUSTER_DEFAULT;
+use crate::server::etcd_directory;
 
 const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
@@ -87,6 +88,15 @@ pub struct NewCluster {
 impl Restore {
     pub fn run(self) -> Result<()> {
         let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        if let Location::Path(path) = &location
+            && let Some(member) =
+                etcd_directory::find(path).filter(|member| member == path || member.parent() == Some(path))
+        {
+            let [path, database] = [path, &member.join("snap/db")].map(|path| path.display().to_string());
+            return Err(CommandError::Usage(format!(
+                "{path} is a directory of etcd; restore a snapshot, or {database}"
+            )));
+        }
         if !matches!(&location, Location::Path(path) if etcd_snapshot::is_snapshot(path)) {
             raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
         }
@@ -123,9 +133,31 @@ impl Restore {
         for warning in warnings {
             warn(format_args!("warning: {warning}"));
         }
+        self.check_newest(source.path(), state.revision())?;
         let auth = restore::summarize_auth(&state);
         let bump = if self.keep_revision { Some(0) } else { self.new_cluster.bump_revision };
         let summary = restore::restore_etcd(state, &self.data_dir, own, bump).map_err(CommandError::failed)?;
         Ok(format!("{summary} restored, {auth}"))
+    }
+
+    /// Compares a snapshot with etcd's own database, if the data directory has one.
+    fn check_newest(&self, snapshot: &Path, revision: u64) -> Result<()> {
+        let database = self.data_dir.join("member/snap/db");
+        if database == snapshot || !database.exists() {
+            return Ok(());
+        }
+        let name = database.display();
+        match etcd_snapshot::read(&database, |_| false) {
+            Ok((newest, _)) if newest > revision => {
+                let problem = format!("the snapshot has revision {revision}, but {name} has {newest}");
+                if self.keep_revision {
+                    return Err(CommandError::Failed(format!("{problem}; restore that file, or omit --keep-revision")));
+                }
+                warn(format_args!("warning: {problem}; the later writes are not copied"));
+            }
+            Ok(_) => {}
+            Err(error) => warn(format_args!("warning: cannot check {name} for later writes: {error}")),
+        }
+        Ok(())
     }
 }

@@ -22,7 +22,7 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     let [url, peer] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
     let mut etcd = command("etcd");
     etcd.args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer]);
-    let _etcd = KillOnDrop(etcd.current_dir(&cluster.root).stderr(Stdio::null()).spawn().unwrap());
+    let server = KillOnDrop(etcd.current_dir(&cluster.root).stderr(Stdio::null()).spawn().unwrap());
     let etcdctl = |line: &str| {
         let mut etcdctl = command("etcdctl");
         etcdctl.args(["--endpoints", &url]).args(line.split(' ')).current_dir(&cluster.root);
@@ -65,6 +65,9 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     stdout_of(&mut etcdctl("snapshot save overlong.db"));
     shell.must_fail("restore overlong.db --data-dir new", 1, &["key \"kkk", "5000 bytes"]);
     assert!(!file("new").exists());
+    drop(server);
+    shell.must_fail("restore etcd.db --keep-revision --data-dir default.etcd", 1, &["revision 45, but", "has 46"]);
+    shell.must_fail("restore default.etcd --data-dir new", 2, &["default.etcd/member/snap/db"]);
     let mut whole = fs::read(file("etcd.db")).unwrap();
     fs::write(file("short.db"), &whole[..whole.len() - 5000]).unwrap();
     shell.must_fail("import short.db", 3, &["short.db", "truncated"]);
