@@ -89,6 +89,7 @@ const COMMANDS: &[(&str, Needs, i32, Option<EmptySelection>)] = &[
     ("man pages", Nothing, 0, None),
     ("demo", OwnServer, 1, None),
     ("serve", OwnServer, 0, None),
+    ("etcd", OwnServer, 0, None),
 ];
 
 /// Writes the files that the commands read.
@@ -163,7 +164,11 @@ fn closed_pipe_hides_no_failure_and_no_work() {
         let mut command = command(&cluster, line, needs, node.port, "30s");
         command.stdout(closed_pipe());
         let _ports = (line == "demo").then(|| super::demo::PORTS.lock());
-        let status = if line == "serve" { serve_until_signal(command) } else { wait(line, spawn(&mut command)) };
+        let status = if matches!(line, "serve" | "etcd") {
+            serve_until_signal(line, command)
+        } else {
+            wait(line, spawn(&mut command))
+        };
         assert_eq!(status.code(), Some(code), "{line}");
         if line.starts_with("undo") {
             assert_eq!(node.must_get("dir/k"), b"v");
@@ -172,13 +177,17 @@ fn closed_pipe_hides_no_failure_and_no_work() {
     assert_eq!(shell.must_run("list"), "counter\t1\ndir/k\tv\nimported\tv\n");
 }
 
-fn serve_until_signal(mut serve: Command) -> ExitStatus {
+fn serve_until_signal(line: &str, mut serve: Command) -> ExitStatus {
     let cluster = Cluster::new(1);
     let node = &cluster.nodes[0];
-    serve.args(["--port", &node.port.to_string(), "--cluster", &node.url()]).current_dir(&cluster.root);
-    let process = spawn(&mut serve);
+    if line == "etcd" {
+        serve.args(["--listen-client-urls", &format!("http://{}", node.address()), "--listen-peer-urls", &node.url()]);
+    } else {
+        serve.args(["--port", &node.port.to_string(), "--cluster", &node.url()]);
+    }
+    let process = spawn(serve.current_dir(&cluster.root));
     wait_ready(node.port);
-    terminate("serve", process)
+    terminate(line, process)
 }
 
 #[test]
@@ -204,7 +213,7 @@ fn signal_ends_each_command() {
             }
             // These never wait, so they may finish before the signal arrives.
             Nothing => assert_ne!(terminate(line, spawn(&mut command)).code(), Some(101), "{line} panics"),
-            OwnServer if line == "serve" => assert!(serve_until_signal(command).success()),
+            OwnServer if line != "demo" => assert!(serve_until_signal(line, command).success()),
             OwnServer => {
                 let _ports = super::demo::PORTS.lock();
                 let mut process = spawn(command.stdout(Stdio::piped()));

@@ -77,13 +77,16 @@ fn every_setting_survives_the_round_trip() {
     let defaults = settings(&config("", &[], &[]).unwrap());
     assert!(defaults.contains(&"redis-scripts = true".to_owned()), "{defaults:?}");
     assert_eq!(settings(&config(&defaults.join("\n"), &[], &[]).unwrap()), defaults);
+    // Mandatory client certificates need a CA.
+    let secret = "ab".repeat(32);
     for (name, value) in defaults.iter().filter_map(|setting| setting.split_once(" = ")) {
         // The other switches need further settings.
         if let Ok(is_on) = value.parse::<bool>()
             && !["allow-plain", "join"].contains(&name)
         {
             let opposite = format!("{name} = {}", !is_on);
-            assert!(settings(&config(&opposite, &[], &[]).unwrap()).contains(&opposite), "{opposite}");
+            let printed = config(&opposite, &[], &[("RAFTKV_SECRET", &secret)]).unwrap();
+            assert!(printed.lines().any(|line| line.starts_with(&format!("{opposite} # "))), "{opposite}");
         }
     }
 }
