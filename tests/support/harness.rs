@@ -382,6 +382,11 @@ impl Node {
         self.status_bytes("VmRSS:")
     }
 
+    /// Returns the resident pages of the program and its libraries.
+    pub fn code_bytes(&self) -> u64 {
+        self.status_bytes("RssFile:")
+    }
+
     fn status_bytes(&self, field: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero())).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix(field)).unwrap();

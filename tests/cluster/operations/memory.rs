@@ -11,6 +11,9 @@ use crate::harness::{Cluster, DEADLINE, Node, agent, request, request_with, wait
 
 const LIMIT_BYTES: u64 = 256 << 20;
 
+/// The resident code of a release build. That of a debug build takes 25 MiB more.
+const RELEASE_CODE_BYTES: u64 = 16 << 20;
+
 #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
 fn full_store_stays_within_256_mib() {
@@ -45,7 +48,8 @@ fn full_store_stays_within_256_mib() {
     assert_eq!((too_much.status, &too_much.json()["outcome"]), (413, &"not_applied".into()));
     cluster.must_agree();
     for node in &cluster.nodes {
-        assert!(node.peak_memory_bytes() < LIMIT_BYTES, "member {} used {} bytes", node.id, node.peak_memory_bytes());
+        let peak_bytes = node.peak_memory_bytes() - node.code_bytes().saturating_sub(RELEASE_CODE_BYTES);
+        assert!(peak_bytes < LIMIT_BYTES, "member {} used {peak_bytes} bytes", node.id);
     }
 }
 
