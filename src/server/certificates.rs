@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use raftkv_api::metrics::Metrics;
+use raftkv_base::blocking;
 use raftkv_net::Tls;
-use raftkv_net::blocking;
 use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::sync::watch;
 use tracing::{error, info, warn};

@@ -9,9 +9,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftkv_base::blocking;
 use raftkv_kv::{Service, Store};
 use raftkv_log::{PeerUrl, Prepared};
-use raftkv_net::{Port, Tls, blocking};
+use raftkv_net::{Port, Tls};
 use tokio::time::interval;
 use tracing::{info, warn};
 

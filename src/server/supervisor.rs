@@ -142,7 +142,7 @@ where
     raft.shutdown_timeout(SHUTDOWN_TIMEOUT);
     clients.shutdown_timeout(SHUTDOWN_TIMEOUT);
     let deleted = temporary_dir.map_or(Ok(()), TemporaryDir::delete);
-    let outcome = ended.and_then(raftkv_net::blocking::outcome).unwrap_or(Ok(()));
+    let outcome = ended.and_then(raftkv_base::blocking::outcome).unwrap_or(Ok(()));
     outcome.and(deleted)
 }
 

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_kv::settings::{DEAD_VOTER_TIMEOUT, HISTORY_BYTES, MemberSettings, Setting};
 use raftkv_log::internal::cluster::{LogPosition, Process};
-use raftkv_net::rare_paths::mark_reached;
 use serde_json::Value;
 use tokio::time::Instant;
 

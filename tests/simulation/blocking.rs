@@ -17,7 +17,7 @@ thread_local! {
 pub fn slow_down(rng: Rng, millis_max: Millis) {
     RNG.set(rng);
     MILLIS_MAX.set(millis_max);
-    raftkv_net::blocking::in_place_with_delay(|| {
+    raftkv_base::blocking::in_place_with_delay(|| {
         Duration::from_millis(RNG.with_borrow_mut(|rng| rng.u64(0..=MILLIS_MAX.get() / 2)))
     });
 }

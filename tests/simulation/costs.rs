@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_kv::Consistency;
 use raftkv_log::internal::node::SMALL_STATE_BYTES;
 use raftkv_log::internal::wal::disk::Disk as _;
-use raftkv_net::rare_paths::mark_reached;
 use tokio::task::JoinHandle;
 
 use crate::clients::{read, write};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_kv::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
 use raftkv_log::Change;
-use raftkv_net::rare_paths::mark_reached;
 use raftkv_redis::testing::run_programs;
 use tokio::time::{sleep, timeout};
 

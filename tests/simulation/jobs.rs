@@ -5,9 +5,9 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_client::{Error as ClientError, KeepAlive};
 use raftkv_kv::{ApplyError, Error};
-use raftkv_net::rare_paths::mark_reached;
 use tokio::time::{sleep, timeout};
 
 use crate::operations::{CLIENT_TIMEOUT, service};

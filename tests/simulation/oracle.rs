@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_kv::store::{CommandResult, Page, State};
 use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use raftkv_log::internal::channel::Commit;
 use raftkv_log::internal::cluster::{BOOTSTRAP, ClusterId, LogPosition};
-use raftkv_net::rare_paths::mark_reached;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::auth_model::AuthModel;

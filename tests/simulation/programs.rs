@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_kv::{Block, Error, LeaseOption, Op, PipelineError, Service};
-use raftkv_net::rare_paths::mark_reached;
 use raftkv_redis::testing::{Reply, run_programs};
 use tokio::task::JoinSet;
 use tokio::time::sleep;

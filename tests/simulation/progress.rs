@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_kv::Error;
 use raftkv_log::internal::channel::Leadership;
-use raftkv_net::rare_paths::mark_reached;
 use tokio::time::sleep;
 
 use crate::clients::write;

@@ -17,7 +17,7 @@ pub fn unreached(counts: &Counts) -> Vec<&'static str> {
 
 /// Counts a harmless case that a check lets pass. Unlike a marked branch, it need not occur.
 pub fn mark_exempt(name: &'static str) {
-    raftkv_net::rare_paths::mark_reached(name);
+    raftkv_base::rare_paths::mark_reached(name);
 }
 
 /// Returns a count of 0 for each call of `mark_reached` in the log, the store and the simulation.

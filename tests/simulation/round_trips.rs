@@ -193,7 +193,7 @@ async fn check_bounds(members: u64, stride: usize) {
 
 /// Starts a cluster with fixed delays and the lease 1. `check` returns its failures.
 pub async fn check_cluster(members: u64, check: impl AsyncFnOnce(&Shared) -> Vec<String>) {
-    raftkv_net::blocking::in_place();
+    raftkv_base::blocking::in_place();
     let settings = Settings { snapshot_count: u64::MAX, segment_bytes: 1 << 20, ..Settings::default() };
     let world = World::new(1, settings);
     {

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+use raftkv_base::rare_paths::{mark_reached, set_threshold_seed, take_reached};
 use raftkv_kv::Consistency;
 use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::internal::cluster::{Member, Profile};
 use raftkv_log::status::Queues;
-use raftkv_net::rare_paths::{mark_reached, set_threshold_seed, take_reached};
 
 use crate::archive;
 use crate::automation::Automation;
@@ -104,7 +104,7 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
         deletions::watch(&mut lock(world));
         progress::watch(&mut lock(world), fault_millis);
         run_until(world, fault_millis).await;
-        raftkv_net::blocking::in_place();
+        raftkv_base::blocking::in_place();
         faults::repair(&mut lock(world), parameters);
         check_recovery(world, parameters.client_load.keys).await;
         costs::check_steady_load(world, parameters).await;
@@ -126,7 +126,7 @@ pub fn run_scenario(
     keep_events: bool,
     scenario: impl AsyncFnOnce(&Shared),
 ) -> RunResult {
-    raftkv_net::blocking::in_place();
+    raftkv_base::blocking::in_place();
     panics::keep();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("build a runtime");

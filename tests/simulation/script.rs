@@ -58,7 +58,7 @@ fn check_ending(script: &str) -> Result<(), String> {
 
 /// Runs a script. Returns the script with its new output, up to the first failed command.
 pub fn run_script(text: &str) -> (String, Result<(), String>) {
-    raftkv_net::blocking::in_place();
+    raftkv_base::blocking::in_place();
     panics::keep();
     // If only one subscriber exists, `tracing` asks it once, on any thread, whether a log line is
     // wanted. A simulation on another thread would turn the line off for all threads.

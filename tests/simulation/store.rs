@@ -380,7 +380,7 @@ fn check_replay(backup: &State, state: &State, model: &Model, times: &BTreeMap<u
 
 /// Applies the steps to the store and to the model, and compares them after each one.
 fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
-    raftkv_net::rare_paths::set_threshold_seed(threshold_seed);
+    raftkv_base::rare_paths::set_threshold_seed(threshold_seed);
     let (mut state, mut model) = (Store::initial(1), Model::default());
     let (mut term, mut time) = (1, Timestamp::default());
     let (mut times, mut backup) = (BTreeMap::new(), None);

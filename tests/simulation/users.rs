@@ -13,12 +13,12 @@ use argon2::password_hash::PasswordHasher;
 use argon2::{Argon2, Params};
 use bytes::Bytes;
 use fastrand::Rng;
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_kv::command::ROOT;
 use raftkv_kv::{
     Access, ApplyError, AuthChange, Bounds, Caller, Consistency, Credentials, Error, KeyRange, LastPassword, Login,
     PasswordHash, Revisioned, Service, WatchPosition, testing,
 };
-use raftkv_net::rare_paths::mark_reached;
 use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;

@@ -14,7 +14,7 @@ use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::multipart::MultipartStore;
 use object_store::path::{Path as Key, PathPart};
 use object_store::{ObjectStoreExt, PutPayload};
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 
 use super::checksum::Digest;
 use super::location::S3Url;

@@ -10,8 +10,8 @@ use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use raftkv_base::blocking;
 use raftkv_log::DiskUsage;
-use raftkv_net::blocking;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 

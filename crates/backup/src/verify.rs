@@ -4,8 +4,8 @@ use std::io::{self, BufRead, BufReader, Read};
 
 use bytes::{Buf, Bytes};
 use futures_util::TryStreamExt;
+use raftkv_base::blocking;
 use raftkv_log::{WalError, offline};
-use raftkv_net::blocking;
 use tokio::sync::mpsc::{self, error::TryRecvError};
 
 use super::target::Content;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftkv_net::Backoff;
+use raftkv_base::Backoff;
 
 use super::Settings;
 use super::server::{Server, Stream};

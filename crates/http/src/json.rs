@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
+use raftkv_base::blocking::{WriteFn, offload};
 use raftkv_kv as kv;
-use raftkv_net::blocking::{WriteFn, offload};
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 

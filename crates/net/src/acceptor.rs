@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_base::LogThrottle;
 use raftkv_tls::Port;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -13,7 +14,6 @@ use tracing::{debug, warn};
 use super::connection::{Connection, Plain, Secured, Stream};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
-use super::log_throttle::LogThrottle;
 use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
 use super::tls::Tls;

@@ -2,9 +2,9 @@
 //! of these.
 
 use parking_lot::Mutex;
+use raftkv_base::blocking::offload;
 use raftkv_kv::KeyEntry;
 use raftkv_net::Account;
-use raftkv_net::blocking::offload;
 use tokio::sync::Semaphore;
 
 use super::resp::{ErrorCode, Frame};

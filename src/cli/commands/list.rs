@@ -2,8 +2,8 @@
 
 use clap::Args;
 use indicatif::ProgressBar;
+use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Range};
-use raftkv_net::rare_paths::Threshold;
 use serde_json::json;
 
 use super::{Printer, Request, Result};

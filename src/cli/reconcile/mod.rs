@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Error, HistoryPage, Range};
-use raftkv_net::rare_paths::Threshold;
 use serde_json::{Value, json};
 
 use self::difference::{Difference, compare};

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Entry, Error, Etcd};
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_kv::KeyRange;
-use raftkv_net::rare_paths::Threshold;
 
 use super::Contents;
 

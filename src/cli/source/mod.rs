@@ -15,12 +15,12 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use raftkv_backup::fetch::{Archived, Fetch};
 use raftkv_backup::{Identities, LocalBackup, Location, TimelineId, etcd_snapshot, restore};
+use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
 use raftkv_kv::{KeyValue, Moment, PastChange, Revisions};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
-use raftkv_net::rare_paths::Threshold;
 
 pub use self::etcd::EtcdSource;
 use super::error::{CommandError, Result, warn};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::slice;
 
+use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Change, Client, Entry, Error, Range};
 use raftkv_kv::{Moment, PastChange};
-use raftkv_net::rare_paths::Threshold;
 
 use super::{BackupAccess, MomentArg};
 use crate::cli::error::Result;

@@ -3,7 +3,7 @@
 #![expect(unsafe_code, reason = "these calls have no safe interface")]
 
 use libmimalloc_sys::{mi_collect, mi_option_set, mi_option_t};
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 
 /// Options from `mimalloc.h`. The bindings have no names for them.
 const PURGE_DELAY: mi_option_t = 15;

@@ -20,7 +20,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftkv_backup::testing::{MemoryTarget, Outage};
 use raftkv_backup::{Name, Policy};
-use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
+use raftkv_base::rare_paths::{set_threshold_seed, take_reached};
 
 use self::faults::Fault;
 use self::files::Coverage;

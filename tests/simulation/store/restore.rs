@@ -298,7 +298,7 @@ fn check_restores(applied: &[Applied]) {
 
 fn check_cases(cases: u32) {
     proptest!(ProptestConfig::with_cases(cases), |(seed in any::<Option<u64>>(), actions in actions())| {
-        raftkv_net::rare_paths::set_threshold_seed(seed);
+        raftkv_base::rare_paths::set_threshold_seed(seed);
         check_restores(&apply(&actions));
     });
 }

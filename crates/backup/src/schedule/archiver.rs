@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use raftkv_base::{Backoff, blocking};
 use raftkv_kv::backup::{Journal, JournalChange};
 use raftkv_log::ClusterId;
-use raftkv_net::{Backoff, blocking};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};

@@ -4,9 +4,9 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_base::Backoff;
 use raftkv_kv::backup::{JournalChange, JournalPosition, ServiceError};
 use raftkv_kv::moment::Time;
-use raftkv_net::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{info, warn};

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use raftkv_net::Backoff;
+use raftkv_base::Backoff;
 use tokio::time::sleep;
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use raftkv_base::blocking::offload;
 use raftkv_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use raftkv_etcd_proto::etcdserverpb::request_op::Request;
 use raftkv_etcd_proto::etcdserverpb::response_op::Response;
@@ -11,7 +12,6 @@ use raftkv_etcd_proto::etcdserverpb::{
     TxnResponse,
 };
 use raftkv_kv::{Block, Compare, Header, KeyEntry, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
-use raftkv_net::blocking::offload;
 use tonic::Status;
 
 use super::{convert, error};

@@ -378,7 +378,7 @@ mod tests {
     /// With 200 keys, the store defers each deletion.
     #[tokio::test(start_paused = true)]
     async fn scripts_of_one_batch_keep_their_callers() {
-        raftkv_net::blocking::in_place();
+        raftkv_base::blocking::in_place();
         for (keys, first) in [(1, increment()), (200, increment()), (1, Block::default()), (200, Block::default())] {
             let mut member = member_with(keys);
             let service = member.service.clone();

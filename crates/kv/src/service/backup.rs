@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_net::blocking::WriteFn;
+use raftkv_base::blocking::WriteFn;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -82,7 +82,7 @@ impl Backup {
         let Backup { copy, permit, download, .. } = self;
         // The simulation has only one thread, so the writer cannot wait for the reader.
         #[cfg(feature = "testing")]
-        if raftkv_net::blocking::is_in_place() {
+        if raftkv_base::blocking::is_in_place() {
             let mut file = Vec::new();
             let written = copy.write(&mut file).map_err(io::Error::other);
             chunks.try_send(written.map(|()| Bytes::from(file))).expect("the channel is empty");

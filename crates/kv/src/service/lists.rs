@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -59,7 +59,7 @@ pub(super) struct PinnedState {
 impl Drop for PinnedState {
     fn drop(&mut self) {
         // The copy may be the last owner of a million deleted keys.
-        raftkv_net::blocking::drop_later(self.state.take());
+        raftkv_base::blocking::drop_later(self.state.take());
     }
 }
 

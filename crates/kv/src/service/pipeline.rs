@@ -11,8 +11,8 @@
 
 use std::collections::VecDeque;
 
+use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Space;
-use raftkv_net::rare_paths::Threshold;
 
 use super::error::DISK_FULL;
 use super::quota::Reservation;

@@ -1,8 +1,8 @@
 //! Reads of keys and ranges at the current or a past revision, and the start of a watch.
 
 use bytes::Bytes;
+use raftkv_base::rare_paths::Threshold;
 use raftkv_log::ClusterId;
-use raftkv_net::rare_paths::Threshold;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::session::{Guarded, attach_to_result};

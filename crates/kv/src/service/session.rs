@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use raftkv_net::rare_paths::{Threshold, mark_reached};
-use raftkv_net::{Account, Charge, SMALL_BYTES_MAX, blocking};
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 use tokio::sync::Mutex;
 
 /// A call that is in flight at most once.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_net::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 use raftkv_net::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;

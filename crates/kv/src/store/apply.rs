@@ -1,7 +1,7 @@
 //! Applies the commands of log entries to the state.
 
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_log::{Entry, LogPosition, Space};
-use raftkv_net::rare_paths::mark_reached;
 
 use super::auth::authorize::Requirement;
 use super::cost::{Cost, WorkLimit};

@@ -10,7 +10,7 @@
 
 use std::cmp::Reverse;
 
-use raftkv_net::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 
 use super::defragment::Defragment;
 use super::key::Key;

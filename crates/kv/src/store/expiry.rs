@@ -9,8 +9,8 @@
 //! entry 9, at 105.001 s   a tick, because no client writes: the first key expires
 //! ```
 
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 use raftkv_log::{Entry, Timestamp};
-use raftkv_net::rare_paths::{Threshold, mark_reached};
 
 use super::history::Author;
 use super::journal::Record;

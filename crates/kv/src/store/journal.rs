@@ -13,8 +13,8 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Timestamp;
-use raftkv_net::rare_paths::Threshold;
 use serde::{Deserialize, Serialize};
 
 use super::leases::Lease;

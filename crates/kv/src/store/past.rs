@@ -1,7 +1,7 @@
 //! Reads the history: the revision at a time, and the changes of keys with their authors.
 
 use bytes::Bytes;
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 use super::cost::WorkLimit;
 use super::history::{Author, Origin};

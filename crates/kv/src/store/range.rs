@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use raftkv_net::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 
 use super::cost::{Cost, WorkLimit};
 use super::history::Version;

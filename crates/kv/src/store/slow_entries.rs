@@ -1,8 +1,8 @@
 //! Detects slow writes. They are applied to a copy of the state, so that clients can still
 //! read the current one.
 
+use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Timestamp;
-use raftkv_net::rare_paths::Threshold;
 
 use super::state::State;
 use crate::command::{Command, Envelope};

@@ -7,8 +7,8 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftkv_base::rare_paths::Threshold;
 use raftkv_log::{COMMAND_BYTES_MAX, Timestamp};
-use raftkv_net::rare_paths::Threshold;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::auth::role::{Permissions, Role};

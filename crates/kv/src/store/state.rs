@@ -6,8 +6,8 @@
 use std::mem;
 use std::sync::Arc;
 
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 use raftkv_log::Timestamp;
-use raftkv_net::rare_paths::{Threshold, mark_reached};
 
 use super::auth::Auth;
 use super::auth::authorize::Requirement;

@@ -2,8 +2,8 @@
 
 use std::mem;
 
+use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Timestamp;
-use raftkv_net::rare_paths::Threshold;
 
 use super::cost::WorkLimit;
 use super::key::Key;

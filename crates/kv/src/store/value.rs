@@ -10,7 +10,7 @@ use std::iter::repeat_n;
 
 use bytes::Bytes;
 use integer_encoding::VarInt;
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::xxh3_64;

@@ -12,7 +12,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 use super::{COMMAND_BYTES_MAX, RequestId};
 use crate::clock::{Stamp, Timestamp};

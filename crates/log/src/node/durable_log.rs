@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 
 use raft::eraftpb::HardState;
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::{error, info};

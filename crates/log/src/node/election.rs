@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_net::rare_paths::mark_reached;
+use raftkv_base::rare_paths::mark_reached;
 use tokio::sync::watch;
 use tracing::info;
 

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use raftkv_net::rare_paths::mark_reached;
+use raftkv_base::rare_paths::mark_reached;
 use tracing::{info, warn};
 
 use super::core::{Core, CoreStatus};

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::channel::Writes;

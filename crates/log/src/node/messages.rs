@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use raftkv_net::rare_paths::mark_reached;
+use raftkv_base::rare_paths::mark_reached;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 

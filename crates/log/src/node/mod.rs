@@ -75,8 +75,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftkv_net::blocking;
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::Threshold;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;

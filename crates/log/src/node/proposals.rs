@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use raftkv_net::blocking;
-use raftkv_net::rare_paths::mark_reached;
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::mark_reached;
 use tokio::task::{JoinError, JoinSet};
 use tracing::debug;
 

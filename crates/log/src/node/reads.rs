@@ -15,7 +15,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raft::ReadState;
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 use tokio::time::Instant;
 
 use super::core::Core;

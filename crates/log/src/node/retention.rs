@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use raftkv_net::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 
 use super::timer::ticks;
 

@@ -11,8 +11,8 @@ use std::io;
 use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Message, SnapshotMetadata};
-use raftkv_net::blocking;
-use raftkv_net::rare_paths::mark_reached;
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::mark_reached;
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{info, warn};

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
-use raftkv_net::rare_paths::mark_reached;
+use raftkv_base::rare_paths::mark_reached;
 use tracing::{info, warn};
 
 use super::core::Core;

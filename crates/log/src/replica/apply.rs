@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use parking_lot::Mutex;
-use raftkv_net::blocking;
-use raftkv_net::rare_paths::{Threshold, mark_reached};
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 use tokio::sync::{oneshot, watch};
 
 use super::seen::SeenRequests;

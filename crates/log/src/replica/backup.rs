@@ -5,7 +5,7 @@
 use std::io::Write;
 use std::sync::Arc;
 
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 
 use super::seen::SeenRequests;
 use crate::channel::{StateCopy, WriteSnapshot};

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftkv_net::blocking;
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::Threshold;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 

@@ -16,7 +16,7 @@ pub mod wiring;
 use std::sync::Arc;
 use std::time::Instant;
 
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 use tokio::runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

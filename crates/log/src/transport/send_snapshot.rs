@@ -10,7 +10,7 @@ use http_body_util::StreamBody;
 use hyper::body::Frame;
 use hyper::{Method, StatusCode};
 use raft::eraftpb::{Message, MessageType};
-use raftkv_net::blocking::WriteFn;
+use raftkv_base::blocking::WriteFn;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::dial::{connect, drive, handshake};

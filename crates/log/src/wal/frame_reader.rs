@@ -1,6 +1,6 @@
 //! Reads the frames of a segment in order. Only a part of the file is in memory at a time.
 
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 use super::disk::{DiskError, DiskFile};
 use super::record::{FRAME_HEADER_BYTES, Frame, read_frame, read_frame_header};

@@ -15,7 +15,7 @@
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
-use raftkv_net::blocking::Throttle;
+use raftkv_base::blocking::Throttle;
 
 use super::disk::{Disk, DiskError, DiskFile};
 use super::error::Error;

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_net::blocking::Throttle;
+use raftkv_base::blocking::Throttle;
 use tracing::warn;
 
 use super::disk::{Disk, DiskError};

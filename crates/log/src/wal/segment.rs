@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 use super::disk::{Disk, DiskFile};
 use super::error::Error;

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raftkv_base::blocking;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::fair_semaphore::Turns;
 use super::{Account, SMALL_BYTES_MAX};
-use crate::blocking;
 
 /// How long an overdraft keeps the same user from another one. It may be idle, like the
 /// commands of an open `MULTI`. Slow clients are evicted earlier.

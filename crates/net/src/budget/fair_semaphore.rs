@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use raftkv_base::KeyedLocks;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 
 use super::Account;
-use crate::KeyedLocks;
 
 /// Grants permits in round-robin order, however many requests each client has sent.
 #[derive(Debug)]

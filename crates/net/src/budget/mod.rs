@@ -31,13 +31,13 @@ use std::task::Poll;
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
+use raftkv_base::LogThrottle;
 use tokio::time::Instant;
 
 pub use self::cache::Cache;
 use self::charge::Queue;
 pub use self::charge::{Charge, OverBudget, UNRESERVED_BYTES_MAX};
 pub use self::fair_semaphore::FairSemaphore;
-use crate::LogThrottle;
 use crate::socket_buffers::SocketBuffers;
 
 /// An allocation or a connection up to this size is small.

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::rc::Rc;
 
+use raftkv_base::rare_paths::set_threshold_seed;
 use raftkv_client::{Client, Range};
-use raftkv_net::rare_paths::set_threshold_seed;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 

@@ -8,8 +8,8 @@
 //! }
 //! ```
 
+use raftkv_base::blocking::offload;
 use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
-use raftkv_net::blocking::offload;
 use serde::{Deserialize, Serialize};
 
 use super::fields::{self, Field, JsonEntry, bytes};

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftkv_base::rare_paths::{Threshold, mark_reached};
 use raftkv_log::Handle;
-use raftkv_net::rare_paths::{Threshold, mark_reached};
 use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
 use tokio::time::sleep;

@@ -23,7 +23,7 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use hmac::digest::CtOutput;
 use hmac::{Hmac, KeyInit, Mac};
 use parking_lot::Mutex;
-use raftkv_net::{KeyedLocks, blocking};
+use raftkv_base::{KeyedLocks, blocking};
 use sha2::Sha256;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};

@@ -3,10 +3,10 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::mark_reached;
 use raftkv_log::Rejection;
 use raftkv_net::Charge;
-use raftkv_net::blocking;
-use raftkv_net::rare_paths::mark_reached;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::warn;

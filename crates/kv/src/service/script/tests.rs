@@ -30,7 +30,7 @@ fn increment(context: &mut TxnContext<'_>, key: u8) -> Vec<OpResult> {
 /// Another member writes the key of the second script before the batch commits.
 #[tokio::test(start_paused = true)]
 async fn conflict_repeats_only_the_rest_of_a_batch() {
-    raftkv_net::blocking::in_place();
+    raftkv_base::blocking::in_place();
     let (mut member, mut requests) = (Member::start(), 0);
     let service = member.service.clone();
     let scripts = run_as(&service, "", 3, |context, nth| increment(context, b"aba"[nth]));
@@ -48,7 +48,7 @@ async fn conflict_repeats_only_the_rest_of_a_batch() {
 /// Of a minute without entries, 6 s have counted. So the store's clock is behind the cluster's.
 #[tokio::test(start_paused = true)]
 async fn ttl_of_script_after_a_gap_is_whole() {
-    raftkv_net::blocking::in_place();
+    raftkv_base::blocking::in_place();
     let mut member = Member::start();
     member.apply(2, Command::Grant { lease: 7, ttl_millis: 100_000 });
     let writes = writes(3, Timestamp::default().after(60_000), &Envelope::default());
@@ -126,7 +126,7 @@ async fn script_during_alarm_cannot_write() {
 
 #[tokio::test(start_paused = true)]
 async fn script_cannot_read_too_many_ranges() {
-    raftkv_net::blocking::in_place();
+    raftkv_base::blocking::in_place();
     let member = Member::start();
     let first_failure = run_as(&member.service, "", 1, |context, _| {
         (0..=RANGE_COMPARES_MAX).find_map(|nth| {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use raftkv_net::blocking;
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::Threshold;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
 use tokio_util::task::AbortOnDropHandle;

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::sync::OnceLock;
 
 use integer_encoding::VarIntWriter;
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 use super::{Change, Side, Version};
 use crate::store::steps::count_step;

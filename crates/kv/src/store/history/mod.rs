@@ -21,7 +21,7 @@ mod origin;
 
 use std::sync::Arc;
 
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 pub(super) use self::chunk::Start;
 pub use self::chunk::{Author, Chunk, Origin};

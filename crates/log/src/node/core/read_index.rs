@@ -8,7 +8,7 @@
 //! later leader existed. No clock is involved.
 
 use raft::eraftpb::{Message, MessageType};
-use raftkv_net::rare_paths::mark_reached;
+use raftkv_base::rare_paths::mark_reached;
 
 use super::Core;
 use crate::channel::RequestId;

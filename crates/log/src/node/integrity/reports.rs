@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::warn;

@@ -21,7 +21,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType};
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

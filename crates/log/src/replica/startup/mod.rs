@@ -17,8 +17,8 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
-use raftkv_net::Backoff;
-use raftkv_net::blocking;
+use raftkv_base::Backoff;
+use raftkv_base::blocking;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};

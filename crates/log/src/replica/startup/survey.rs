@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv_net::blocking;
+use raftkv_base::blocking;
 use tokio::task::JoinSet;
 
 use crate::cluster::{ClusterId, PeerUrl};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftkv_net::Backoff;
+use raftkv_base::Backoff;
 use tokio::time::{Instant, sleep};
 
 /// The delay doubles with each attempt.

@@ -9,7 +9,7 @@
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 use super::meta::Meta;
 use super::synced_appender::Destination;

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 
 use crate::wal::disk::{DiskError, DiskFile};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 
-use raftkv_net::rare_paths::Threshold;
+use raftkv_base::rare_paths::Threshold;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::wal::segment::{FIRST_ID, HEADER_BYTES};

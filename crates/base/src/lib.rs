@@ -1,0 +1,17 @@
+//! Building blocks that the other raftkv crates share. This crate depends on none of them.
+//!
+//! - [`Backoff`] computes the delays between retries.
+//! - [`KeyedLocks`] serializes the tasks that have the same key.
+//! - [`LogThrottle`] limits the rate of a log message.
+//! - [`blocking`] keeps blocking work off the async threads.
+//! - [`rare_paths`] lets the simulation reach code that a real workload seldom runs.
+
+mod backoff;
+pub mod blocking;
+mod keyed_locks;
+mod log_throttle;
+pub mod rare_paths;
+
+pub use self::backoff::Backoff;
+pub use self::keyed_locks::KeyedLocks;
+pub use self::log_throttle::LogThrottle;
