@@ -9,10 +9,11 @@ use raftkv_api::metrics::Metrics;
 use raftkv_api::{Api, Availability, Limits};
 use raftkv_backup as backup;
 use raftkv_base::blocking;
+use raftkv_budget::Budget;
 use raftkv_http::origin::OriginPolicy;
 use raftkv_kv::{Service, Store, settings};
 use raftkv_log::{Handle, Options, Prepared};
-use raftkv_net::{Budget, Port, PortLimits, Tls};
+use raftkv_net::{Port, PortLimits, Tls};
 use tokio::runtime;
 use tracing::info;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::mark_reached;
+use raftkv_budget::Budget;
 use raftkv_kv::{ApplyError, Caller, Event, KeyRange, Service, WatchPosition, Watcher};
-use raftkv_net::Budget;
 use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;

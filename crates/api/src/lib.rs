@@ -18,9 +18,10 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use raftkv_budget::Budget;
 use raftkv_kv::{Caller, Login, Service, Session};
 use raftkv_log::Rejection;
-use raftkv_net::{Budget, Connection, PortLimits};
+use raftkv_net::{Connection, PortLimits};
 
 pub use self::availability::{Availability, Period};
 pub use self::etcd_version::{ETCD_VERSION, EtcdVersion};

@@ -10,8 +10,8 @@ use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
 use raftkv_api::{Api, Limits};
+use raftkv_budget::Charge;
 use raftkv_kv as kv;
-use raftkv_net::Charge;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::client::Client;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raftkv_api::Api;
+use raftkv_budget::Account;
 use raftkv_kv::{self as kv, Caller, LastPassword, Requirement};
-use raftkv_net::{Account, Connection};
+use raftkv_net::Connection;
 use tokio_util::sync::CancellationToken;
 
 use super::credentials::Authorization;

@@ -4,8 +4,8 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raftkv_base::blocking::{WriteFn, offload};
+use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
 use raftkv_kv as kv;
-use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 
 /// The fields and list items in a request. The largest valid transaction has fewer.

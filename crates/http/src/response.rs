@@ -9,8 +9,8 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
+use raftkv_budget::Account;
 use raftkv_kv::Header;
-use raftkv_net::Account;
 
 use super::error::{ApiError, X_ERROR_CODE};
 

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use crate::command::Envelope;
 use crate::state_machine::Store;
 use crate::store::{Results, State};
-use raftkv_net::Budget;
+use raftkv_budget::Budget;
 
 use crate::{Caller, Leadership, Membership, Service, Session};
 

@@ -7,17 +7,16 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use raftkv_budget::{Account, Budget, socket_buffers};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep, timeout};
 pub(crate) use tokio_util::either::Either::{self, Left as Plain, Right as Secured};
 use tracing::debug;
 
-use super::budget::{Account, Budget};
 use super::encrypted::{self, Encrypted};
 use super::limits::PortLimits;
 use super::socket::Socket;
-use super::socket_buffers;
 
 /// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;

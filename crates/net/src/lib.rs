@@ -2,13 +2,12 @@
 //!
 //! [`bind()`] opens a port. [`serve()`] accepts connections within [`PortLimits`], performs the
 //! [`Tls`] handshake if the port has one, and passes each connection to a [`Protocol`]. A protocol
-//! sees only a [`Connection`], not the underlying transport. Each connection has an [`Account`] in
-//! the port's memory [`Budget`].
+//! sees only a [`Connection`], not the underlying transport. Each connection has an account in
+//! the port's [memory budget](raftkv_budget).
 
 mod acceptor;
 mod authority;
 mod bind;
-mod budget;
 mod connection;
 mod encrypted;
 pub mod http2;
@@ -18,7 +17,6 @@ mod protocol;
 mod route;
 mod serve;
 mod socket;
-mod socket_buffers;
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests;
@@ -31,9 +29,6 @@ pub use raftkv_tls::{
 pub use self::acceptor::TLS_FIRST_BYTE;
 pub use self::authority::AuthorityFilter;
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
-pub use self::budget::{
-    Account, Budget, Cache, Charge, FairSemaphore, OverBudget, SMALL_BYTES_MAX, UNRESERVED_BYTES_MAX,
-};
 pub use self::connection::Connection;
 pub use self::limits::PortLimits;
 pub use self::protocol::{ConnectionRejection, Protocol};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Budget;
+use raftkv_budget::Budget;
 
 /// Limits on the clients of one port.
 #[derive(Debug, Clone)]

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::Account;
+use raftkv_budget::Account;
 
 /// Unauthenticated connections may keep this fraction of a full port. New clients would otherwise
 /// replace each other before they can log in.
@@ -61,8 +61,9 @@ impl OpenConnections {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_budget::Budget;
+
     use super::*;
-    use crate::Budget;
 
     #[test]
     fn unauthenticated_goes_first_then_heaviest_user() {

@@ -6,14 +6,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BufMut;
+use raftkv_budget::Account;
+use raftkv_budget::socket_buffers::reset;
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tracing::debug;
-
-use crate::Account;
-use crate::socket_buffers::reset;
 
 /// Writes block while the kernel holds this many unsent bytes. Unlike the size of the send buffer,
 /// this does not limit the bytes in flight, so a long link stays full.

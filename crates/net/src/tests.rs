@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_budget::Budget;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::yield_now;
@@ -13,7 +14,7 @@ use tokio::time::{Instant, advance, pause, resume};
 use tokio_util::sync::CancellationToken;
 
 use crate::socket::Socket;
-use crate::{Budget, Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls, serve};
+use crate::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls, serve};
 
 /// The kernel accepts a response of this size at once, so the protocol finishes.
 const SHORT_BYTES: usize = 32 << 10;

@@ -9,13 +9,13 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_budget::Budget;
 use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Port, Remote, Sources};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::rustls::ContentType;
 
-use super::budget::Budget;
 use super::connection::{Connection, Plain, Secured, dial};
 use super::encrypted::Encrypted;
 use super::socket::Socket;

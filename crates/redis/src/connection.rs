@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
+use raftkv_budget::Account;
 use raftkv_kv::{Error, Pipeline, Requirement};
-use raftkv_net::{Account, Connection};
+use raftkv_net::Connection;
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

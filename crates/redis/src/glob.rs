@@ -3,8 +3,8 @@
 
 use parking_lot::Mutex;
 use raftkv_base::blocking::offload;
+use raftkv_budget::Account;
 use raftkv_kv::KeyEntry;
-use raftkv_net::Account;
 use tokio::sync::Semaphore;
 
 use super::resp::{ErrorCode, Frame};

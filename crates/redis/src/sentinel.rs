@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raftkv_budget::Account;
 use raftkv_kv::{MemberStatus, NodeStatus, Service};
-use raftkv_net::Account;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 
 use bytes::Bytes;
-use raftkv_net::Account;
+use raftkv_budget::Account;
 use tokio::sync::watch;
 
 use super::glob;

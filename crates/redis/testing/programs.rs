@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_api::{Api, Availability, Limits};
+use raftkv_budget::Budget;
 use raftkv_kv::{Caller, Pipeline, PipelineError, Service};
 pub use raftkv_lua::Reply;
-use raftkv_net::Budget;
 
 use super::eval::to_lua;
 use super::{Context, Scripts};

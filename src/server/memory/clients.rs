@@ -1,7 +1,7 @@
 //! Closes connections while memory is nearly exhausted, unless that would be in vain.
 
 use raftkv_base::LogThrottle;
-use raftkv_net::Budget;
+use raftkv_budget::Budget;
 use tracing::warn;
 
 use super::measurement::Usage;

@@ -1,7 +1,7 @@
 //! Measures the memory that the kernel counts toward this member's limits.
 
 use raftkv_api::metrics::{ProcessMemory, process_memory};
-use raftkv_net::Budget;
+use raftkv_budget::Budget;
 use rustix::process::{Resource, getrlimit};
 use tracing::warn;
 

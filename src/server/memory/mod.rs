@@ -24,9 +24,9 @@ use std::{io, thread};
 
 use raftkv_api::metrics::Metrics;
 use raftkv_base::LogThrottle;
+use raftkv_budget::Budget;
 use raftkv_kv::Service;
 use raftkv_log::MemoryProbe;
-use raftkv_net::Budget;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;

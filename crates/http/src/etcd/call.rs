@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt, empty};
 use prost::Message as _;
 use raftkv_api::metrics::Operation;
+use raftkv_budget::{Account, Charge};
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_kv::Parts;
-use raftkv_net::{Account, Charge};
 use tonic::Status;
 
 use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};

@@ -8,7 +8,7 @@ use futures_util::stream::{StreamExt, poll_fn};
 use http_body_util::BodyExt;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raftkv_base::blocking::offload;
-use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
+use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -9,7 +9,7 @@ use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use raftkv_api::metrics::{Measurement, Outcome};
-use raftkv_net::Account;
+use raftkv_budget::Account;
 use tonic::Status;
 
 use super::call::{Call, Input, Reply};

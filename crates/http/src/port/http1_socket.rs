@@ -6,7 +6,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
-use raftkv_net::{Charge, Connection};
+use raftkv_budget::Charge;
+use raftkv_net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// hyper's read buffer is limited to this size, so larger values arrive in several chunks.

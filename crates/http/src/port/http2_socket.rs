@@ -13,7 +13,8 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raftkv_net::{AuthorityFilter, Charge, Connection};
+use raftkv_budget::Charge;
+use raftkv_net::{AuthorityFilter, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 
 use super::receive_buffer::ReceiveBuffer;

@@ -12,8 +12,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use raftkv_budget::{Account, Charge};
 use raftkv_net::http2::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
-use raftkv_net::{Account, Charge};
 
 use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 
@@ -122,7 +122,7 @@ impl ReceiveBuffer {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_net::Budget;
+    use raftkv_budget::Budget;
 
     use super::*;
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use raftkv_api::metrics::Metrics;
 use raftkv_api::{Api, Availability, Limits};
+use raftkv_budget::Budget;
 use raftkv_kv::store::{Results, State};
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Caller, Service, Session};
@@ -30,7 +31,6 @@ use raftkv_log::internal::channel::{
 use raftkv_log::internal::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_log::internal::replica::{Applier, Handle};
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
-use raftkv_net::Budget;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};

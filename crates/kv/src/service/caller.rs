@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raftkv_net::Account;
+use raftkv_budget::Account;
 
 use crate::command::{Identity, Proof, TokenHash, is_valid_name};
 use crate::store::{Denial, Requirement, State};

@@ -3,8 +3,8 @@
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;
 use crate::store::{ApplyError, OldestMoment};
+use raftkv_budget::OverBudget;
 use raftkv_log::{Failure, Rejection};
-use raftkv_net::OverBudget;
 
 /// Unlike the other rejections, this one leaves reads and deletions working.
 pub(super) const DISK_FULL: Error = Error::NotApplied(Rejection::DiskFull);

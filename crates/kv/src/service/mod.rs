@@ -45,7 +45,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftkv_net::FairSemaphore;
+use raftkv_budget::FairSemaphore;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, mark_reached};
-use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
+use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::{Threshold, mark_reached};
-use raftkv_net::{Charge, UNRESERVED_BYTES_MAX};
+use raftkv_budget::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;

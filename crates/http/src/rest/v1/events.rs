@@ -7,8 +7,8 @@ use std::io::Write;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raftkv_budget::Account;
 use raftkv_kv::{self as kv, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
-use raftkv_net::Account;
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::mark_reached;
+use raftkv_budget::Charge;
 use raftkv_log::Rejection;
-use raftkv_net::Charge;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::warn;

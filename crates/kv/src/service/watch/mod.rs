@@ -26,7 +26,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, mark_reached};
-use raftkv_net::{Account, Charge};
+use raftkv_budget::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 

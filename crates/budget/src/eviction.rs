@@ -64,7 +64,7 @@ impl Budget {
 
     /// Records bytes that may have stayed in a socket. Between two regular measurements, the server can
     /// send an event to a thousand frozen watchers, or accept a thousand sockets that are already full.
-    pub(crate) fn record_unmeasured(&self, bytes: usize) {
+    pub fn record_unmeasured(&self, bytes: usize) {
         if self.unmeasured_bytes.fetch_add(bytes, Relaxed) + bytes > self.bytes_max / UNMEASURED_DIVISOR {
             self.measure_sockets();
             self.limit_with_sockets(self.with_sockets_bytes_max());
@@ -143,7 +143,7 @@ impl Account {
 
     /// Records bytes that the connection's socket has sent or received.
     #[inline]
-    pub(crate) fn record_transfer(&self, bytes: usize) {
+    pub fn record_transfer(&self, bytes: usize) {
         // Only the connection's task writes this.
         let before = self.0.transferred_bytes.load(Relaxed) % RATE_BYTES;
         self.0.transferred_bytes.store(before + bytes, Relaxed);
@@ -184,7 +184,7 @@ impl Account {
         cfg!(target_os = "linux") && has_work && !buffers.has_unsent()
     }
 
-    pub(crate) fn set_write_blocked(&self, is_blocked: bool) {
+    pub fn set_write_blocked(&self, is_blocked: bool) {
         self.0.is_write_blocked.store(is_blocked, Relaxed);
     }
 }

@@ -18,6 +18,7 @@ mod charge;
 mod eviction;
 mod fair_semaphore;
 mod order;
+pub mod socket_buffers;
 #[cfg(test)]
 mod tests;
 
@@ -38,7 +39,7 @@ pub use self::cache::Cache;
 use self::charge::Queue;
 pub use self::charge::{Charge, OverBudget, UNRESERVED_BYTES_MAX};
 pub use self::fair_semaphore::FairSemaphore;
-use crate::socket_buffers::SocketBuffers;
+use self::socket_buffers::SocketBuffers;
 
 /// An allocation or a connection up to this size is small.
 pub const SMALL_BYTES_MAX: usize = 128 << 10;
@@ -240,7 +241,7 @@ impl Account {
         self.bytes() + self.0.socket_bytes.load(Relaxed)
     }
 
-    pub(crate) fn socket_buffers(&self) -> &SocketBuffers {
+    pub fn socket_buffers(&self) -> &SocketBuffers {
         &self.0.socket_buffers
     }
 
@@ -263,7 +264,7 @@ impl Account {
     }
 
     /// Returns whether the connection must not be read at the moment.
-    pub(crate) fn is_paused(&self) -> bool {
+    pub fn is_paused(&self) -> bool {
         let is_exceeded = self.budget().charged_bytes() > self.budget().pause_bytes.load(Relaxed);
         let is_flooding = is_exceeded && self.budget().evicted_users.lock().contains(&self.user().map(str::to_owned));
         is_flooding || self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES
@@ -292,19 +293,19 @@ impl Account {
     }
 
     /// Returns a number that is higher for each later account.
-    pub(crate) fn id(&self) -> u64 {
+    pub fn id(&self) -> u64 {
         self.0.id
     }
 
     /// Resets the connection, so that its client cannot mistake this for the end of a response.
-    pub(crate) fn evict(&self) {
+    pub fn evict(&self) {
         self.0.socket_buffers.discard();
         self.0.is_evicted.store(true, Release);
         self.0.connection.wake();
     }
 
     /// Runs the connection's task until it ends or is evicted. Only one task may call this.
-    pub(crate) async fn until_evicted(&self, mut connection: Pin<&mut impl Future<Output = ()>>) {
+    pub async fn until_evicted(&self, mut connection: Pin<&mut impl Future<Output = ()>>) {
         poll_fn(|cx| {
             self.0.connection.register(cx.waker());
             if self.is_evicted() { Poll::Ready(()) } else { connection.as_mut().poll(cx) }
