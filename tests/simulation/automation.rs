@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::settings::{DEAD_VOTER_TIMEOUT, HISTORY_BYTES, MemberSettings, Setting};
 use raftkv_log::internal::cluster::{LogPosition, Process};
 use serde_json::Value;
@@ -113,7 +113,7 @@ impl Automation {
     }
 
     fn record_size(&mut self, position: LogPosition, size: usize, voters: &BTreeSet<u64>) -> Checked {
-        mark_reached("automation: the size is recorded");
+        count_reached("automation: the size is recorded");
         self.check_versions()?;
         if size != voters.len() {
             return Err(format!("the size {size} is recorded for the voters {voters:?}"));
@@ -138,7 +138,7 @@ impl Automation {
 
     /// Checks a committed demotion. `voters` include the member.
     pub fn demoted(&mut self, position: LogPosition, id: u64, voters: &BTreeSet<u64>) -> Checked {
-        mark_reached("automation: a voter is demoted");
+        count_reached("automation: a voter is demoted");
         self.check_versions()?;
         if voters.len() <= self.size.max(VOTERS_MIN) {
             return Err(format!("member {id} of the voters {voters:?} is demoted, but the size is {}", self.size));
@@ -165,7 +165,7 @@ impl Automation {
 
     /// Checks a committed entry that has lowered the limit of the history.
     pub fn history_lowered(&self, position: LogPosition, limit: u64, voters: &BTreeSet<u64>) -> Checked {
-        mark_reached("automation: the history limit is lowered");
+        count_reached("automation: the history limit is lowered");
         // A single voter sends no entries.
         let sent_at = self.sent_at.get(&position).copied().unwrap_or_else(Instant::now);
         let recent = self.past_history_limits.iter().filter(|(_, end)| *end + REQUEST_TIMEOUT_MAX >= sent_at);

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::Consistency;
 use raftkv_log::internal::node::SMALL_STATE_BYTES;
 use raftkv_log::internal::wal::disk::Disk as _;
@@ -14,7 +14,7 @@ use crate::clients::{read, write};
 use crate::corruption::FIRST_FRAME;
 use crate::faults::{self, Parameters};
 use crate::process::Process;
-use crate::reached::mark_exempt;
+use crate::reached::count_exempt;
 use crate::world::{Millis, Shared, World, lock, run_for, run_while};
 
 /// Clients that write sequentially.
@@ -154,7 +154,7 @@ pub fn check_disks(world: &World) -> Result<(), String> {
     for id in faults::expected(world) {
         let host = &world.hosts[&id];
         let Some(process) = host.process.as_ref().filter(|_| !host.disk_fault) else { continue };
-        mark_reached("probe: the files of a member");
+        count_reached("probe: the files of a member");
         let list = |dir: &str| host.disk.list(Path::new(dir)).map_err(|error| error.to_string());
         let (log, snapshots) = (list("/data/wal")?, list("/data/snap")?);
         // Only the shipped startup deletes an interrupted copy of the identity.
@@ -180,7 +180,7 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         // snapshot is stored. One that is only sent to another member replaces none.
         let has_stored_one = process.snapshots_taken > 0 && newest > process.applied_at_start;
         if has_old && !has_stored_one {
-            mark_exempt("exempt: old snapshots stay until the next one is stored");
+            count_exempt("exempt: old snapshots stay until the next one is stored");
         }
         let keeps_old = (is_long || has_old && has_stored_one) && !host.disk_limited;
         if has_unfinished || keeps_old {

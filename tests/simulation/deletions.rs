@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::Store;
 use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::internal::replica::data_dir::{DataDir, SET_ASIDE};
@@ -29,7 +29,7 @@ fn schedule_check(world: &mut World, mut checked: BTreeMap<u64, u64>) {
         let is_due = |host: &&Host| is_undamaged(host) && checked.get(&host.id) != Some(&host.disk.deletions());
         let due = Vec::from_iter(world.hosts.values().filter(is_due).map(|host| host.id));
         if let Some(id) = world.rng.choice(due) {
-            mark_reached("probe: the files after a deletion");
+            count_reached("probe: the files after a deletion");
             checked.insert(id, world.hosts[&id].disk.deletions());
             let acknowledged = world.oracle.acknowledged_index();
             let applied = world.process_mut(id).view.state().applied().min(acknowledged);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
 use raftkv_log::Change;
 use raftkv_redis::testing::run_programs;
@@ -178,9 +178,9 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     }
     // A probe that has returned above could not judge, and counts as not run.
     match event {
-        Event::Nothing => mark_reached("probe: expiry under one leader"),
-        Event::Transfer => mark_reached("probe: expiry after a leadership transfer"),
-        Event::Kill => mark_reached("probe: expiry after the leader's death"),
+        Event::Nothing => count_reached("probe: expiry under one leader"),
+        Event::Transfer => count_reached("probe: expiry after a leadership transfer"),
+        Event::Kill => count_reached("probe: expiry after the leader's death"),
     }
     // Each of the two writes may wait for the commit before it. A follower is one message behind.
     let commit_millis = 2 * (parameters.latency + parameters.jitter) + 2 * parameters.sync_millis;
@@ -200,7 +200,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
 /// The cluster's Unix time must be near the median of the system clocks, however they have jumped.
 fn check_unix_time(world: &World) -> Result<(), String> {
     let Some(leader) = leader(world) else { return Ok(()) };
-    mark_reached("probe: the cluster's Unix time");
+    count_reached("probe: the cluster's Unix time");
     let members = world.oracle.members().iter().filter(|id| world.hosts.contains_key(id));
     let mut clocks = Vec::from_iter(members.map(|id| world.wall_clock_micros(*id) / 1000));
     clocks.sort_unstable();

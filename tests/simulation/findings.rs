@@ -10,7 +10,7 @@ use raftkv_log::Handle;
 use raftkv_log::metrics::Metrics;
 use raftkv_log::status::{Finding, FindingKind};
 
-use crate::reached::mark_exempt;
+use crate::reached::count_exempt;
 use crate::startup::Defect;
 use crate::world::{Shared, World, lock, sleep_random};
 
@@ -59,8 +59,8 @@ impl World {
         self.findings.reporters.insert(id);
         match kind {
             _ if self.findings.provoked.contains(&(id, *kind)) => {}
-            FindingKind::File if detail.contains("(injected)") => mark_exempt("exempt: a finding after an I/O error"),
-            FindingKind::File if has_flip => mark_exempt("exempt: a finding after a flipped bit"),
+            FindingKind::File if detail.contains("(injected)") => count_exempt("exempt: a finding after an I/O error"),
+            FindingKind::File if has_flip => count_exempt("exempt: a finding after a flipped bit"),
             FindingKind::Log if host.directory.defect == Some(Defect::Outgrown) => {}
             _ => self.oracle.fail(format!("host {id} has a {} finding without a cause: {detail}", kind.name())),
         }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_client::{Error as ClientError, KeepAlive};
 use raftkv_kv::{ApplyError, Error};
 use tokio::time::{sleep, timeout};
@@ -36,7 +36,7 @@ async fn run_job(world: &Shared, until: Millis, rng: &mut Rng) -> Option<()> {
     let error = KeepAlive::start(renewal(quarter)).await.ok()?.until_lost(renewal).await;
     // No real job runs. This is the time that `raftkv lock` has to kill it.
     sleep(quarter).await;
-    mark_reached("jobs: the renewals fail, and the job is killed");
+    count_reached("jobs: the renewals fail, and the job is killed");
     let oracle = &mut lock(world).oracle;
     let has_lease = oracle.model().leases.contains_key(&lease);
     oracle.expect(has_lease, || format!("lease {lease} has ended while its job was still running: {error}"));

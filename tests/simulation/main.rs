@@ -148,7 +148,7 @@ fn long_other_listed_seeds_pass() {
 /// The few seeds of `cargo test` would seldom have these races.
 #[test]
 fn users_and_jobs_race_with_slow_work() {
-    let mut counts = reached::marked_branches();
+    let mut counts = reached::counted_branches();
     counts.retain(|name, _| name.starts_with("users:") || name.starts_with("jobs:"));
     for seed in 0..3 {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -220,7 +220,7 @@ fn simulate() {
     let minutes = number("SIMULATE_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     run_batch(&Batch {
         run,
-        required: if is_supervised || is_backups { Counts::new() } else { reached::marked_branches() },
+        required: if is_supervised || is_backups { Counts::new() } else { reached::counted_branches() },
         required_millis_min: if is_supervised { 100 * 300_000 } else { 300 * 20_000 },
         first_seed: number("SIMULATE_FIRST").unwrap_or(0),
         seeds_max: number("SIMULATE_SEEDS").unwrap_or(u64::MAX),

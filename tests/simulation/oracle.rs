@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::store::{CommandResult, Page, State};
 use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use raftkv_log::internal::channel::Commit;
@@ -404,7 +404,7 @@ impl Oracle {
 
     fn promote(&mut self, position: LogPosition, id: u64) {
         if self.demoted.remove(&id) {
-            mark_reached("automation: a demoted member votes again");
+            count_reached("automation: a demoted member votes again");
         }
         if self.voters.insert(id)
             && let Some(automation) = &mut self.automation

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::{Block, Error, LeaseOption, Op, PipelineError, Service};
 use raftkv_redis::testing::{Reply, run_programs};
 use tokio::task::JoinSet;
@@ -20,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::faults::{Parameters, pick};
 use crate::model::Model;
 use crate::operations::service;
-use crate::reached::mark_exempt;
+use crate::reached::count_exempt;
 use crate::redis_model::{COMMANDS, Keys, normalize};
 use crate::users::caller;
 use crate::world::{Millis, Shared, lock, run_while};
@@ -176,7 +176,7 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
         .values()
         .any(|host| host.process.is_some() && host.syncs_until > began + parameters.sync_millis)
     {
-        return mark_exempt("exempt: a script would wait for a slow sync");
+        return count_exempt("exempt: a script would wait for a slow sync");
     }
     let mut writers = JoinSet::new();
     for service in services.clone() {
@@ -199,7 +199,7 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
     if service.leadership() != before {
         return;
     }
-    mark_reached("probe: a script gets its turn");
+    count_reached("probe: a script gets its turn");
     if !is_done {
         lock(world).oracle.fail(format!("plain writers have starved a script for {} ms", 8 * commit_millis));
     }

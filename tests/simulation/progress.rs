@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::Error;
 use raftkv_log::internal::channel::Leadership;
 use tokio::time::sleep;
@@ -14,7 +14,7 @@ use crate::costs::TICK_MILLIS;
 use crate::faults::{self, Fault, Parameters};
 use crate::host::State;
 use crate::network::FORWARD_TIMEOUT_MILLIS;
-use crate::reached::mark_exempt;
+use crate::reached::count_exempt;
 use crate::world::{Millis, Shared, World, lock, run_for, run_while};
 
 /// A majority must accept writes after it has been healthy for this time. It has to notice the loss
@@ -124,10 +124,10 @@ fn demand_write(world: &mut World, majority: Majority) {
         let is_healthy = world.majority.as_ref() == Some(&majority);
         let mut limit = ELECTION_MILLIS_MAX;
         if is_healthy && has_stable_leader && !needed_snapshot(world, &majority, id, began) {
-            mark_reached("probe: a write under a stable leader");
+            count_reached("probe: a write under a stable leader");
             limit = WRITE_MILLIS_MAX + store_lag + failed_transfer;
         } else if is_healthy && has_stable_leader && took > WRITE_MILLIS_MAX + store_lag {
-            mark_exempt("exempt: a slow write has needed a snapshot");
+            count_exempt("exempt: a slow write has needed a snapshot");
         }
         if is_healthy && took > limit {
             let (processes, healthy) = (majority.processes.keys(), began - majority.since);
@@ -192,9 +192,9 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
         run_for(world, LED_MILLIS).await;
     }
     if is_outranked(&lock(world)) {
-        return mark_exempt("exempt: the transfer to a higher priority is delayed");
+        return count_exempt("exempt: the transfer to a higher priority is delayed");
     }
-    mark_reached("probe: equally slow disks");
+    count_reached("probe: equally slow disks");
     let before = newest(&lock(world));
     let end = lock(world).now() + SLOW_WRITES_MILLIS_MAX;
     set_disks(SLOW_SYNC_MILLIS);
@@ -240,7 +240,7 @@ fn keep_link_faulty(world: &mut World, parameters: &Parameters) {
     world.rng.shuffle(&mut members);
     let link_fault = parameters.faults.iter().find(|fault| matches!(fault, Fault::Link(_)));
     if let (Some(Fault::Link(fault)), [one, other, ..]) = (link_fault, &members[..]) {
-        mark_reached("probe: leadership with a faulty link");
+        count_reached("probe: leadership with a faulty link");
         world.note(format_args!("the link between {one} and {other} stays faulty: {fault:?}"));
         world.net.break_link(*one, *other, *fault);
     }

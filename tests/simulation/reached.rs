@@ -15,13 +15,13 @@ pub fn unreached(counts: &Counts) -> Vec<&'static str> {
     counts.iter().filter(|(_, count)| **count == 0).map(|(name, _)| *name).collect()
 }
 
-/// Counts a harmless case that a check lets pass. Unlike a marked branch, it need not occur.
-pub fn mark_exempt(name: &'static str) {
-    raftkv_base::rare_paths::mark_reached(name);
+/// Counts a harmless case that a check lets pass. Unlike a counted branch, it need not occur.
+pub fn count_exempt(name: &'static str) {
+    raftkv_base::rare_paths::count_reached(name);
 }
 
-/// Returns a count of 0 for each call of `mark_reached` in the log, the store and the simulation.
-pub fn marked_branches() -> Counts {
+/// Returns a count of 0 for each call of `count_reached` in the log, the store and the simulation.
+pub fn counted_branches() -> Counts {
     let mut counts = Counts::new();
     let simulation = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::from([".", "../../crates/log/src", "../../crates/kv/src"].map(|path| simulation.join(path)));
@@ -31,7 +31,7 @@ pub fn marked_branches() -> Counts {
             paths.extend(entries.map(|entry| entry.expect("the source is readable").path()));
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let source = fs::read_to_string(path).expect("the source is readable");
-            for call in source.split("mark_reached(\"").skip(1) {
+            for call in source.split("count_reached(\"").skip(1) {
                 let (name, _) = call.split_once('"').expect("the name ends");
                 counts.insert(name.to_owned().leak(), 0);
             }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use raftkv_base::rare_paths::{mark_reached, set_threshold_seed, take_reached};
+use raftkv_base::rare_paths::{count_reached, set_threshold_seed, take_reached};
 use raftkv_kv::Consistency;
 use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::internal::cluster::{Member, Profile};
@@ -297,7 +297,7 @@ fn check_limits(world: &World) -> Result<(), String> {
         Some(settings.filter_map(|setting| setting.cap).fold(largest, u64::min))
     };
     let (Some(quota), Some(history)) = (limit(QUOTA_BYTES), limit(HISTORY_BYTES)) else { return Ok(()) };
-    mark_reached("probe: the limits in effect");
+    count_reached("probe: the limits in effect");
     for process in running.iter().filter_map(|id| world.hosts[id].process.as_ref()) {
         if process.service.quota_bytes() != quota || process.view.state().lacks_history_limit(history) {
             return Err(format!("host {} lacks the quota {quota} or the history limit {history}", process.member));

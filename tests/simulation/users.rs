@@ -13,7 +13,7 @@ use argon2::password_hash::PasswordHasher;
 use argon2::{Argon2, Params};
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::command::ROOT;
 use raftkv_kv::{
     Access, ApplyError, AuthChange, Bounds, Caller, Consistency, Credentials, Error, KeyRange, LastPassword, Login,
@@ -166,9 +166,9 @@ impl Client {
         let credentials = Credentials::Password { user: USER.as_bytes(), password: text.as_bytes(), last };
         let user = session.log_in(credentials).await;
         if was_revoked {
-            mark_reached("users: a login has a revoked password");
+            count_reached("users: a login has a revoked password");
         } else if is_revoked() {
-            mark_reached("users: the password changes during a login");
+            count_reached("users: the password changes during a login");
         }
         Some((user.ok()?, 0))
     }
@@ -231,12 +231,12 @@ impl Client {
             return;
         }
         let is_wrong = if was_permitted {
-            mark_reached("users: a request is permitted");
+            count_reached("users: a request is permitted");
             // The client may have logged in at a member that is ahead of `index`, so a newer
             // password is valid.
             auth.is_revoked(USER, password) || !auth.permits(USER, access, key)
         } else {
-            mark_reached("users: a request is denied");
+            count_reached("users: a request is denied");
             // The member that verified the password may have applied a revocation after `index`.
             let is_current =
                 [auth, &world.oracle.model().auth].iter().all(|auth| auth.password(USER) == Some(password));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_budget::Budget;
 use raftkv_kv::{ApplyError, Caller, Event, KeyRange, Service, WatchPosition, Watcher};
 use tokio::time::{sleep, timeout};
@@ -97,7 +97,7 @@ impl CheckedWatcher {
             Some((events, next)) => {
                 let followed = self.watcher.follow(next, events.iter().map(Event::size_bytes).sum());
                 if let Err(ApplyError::Denied(_)) = followed {
-                    mark_reached("users: shared events are denied");
+                    count_reached("users: shared events are denied");
                 }
                 followed.map(|()| events)
             }

@@ -1,6 +1,6 @@
 //! Makes rare code paths common in the simulation, and counts that it reaches them.
 //!
-//! A [`Threshold`] corresponds to a randomized knob of FoundationDB, and [`mark_reached`] to its
+//! A [`Threshold`] corresponds to a randomized knob of FoundationDB, and [`count_reached`] to its
 //! `CODE_PROBE`. Both compile to nothing, except in a debug build with the feature `testing`. Their
 //! state belongs to the thread, because a simulated cluster runs in one.
 
@@ -47,7 +47,7 @@ impl<T: Copy + TryInto<u64>> Threshold<T> {
 /// Counts a rare branch. The simulation finds the names in the source, and fails if a run of many
 /// seeds never reaches one of them.
 #[inline]
-pub fn mark_reached(name: &'static str) {
+pub fn count_reached(name: &'static str) {
     if IS_ENABLED {
         REACHED.with_borrow_mut(|counts| *counts.entry(name).or_default() += 1);
     }
@@ -59,7 +59,7 @@ pub fn set_threshold_seed(seed: Option<u64>) {
     SEED.set(seed);
 }
 
-/// Returns how often this thread has reached each marked branch since the last call.
+/// Returns how often this thread has reached each counted branch since the last call.
 #[cfg(feature = "testing")]
 pub fn take_reached() -> BTreeMap<&'static str, u64> {
     REACHED.take()

@@ -28,7 +28,7 @@ use self::schedules::Schedules;
 use self::status::FullCheck;
 use crate::clients::{self, ClientLoad};
 use crate::faults::{Parameters, pick};
-use crate::reached::mark_exempt;
+use crate::reached::count_exempt;
 use crate::run::{RunResult, bootstrap_cluster, check_recovery, run_scenario};
 use crate::settings::Settings;
 use crate::world::{Millis, Shared, lock, run_for};
@@ -207,7 +207,7 @@ impl Scenario {
         let files = self.files();
         let unix_millis = lock(&self.world).wall_clock_micros(1) / 1000;
         if files.iter().any(|name| name.time.0 > unix_millis + MARGIN_MILLIS) {
-            mark_exempt("exempt: a backup from a clock that was ahead does not expire yet");
+            count_exempt("exempt: a backup from a clock that was ahead does not expire yet");
             return Ok(());
         }
         let oldest = self.revision_before(RETENTION_MILLIS);

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::files::Coverage;
 use super::{Checked, Scenario, timeline};
-use crate::reached::mark_exempt;
+use crate::reached::count_exempt;
 use crate::world::lock;
 
 /// Each check restores this many random revisions, besides the oldest and the newest one.
@@ -103,7 +103,7 @@ impl Scenario {
             Ok(restored) => self.compare(&restored, revision),
             // `check_spans` checks that the status reports it.
             Err(_) if !self.lost.is_empty() && !Coverage::of(&self.files()).has(&needed) => {
-                mark_exempt("exempt: the target has lost the files for a moment");
+                count_exempt("exempt: the target has lost the files for a moment");
                 Ok(())
             }
             Err(error) => Err(error),

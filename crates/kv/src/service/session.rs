@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftkv_base::blocking;
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -187,7 +187,7 @@ impl<'a> Session<'a> {
         &self,
         read: Arc<impl Read<T>>,
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
-        mark_reached("service: a long read uses a copy of the state");
+        count_reached("service: a long read uses a copy of the state");
         self.service.wait_for_defragmentation().await;
         let permit = self.service.long_reads.acquire(self.account()).await;
         let state = self.service.log.read_stale(|store| store.state.clone());

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_budget::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
@@ -131,7 +131,7 @@ impl Session<'_> {
             if let Some(CommandResult { revision, result, .. }) = output.pop() {
                 return Ok(Revisioned { header: Header { index, term, revision }, value: result });
             }
-            mark_reached("service: a deferred write is proposed again");
+            count_reached("service: a deferred write is proposed again");
             envelope.is_long = true;
         }
     }

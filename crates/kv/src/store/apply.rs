@@ -1,6 +1,6 @@
 //! Applies the commands of log entries to the state.
 
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_log::{Entry, LogPosition, Space};
 
 use super::auth::authorize::Requirement;
@@ -97,7 +97,7 @@ impl State {
     fn run_once(&mut self, context: Context<'_>, key: &[u8], command: &Command<'_>) -> CommandResult {
         let hash = command::hash(command);
         if let Some(first) = self.stored_result(key, hash, context.work_limit) {
-            mark_reached("store: a retry gets its stored result");
+            count_reached("store: a retry gets its stored result");
             return first;
         }
         let is_full = self.stored_results.is_full();

@@ -10,7 +10,7 @@
 
 use std::cmp::Reverse;
 
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 
 use super::defragment::Defragment;
 use super::key::Key;
@@ -50,7 +50,7 @@ impl Deletions {
         }
         if self.bytes > BYTES_MAX.get() {
             while self.bytes > BYTES_MAX.get() * 3 / 4 {
-                mark_reached("store: the summary of deletions is merged");
+                count_reached("store: the summary of deletions is merged");
                 *self = self.halved();
             }
         }

@@ -9,7 +9,7 @@
 //! entry 9, at 105.001 s   a tick, because no client writes: the first key expires
 //! ```
 
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::{Entry, Timestamp};
 
 use super::history::Author;
@@ -126,14 +126,14 @@ impl State {
         let keys_max = ranges.len() + EXPIRED_MAX.get();
         let mut leases = Vec::from_iter(of_keys.take(keys_max + 1));
         if leases.len() > keys_max {
-            mark_reached("expiry: a large range expires all overdue leases");
+            count_reached("expiry: a large range expires all overdue leases");
             // Searching a large range would cost each command the same again. A lease expires once.
             return self.expire_leases(usize::MAX);
         }
         envelope.commands.iter().for_each(|command| add_named_leases(command, &mut leases));
         for lease in leases {
             while self.leases.get(lease).is_some_and(|lease| lease.deadline_millis < self.clock_millis) {
-                mark_reached("expiry: a command names an overdue lease");
+                count_reached("expiry: a command names an overdue lease");
                 self.expire_lease(lease);
             }
         }
@@ -151,7 +151,7 @@ impl State {
     /// keys.
     fn expire_lease(&mut self, lease: u64) -> usize {
         if self.leases.claim_grace(lease) {
-            mark_reached("expiry: an election has extended a lease");
+            count_reached("expiry: an election has extended a lease");
             return 0;
         }
         let keys = self.end_lease(lease);

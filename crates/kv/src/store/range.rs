@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 
 use super::cost::{Cost, WorkLimit};
 use super::history::Version;
@@ -93,7 +93,7 @@ impl State {
             {
                 chunk.count_search(work_limit)?;
                 if let Some(next) = chunk.next_change(key, revision) {
-                    mark_reached("store: an old version is found by the forward search");
+                    count_reached("store: an old version is found by the forward search");
                     return Ok(next.before);
                 }
             }
@@ -184,7 +184,7 @@ impl State {
             }
             has_old_key |= version.exists();
             if work_limit.spent().keys >= keys_max {
-                mark_reached("watch: a gap is checked in several steps");
+                count_reached("watch: a gap is checked in several steps");
                 rest = Some(keys.after(key));
                 break;
             }
@@ -311,7 +311,7 @@ fn first_sorted<'s>(
         }
         first.push((key, version));
         if first.len() == 2 * count {
-            mark_reached("store: a sorted read drops keys early");
+            count_reached("store: a sorted read drops keys early");
             first.select_nth_unstable_by(count, |one, other| compare(order, one, other));
             first_dropped = first.drain(count..).next();
         }

@@ -6,7 +6,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Timestamp;
 
 use super::auth::Auth;
@@ -234,7 +234,7 @@ impl State {
             dropped.push(chunk);
         }
         if !dropped.is_empty() {
-            mark_reached("store: the history reaches its limit");
+            count_reached("store: the history reaches its limit");
             let first = self.history.first().expect("the newest chunk stays");
             self.compacted = self.compacted.max(first);
             observer.on_dropped(&dropped);

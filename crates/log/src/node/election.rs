@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -68,7 +68,7 @@ impl Election {
         }
         let follows = ![0, self.id].contains(&self.leader());
         if follows && self.detector.tick(table.silent_ticks(self.leader(), now)) && may_campaign(core, members) {
-            mark_reached("node: the leader has fallen silent");
+            count_reached("node: the leader has fallen silent");
             info!(leader = self.leader(), "the leader has fallen silent");
             self.speed_up_election(core);
         }

@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use tracing::{info, warn};
 
 use super::core::{Core, CoreStatus};
@@ -69,7 +69,7 @@ impl HungDisk {
         let number = wal.current_write();
         if number != self.write.number {
             if self.write.is_late {
-                mark_reached("node: a hung disk recovers");
+                count_reached("node: a hung disk recovers");
                 info!("the disk is responding again");
             }
             self.write = Write { number, began: now, ..Write::default() };

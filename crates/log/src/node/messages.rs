@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
@@ -407,7 +407,7 @@ impl<A: Send + 'static> Node<A> {
             }
             DirectoryCheck::Other => {
                 if self.members.is_new_rejection(peer, directory_id) {
-                    mark_reached("node: a wiped peer is rejected");
+                    count_reached("node: a wiped peer is rejected");
                     warn!(peer, "peer rejected: it used another data directory before");
                 }
                 channel::respond(reply, Err(PeerRejection::OtherDirectory));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raftkv_base::blocking;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use tokio::task::{JoinError, JoinSet};
 use tracing::debug;
 
@@ -176,7 +176,7 @@ impl<A> Proposals<A> {
                 self.pending.not_proposed(&batch);
             }
             Err(ForwardError::Unknown(why)) => {
-                mark_reached("node: forwarded writes have an unknown outcome");
+                count_reached("node: forwarded writes have an unknown outcome");
                 debug!(why, "proposals forwarded with unknown outcome");
                 self.pending.lost(&batch);
             }

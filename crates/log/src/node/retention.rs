@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 
 use super::timer::ticks;
 
@@ -166,7 +166,7 @@ impl Retention {
 
     /// Whether the log has grown enough for a snapshot of a large state.
     fn is_worth_it(&self, new: Growth, members_before: u64) -> bool {
-        mark_reached("snapshot: a large state waits for the log to grow");
+        count_reached("snapshot: a large state waits for the log to grow");
         let counted = |amount: u64| amount * STAGGER_STEPS / (STAGGER_STEPS + members_before.min(STAGGER_STEPS));
         let new = Growth { writes: counted(new.writes), bytes: counted(new.bytes) };
         let least = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(self.file_bytes);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Message, SnapshotMetadata};
 use raftkv_base::blocking;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{info, warn};
@@ -229,7 +229,7 @@ impl Snapshotter {
         }
         // Compacting the log up to the last snapshot may free enough space.
         if wal.is_full() && self.compact(self.newest, wal) {
-            mark_reached("snapshot: a full log is compacted first");
+            count_reached("snapshot: a full log is compacted first");
             self.not_before = now + FULL_TICKS;
             return;
         }
@@ -312,7 +312,7 @@ impl Snapshotter {
                 if !has_failed_before {
                     warn!(%error, "cannot take a snapshot or purge old ones: the log grows until the next attempt");
                 }
-                mark_reached("snapshot: writing it fails");
+                count_reached("snapshot: writing it fails");
                 self.retry_at = Some(now + RETRY_TICKS + pause);
                 if !is_full {
                     self.not_before = now + RETRY_TICKS;
@@ -330,7 +330,7 @@ impl Snapshotter {
             return;
         }
         let FailedTransfers { failures, report_at } = self.failed.entry(peer).or_default();
-        mark_reached("snapshot: a transfer fails");
+        count_reached("snapshot: a transfer fails");
         *failures += 1;
         *report_at = now + (*failures * FAILURE_TICKS).min(FAILURE_TICKS_MAX);
     }
@@ -414,7 +414,7 @@ impl Snapshotter {
         if unused.is_empty() {
             return;
         }
-        mark_reached("snapshot: an unused one is removed");
+        count_reached("snapshot: an unused one is removed");
         self.is_removing = true;
         let files = self.files.clone();
         self.work.spawn(async move { Finished::Removed(blocking::run(move || files.remove(&unused)).await) });
@@ -436,7 +436,7 @@ impl Snapshotter {
     ) {
         let Received { meta, size_bytes, data } = self.received.take().expect("raft restores what was stepped");
         assert_eq!((meta.index, meta.term), (metadata.index, metadata.term), "the snapshot that raft restored");
-        mark_reached("snapshot: a received one is installed");
+        count_reached("snapshot: a received one is installed");
         info!(index = meta.index, "snapshot installed");
         members.restore(&meta);
         core.set_log_hash(meta.index, meta.log_hash);

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use tracing::{info, warn};
 
 use super::core::Core;
@@ -210,7 +210,7 @@ impl Succession {
     fn give_way(&mut self, better: &[u64], core: &mut Core, table: &PeerTable, now: u64) {
         let timeout = table.timeout_ticks();
         let own = Rank::of(core.status().id, core, table, now);
-        mark_reached("node: an outranked leader transfers leadership");
+        count_reached("node: an outranked leader transfers leadership");
         warn!(condition = ?own.condition, own.priority, ?better, "transferring leadership to a better member");
         if own.condition != Condition::Healthy {
             self.probation.begin(PROBATION_MIN * timeout, PROBATION_MAX * timeout, now);

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWrite
 
 use parking_lot::Mutex;
 use raftkv_base::blocking;
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 use tokio::sync::{oneshot, watch};
 
 use super::seen::SeenRequests;
@@ -236,13 +236,13 @@ impl<S: StateMachine> Applier<S> {
                 let entry = Entry { index, term, writes: &writes };
                 let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
                 if let Some(copy) = copy_for(state, &entry, &commands) {
-                    mark_reached("apply: a slow entry uses a copy of the state");
+                    count_reached("apply: a slow entry uses a copy of the state");
                     drop(commands);
                     return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, writes, replies } }));
                 }
                 let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.mark(*request));
                 for offset in Vec::from_iter(duplicates.map(|(offset, _)| offset)).into_iter().rev() {
-                    mark_reached("apply: a duplicate write is skipped");
+                    count_reached("apply: a duplicate write is skipped");
                     commands.remove(offset);
                     // Dropping a responder reports an unknown outcome. That is correct for a duplicate:
                     // the first copy may have arrived in a snapshot, which holds no results.

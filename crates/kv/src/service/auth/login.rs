@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_log::Handle;
 use sha2::{Digest, Sha256};
 use tokio::sync::Notify;
@@ -92,7 +92,7 @@ impl Logins {
             }
             match log.write(Command::RenewTokens(due.clone()).encode().expect("the list is limited")).await {
                 Ok(_) => {
-                    mark_reached("login: tokens are renewed");
+                    count_reached("login: tokens are renewed");
                     let due = BTreeSet::<_>::from_iter(due);
                     self.tokens.lock().retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
                 }
@@ -184,7 +184,7 @@ impl Session<'_> {
         let (auth_version, user) = look_up();
         let current = user.as_ref().and_then(|user| user.password.as_ref());
         if current != stored && self.service.logins.passwords.verify(attempt, current).await? {
-            mark_reached("login: the password is correct only after catching up");
+            count_reached("login: the password is correct only after catching up");
             return Ok(self.accept(attempt.user, auth_version));
         }
         if self.service.is_auth_enabled() {

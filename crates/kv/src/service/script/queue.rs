@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use raftkv_base::blocking;
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 use raftkv_budget::Charge;
 use raftkv_log::Rejection;
 use tokio::sync::oneshot;
@@ -102,7 +102,7 @@ impl Queue {
             if may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await {
                 // Another queue has had its turn, so the batch is stale. The next one does not wait
                 // again.
-                mark_reached("script: a batch has waited for a claim");
+                count_reached("script: a batch has waited for a claim");
                 may_wait = false;
                 continue;
             }

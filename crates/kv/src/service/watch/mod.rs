@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use raftkv_base::blocking;
-use raftkv_base::rare_paths::{Threshold, mark_reached};
+use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_budget::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -277,7 +277,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
         interests.watchers.values().for_each(|(_, signal)| signal.wake(from.revision));
     }
     if scan == Scan::Gap {
-        mark_reached("watch: the dispatcher skips a gap");
+        count_reached("watch: the dispatcher skips a gap");
         next = WatchPosition::start_of(oldest);
     }
     interests.wake(&changes);
@@ -314,7 +314,7 @@ fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
         return run(&mut state.changes(from.revision, from.offset), state.revision());
     }
     let Some(chunk) = state.backlog.find(from.revision) else { return Scan::Gap };
-    mark_reached("watch: changes are read from the backlog");
+    count_reached("watch: changes are read from the backlog");
     run(&mut chunk.since(from.revision, from.offset), chunk.last())
 }
 
@@ -482,7 +482,7 @@ impl Watcher {
                 true
             });
             if events.is_empty() && read == CHANGES_MAX.get() && scan != Scan::CaughtUp {
-                mark_reached("watch: the index skips changes of other keys");
+                count_reached("watch: the index skips changes of other keys");
                 let next = next_match(state, &self.keys, self.next);
                 // The revision in which the scan has stopped has no further events.
                 if next.revision > self.next.revision {
@@ -509,11 +509,11 @@ impl Watcher {
         match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX.get()) {
             Ok(Some(unchecked)) => self.gap = Some(Gap { unchecked, ..gap }),
             Ok(None) => {
-                mark_reached("watch: a watcher skips a gap");
+                count_reached("watch: a watcher skips a gap");
                 self.next = WatchPosition::start_of(gap.end);
             }
             Err(error) => {
-                mark_reached("watch: a gap cancels a watcher");
+                count_reached("watch: a gap cancels a watcher");
                 let is_limit = self.next.revision >= state.explicitly_compacted();
                 self.watchers.canceled.fetch_add(is_limit.into(), Ordering::Relaxed);
                 return Err(error);

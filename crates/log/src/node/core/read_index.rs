@@ -8,7 +8,7 @@
 //! later leader existed. No clock is involved.
 
 use raft::eraftpb::{Message, MessageType};
-use raftkv_base::rare_paths::mark_reached;
+use raftkv_base::rare_paths::count_reached;
 
 use super::Core;
 use crate::channel::RequestId;
@@ -29,7 +29,7 @@ impl Core {
         let context = context.to_bytes();
         self.raw.read_index(context.to_vec());
         if is_thrifty && self.raw.raft.prs().has_quorum(&quorum) {
-            mark_reached("node: only a quorum is asked to confirm a read");
+            count_reached("node: only a quorum is asked to confirm a read");
             self.raw.raft.msgs.retain(|message| message.context != context[..] || quorum.contains(&message.to));
         }
         true
