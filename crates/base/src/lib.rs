@@ -3,15 +3,18 @@
 //! - [`Backoff`] computes the delays between retries.
 //! - [`KeyedLocks`] serializes the tasks that have the same key.
 //! - [`LogThrottle`] limits the rate of a log message.
+//! - [`hex()`] encodes bytes as text.
 //! - [`blocking`] keeps blocking work off the async threads.
 //! - [`rare_paths`] lets the simulation reach code that a real workload seldom runs.
 
 mod backoff;
 pub mod blocking;
+mod hex;
 mod keyed_locks;
 mod log_throttle;
 pub mod rare_paths;
 
 pub use self::backoff::Backoff;
+pub use self::hex::hex;
 pub use self::keyed_locks::KeyedLocks;
 pub use self::log_throttle::LogThrottle;
