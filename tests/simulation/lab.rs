@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::{env, fs};
 
-use crate::script;
+use crate::script_runner;
 
 #[test]
 fn lab_scripts_print_recorded_output() {
-    script::check_all("lab", |_| true);
+    script_runner::check_all("lab", |_| true);
 }
 
 /// Each `text` block must be whole, consecutive lines of the script that the page has linked last.
@@ -37,7 +37,7 @@ fn page_quotes_recorded_output() {
 #[ignore = "run by scripts/lab"]
 fn run() {
     let script = env::var("LAB_SCRIPT").expect("LAB_SCRIPT has the text of a script");
-    let (output, outcome) = script::run_script(&script);
+    let (output, outcome) = script_runner::run_script(&script);
     eprint!("{output}");
     if let Err(why) = outcome {
         eprintln!("FAILED: {why}");

@@ -2,58 +2,46 @@
 //! random faults, in one thread. The same seed always gives the same run.
 //!
 //! `cargo test` runs the scripts in `scripts/` and `lab/` and the first seeds in `seeds.txt`,
-//! `scripts/check` the others, and `scripts/simulate` new seeds. [`startup`] simulates startup. This
-//! binary also tests the store against its model.
+//! `scripts/check` the others, and `scripts/simulate` new seeds.
+//!
+//! Start with [`mod@run`], which runs one seed with these parts:
+//!
+//! | Module | Content |
+//! |---|---|
+//! | [`world`] | Clock, hosts, network and faults |
+//! | [`workloads`] | The clients |
+//! | [`checkers`] | The guarantees that must hold |
+//! | [`models`] | Simple implementations that predict the result of each command |
+//! | [`reached`] | Counts of the rare situations that a run has reached |
+//!
+//! The other modules build further tests from the same parts:
+//!
+//! | Module | Content |
+//! |---|---|
+//! | [`startup`] | Seeds that also run the shipped startup and the integrity repairs |
+//! | [`backups`] | Seeds that also run the shipped backups |
+//! | [`script_runner`] | Runs the written scenarios in `scripts/` and `lab/` |
+//! | [`lab`] | Checks `docs/lab.md`, and serves `scripts/lab` |
+//! | [`latency`] | The round trips and fsyncs of each kind of request |
+//! | [`store`] | Property tests of the store alone, without a cluster |
 
 #![warn(clippy::disallowed_types)]
 
-mod archive;
-mod auth_model;
-mod automation;
 #[cfg(feature = "backups")]
 mod backups;
-mod blocking;
-mod clients;
-mod commands;
-mod corruption;
-mod costs;
-mod deletions;
-mod dns;
-mod event_log;
-mod expiry;
-mod faults;
-mod findings;
-mod host;
-mod jobs;
+mod checkers;
 #[cfg(test)]
 mod lab;
-mod locks;
-mod log_table;
-mod model;
-mod network;
-mod operations;
-mod oracle;
-mod panics;
-mod process;
-mod programs;
-mod progress;
+#[cfg(test)]
+mod latency;
+mod models;
 mod reached;
-mod redis_model;
-mod reference;
-#[cfg(test)]
-mod request_pairs;
-#[cfg(test)]
-mod round_trips;
 mod run;
-mod script;
-mod settings;
-mod slow_link;
+mod script_runner;
 mod startup;
 #[cfg(test)]
 mod store;
-mod trace;
-mod users;
-mod watchers;
+mod workloads;
 mod world;
 
 use std::process::{Command, Stdio};
@@ -152,7 +140,7 @@ fn users_and_jobs_race_with_slow_work() {
     counts.retain(|name, _| name.starts_with("users:") || name.starts_with("jobs:"));
     for seed in 0..3 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let parameters = faults::Parameters::for_races(&mut rng);
+        let parameters = world::faults::Parameters::for_races(&mut rng);
         let outcome = run::run_with(rng, &parameters, 30_000, false);
         assert_eq!(outcome.failure, None, "seed {seed}");
         reached::add_counts(&mut counts, &outcome.counts);
@@ -164,12 +152,12 @@ fn users_and_jobs_race_with_slow_work() {
 /// before you commit it.
 #[test]
 fn scripts_a_to_k_print_recorded_output() {
-    script::check_all("scripts", |name| name < "l");
+    script_runner::check_all("scripts", |name| name < "l");
 }
 
 #[test]
 fn scripts_l_to_z_print_recorded_output() {
-    script::check_all("scripts", |name| name >= "l");
+    script_runner::check_all("scripts", |name| name >= "l");
 }
 
 /// Runs an integrity scenario for every fifth seed, and a backup and a startup scenario for every

@@ -13,15 +13,15 @@ use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::internal::cluster::{Member, Profile};
 use raftkv_log::status::Queues;
 
-use crate::archive;
-use crate::automation::Automation;
-use crate::clients::{self, read, write};
-use crate::faults::{self, Parameters};
-use crate::host::{Host, State};
+use crate::checkers::automation::Automation;
+use crate::checkers::{costs, deletions, expiry, progress};
 use crate::reached::{Counts, add_counts, unreached};
-use crate::settings::Settings;
-use crate::world::{Millis, Shared, World, lock, run_until, run_while};
-use crate::{blocking, costs, deletions, expiry, jobs, locks, operations, panics, programs, progress, users, watchers};
+use crate::workloads::clients::{self, read, write};
+use crate::workloads::{archive, jobs, locks, operations, redis_scripts, users, watchers};
+use crate::world::faults::{self, Parameters};
+use crate::world::host::{Host, State};
+use crate::world::settings::Settings;
+use crate::world::{Millis, Shared, World, blocking, lock, panics, run_until, run_while};
 
 /// After the faults end, the cluster must work again within this time.
 pub const RECOVERY_MILLIS_MAX: Millis = 60_000;
@@ -91,7 +91,7 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
         if parameters.operations > 0 {
             archive::start(world, fault_millis);
             expiry::start(world, fault_millis);
-            programs::start(world, fault_millis);
+            redis_scripts::start(world, fault_millis);
             watchers::start(world, fault_millis);
         }
         if parameters.users > 0 {
@@ -111,7 +111,7 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
         progress::check_slow_disks(world, parameters.sync_millis).await;
         check_recovery(world, parameters.client_load.keys).await;
         faults::check_addition(world).await;
-        programs::check_turn(world, parameters).await;
+        redis_scripts::check_turn(world, parameters).await;
         expiry::check_latest(world, parameters).await;
         progress::check_leadership_settles(world, parameters).await;
         check_recovery(world, parameters.client_load.keys).await;

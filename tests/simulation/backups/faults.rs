@@ -7,8 +7,8 @@ use raftkv_backup::Policy;
 use raftkv_backup::testing::Outage;
 
 use super::{POLICY, Scenario};
-use crate::faults::{cut, pick};
-use crate::network::Link;
+use crate::world::faults::{cut, pick};
+use crate::world::network::Link;
 use crate::world::{Millis, World, lock};
 
 const MINUTE_MICROS: i64 = 60_000_000;

@@ -26,13 +26,14 @@ use self::faults::Fault;
 use self::files::Coverage;
 use self::schedules::Schedules;
 use self::status::FullCheck;
-use crate::clients::{self, ClientLoad};
-use crate::faults::{Parameters, pick};
+use crate::checkers::expiry;
 use crate::reached::count_exempt;
 use crate::run::{RunResult, bootstrap_cluster, check_recovery, run_scenario};
-use crate::settings::Settings;
+use crate::workloads::clients::{self, ClientLoad};
+use crate::workloads::{operations, users};
+use crate::world::faults::{Parameters, pick};
+use crate::world::settings::Settings;
 use crate::world::{Millis, Shared, lock, run_for};
-use crate::{expiry, operations, users};
 
 const INTERVAL_MILLIS: Millis = 8000;
 const RETENTION_MILLIS: Millis = 20_000;
@@ -131,7 +132,7 @@ impl Scenario {
 
         self.wait_until("the stopping members end", |this| !this.schedules.is_any_stopping()).await?;
         faults::set_clocks(&mut lock(&self.world), 0);
-        crate::faults::repair(&mut lock(&self.world), parameters);
+        crate::world::faults::repair(&mut lock(&self.world), parameters);
         self.check_expiry().await?;
 
         self.target.lock().outage = None;

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use raftkv_kv::store::State;
 use raftkv_log::Timestamp;
 
-use crate::model::Model;
+use crate::models::store::StoreModel;
 
 thread_local! {
     /// `None` unless this thread runs a backup scenario.
@@ -39,7 +39,7 @@ pub fn stop() {
 }
 
 /// Records the model after an entry.
-pub fn record(model: &Model) {
+pub fn record(model: &StoreModel) {
     ENTRIES.with_borrow_mut(|entries| {
         let Some(entries) = entries else { return };
         let leases = model.leases.iter().map(|(&id, lease)| Lease {

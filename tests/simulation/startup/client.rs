@@ -6,7 +6,7 @@ use raftkv_log::{Handle, Rejection};
 
 use super::Defect;
 use super::environment::describe;
-use crate::clients;
+use crate::workloads::clients;
 use crate::world::{Shared, lock, sleep_random};
 
 /// Writes new keys and reads the acknowledged ones. Faults may fail any request.

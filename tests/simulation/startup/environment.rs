@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::coverage::row_of_wait;
 use super::flags::Style;
 use super::{Defect, VISITOR, client};
-use crate::deletions;
+use crate::checkers::deletions;
 use crate::world::{Shared, World, lock, sleep_random};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -5,9 +5,8 @@
 
 use super::flags::{Mistake, Style};
 use super::{Defect, VISITOR, check_membership, procedures};
-use crate::corruption;
-use crate::faults::pick;
-use crate::world::{Millis, Shared, World, lock, sleep_random};
+use crate::world::faults::pick;
+use crate::world::{Millis, Shared, World, corruption, lock, sleep_random};
 
 pub const HOSTS_MAX: usize = 5;
 

@@ -3,9 +3,9 @@
 use raftkv_log::{Member, PeerUrl, Startup};
 
 use super::VISITOR;
-use crate::dns::name_url;
-use crate::faults::pick;
 use crate::world::World;
+use crate::world::dns::name_url;
+use crate::world::faults::pick;
 
 /// How the hosts find each other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -29,12 +29,12 @@ pub use self::environment::{Starting, discover};
 pub use self::flags::Mistake;
 use self::flags::Style;
 pub use self::volumes::Volume;
-use crate::deletions;
-use crate::faults::pick;
-use crate::host::{Host, State};
+use crate::checkers::deletions;
 use crate::reached::{Counts, add_counts, unreached};
 use crate::run::{RECOVERY_MILLIS_MAX, RunResult, run_scenario};
-use crate::settings::Settings;
+use crate::world::faults::pick;
+use crate::world::host::{Host, State};
+use crate::world::settings::Settings;
 use crate::world::{Millis, Shared, World, lock, run_until};
 
 /// The number of a host that must never become a member.

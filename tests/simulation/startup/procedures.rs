@@ -25,9 +25,8 @@ use super::client::check_read;
 use super::faults::HOSTS_MAX;
 use super::flags::{Mistake, Style};
 use super::{Defect, Directory, VISITOR, check_membership, volumes, wait_for, wait_until, wait_until_all_serve};
-use crate::faults::pick;
-use crate::host;
-use crate::world::{Shared, World, lock, sleep_random};
+use crate::world::faults::pick;
+use crate::world::{Shared, World, host, lock, sleep_random};
 
 /// Repairs the cluster, and then runs a random procedure on `host`.
 pub async fn run_any(world: &Shared, host: u64, other: u64) {

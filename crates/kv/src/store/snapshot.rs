@@ -479,7 +479,7 @@ impl<R: Read> HashedReader<R> {
 
 #[cfg(test)]
 mod tests {
-    //! `tests/simulation/store.rs` checks round trips. These tests check invalid input.
+    //! `tests/simulation/store/` checks round trips. These tests check invalid input.
 
     use raftkv_log::StateMachine;
 

@@ -7,8 +7,8 @@ use raftkv_log::status::FindingKind;
 use tokio::time::sleep;
 
 use super::{COMPARED_MILLIS_MAX, Fault, OBSERVATION, Scenario, VERIFIED_MILLIS_MAX};
-use crate::corruption::{IDENTITY, flip_needed_bit, needed_files};
 use crate::startup::{Defect, wait_until_all_serve};
+use crate::world::corruption::{IDENTITY, flip_needed_bit, needed_files};
 use crate::world::{Millis, World, lock, sleep_random};
 
 const KEY: &str = "flipped";

@@ -6,9 +6,9 @@ use raftkv_log::Change;
 use tokio::time::sleep;
 
 use super::{OBSERVATION, SYNC_MILLIS, Scenario};
-use crate::faults::pick;
-use crate::network::LinkFault;
 use crate::startup::wait_for;
+use crate::world::faults::pick;
+use crate::world::network::LinkFault;
 use crate::world::{Millis, World, lock};
 
 /// A better member takes over within this time.

@@ -17,11 +17,11 @@ use tokio::time::sleep;
 use super::coverage::INTEGRITY_ROWS;
 use super::flags::Style;
 use super::{check_membership, run_to_end, wait_for, wait_until_all_serve};
-use crate::clients;
-use crate::faults::pick;
-use crate::network::LinkFault;
 use crate::run::{RunResult, run_scenario};
-use crate::settings::Settings;
+use crate::workloads::clients;
+use crate::world::faults::pick;
+use crate::world::network::LinkFault;
+use crate::world::settings::Settings;
 use crate::world::{Millis, Shared, World, lock};
 
 const VERIFY_MILLIS: Millis = 5000;

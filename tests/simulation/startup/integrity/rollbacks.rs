@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::{COMPARED_MILLIS_MAX, Fault, OBSERVATION, Scenario};
 use crate::startup::{Defect, wait_for};
-use crate::users::caller;
+use crate::workloads::users::caller;
 use crate::world::{Millis, Shared, World, lock, sleep_random};
 
 const LOST_KEY: &str = "lost";
@@ -135,7 +135,7 @@ impl Scenario {
         let mut world = lock(&self.world);
         world.net.cut.clear();
         for host in hosts {
-            world.host(*host).state = crate::host::State::Healthy;
+            world.host(*host).state = crate::world::host::State::Healthy;
             world.start(*host);
             world.thaw(*host);
         }

@@ -1,4 +1,4 @@
-//! The limits of the scheduler. `tests/simulation/programs.rs` checks the results of scripts.
+//! The limits of the scheduler. `tests/simulation/workloads/redis_scripts.rs` checks the results of scripts.
 
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc;

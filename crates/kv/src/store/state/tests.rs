@@ -1,4 +1,4 @@
-//! What happens at the limits of the store. `tests/simulation/store.rs` covers the rest.
+//! What happens at the limits of the store. `tests/simulation/store/` covers the rest.
 
 use super::*;
 use crate::command::{

@@ -1,0 +1,123 @@
+//! Records the events of a script in order: the log lines of the nodes and the notes of the
+//! simulated world. The script runner installs it as the `tracing` subscriber of its thread.
+
+use std::fmt::{self, Write as _};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::time::Instant;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Metadata, Subscriber, span};
+use tracing_subscriber::Layer;
+use tracing_subscriber::layer::Context;
+use tracing_subscriber::registry::LookupSpan;
+
+/// The events so far. Clones share them.
+#[derive(Clone, Default)]
+pub struct EventLog {
+    recorded: Arc<Mutex<Recorded>>,
+}
+
+#[derive(Default)]
+struct Recorded {
+    lines: Vec<String>,
+    /// Times are relative to this instant.
+    since: Option<Instant>,
+    is_quiet: bool,
+}
+
+impl EventLog {
+    /// Leaves out the log lines of the nodes and the notes of the world from now on.
+    pub fn silence(&self) {
+        self.recorded().is_quiet = true;
+    }
+
+    /// Starts a new command. Times are relative to its start.
+    pub fn begin_command(&self) {
+        self.recorded().since = Some(Instant::now());
+    }
+
+    /// Adds an event. After 0.1 s it also gets the time in tenths of a second.
+    pub fn record_event(&self, text: &str) {
+        let mut recorded = self.recorded();
+        let seconds = recorded.since.map_or(0.0, |since| since.elapsed().as_secs_f64());
+        let when = if seconds < 0.1 { String::new() } else { format!("{seconds:.1} s") };
+        recorded.lines.push(format!("{when:>8}  {text}"));
+    }
+
+    /// Adds the result of a command.
+    pub fn record_result(&self, text: String) {
+        self.recorded().lines.push(text);
+    }
+
+    /// Returns the events and removes them.
+    pub fn take(&self) -> Vec<String> {
+        std::mem::take(&mut self.recorded().lines)
+    }
+
+    fn recorded(&self) -> MutexGuard<'_, Recorded> {
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The host whose log lines belong to a span.
+struct Host(u64);
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        metadata.is_span() || *metadata.level() <= Level::INFO
+    }
+
+    fn on_new_span(&self, attributes: &span::Attributes<'_>, id: &span::Id, context: Context<'_, S>) {
+        let mut line = Line::default();
+        attributes.record(&mut line);
+        if let (Some(span), Some(host)) = (context.span(id), line.id) {
+            span.extensions_mut().insert(Host(host));
+        }
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        if self.recorded().is_quiet {
+            return;
+        }
+        let mut line = Line::default();
+        event.record(&mut line);
+        let target = event.metadata().target();
+        // Errors that the simulated disk injects at a power cut are left out: a process without
+        // power logs nothing.
+        let is_included = target.starts_with("raftkv") && !line.fields.contains("(injected)");
+        if is_included {
+            let host = context.lookup_current().and_then(|span| span.extensions().get::<Host>().map(|host| host.0));
+            let host = host.map_or("a node".to_owned(), |host| format!("node {host}"));
+            self.record_event(&format!("{host}: {}{}", line.message, line.fields));
+        } else if target.ends_with("::world") {
+            // A note starts with the simulated time.
+            let (_, note) = line.message.split_once(' ').expect("a time and a note");
+            self.record_event(note);
+        }
+    }
+}
+
+/// The text of one event.
+#[derive(Default)]
+struct Line {
+    message: String,
+    fields: String,
+    id: Option<u64>,
+}
+
+impl Visit for Line {
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        if field.name() == "id" {
+            self.id = Some(value);
+        }
+        self.record_debug(field, &value);
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        let written = match field.name() {
+            "message" => write!(self.message, "{value:?}"),
+            name => write!(self.fields, ", {name} {value:?}"),
+        };
+        written.expect("writing to a String succeeds");
+    }
+}

@@ -1,0 +1,124 @@
+//! Prints the members' logs as the figures of the Raft paper do: a row for each member, a column for
+//! each index, and the term of an entry in each cell.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use protobuf::Message as _;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState};
+use raftkv_kv::command::{Command, Envelope};
+use raftkv_log::internal::channel::Writes;
+use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_log::internal::wal::{self, Recovered};
+use raftkv_log::status::Role;
+
+use crate::script_runner::commands::without_padding;
+use crate::world::host::Host;
+
+/// What a running member has only in memory.
+pub struct Volatile {
+    pub role: Role,
+    pub commit: u64,
+    pub voters: Vec<u64>,
+}
+
+/// One member. Its term, its vote and its entries are read from its disk.
+pub struct Row {
+    id: u64,
+    role: &'static str,
+    commit: Option<u64>,
+    hard_state: HardState,
+    /// The term and the content of each entry, by index.
+    entries: BTreeMap<u64, (u64, String)>,
+}
+
+impl Row {
+    pub fn read(host: &Host, volatile: Option<&Volatile>) -> Result<Self, wal::Error> {
+        let role = match (&host.process, volatile.map(|volatile| volatile.role)) {
+            (Some(process), None) if process.gate.is_frozen() => "frozen",
+            (_, None) => "down",
+            (Some(process), Some(Role::Candidate)) if process.peer_table.is_pre_voting => "pre-vote",
+            (_, Some(Role::Candidate)) => "candidate",
+            (_, Some(Role::Leader)) => "leader",
+            (_, Some(Role::Follower)) => "follower",
+            (_, Some(Role::Learner)) => "learner",
+        };
+        let commit = volatile.map(|volatile| volatile.commit);
+        let mut row = Row { id: host.id, role, commit, hard_state: HardState::default(), entries: BTreeMap::new() };
+        if host.disk.used_bytes() == 0 {
+            return Ok(row);
+        }
+        // A copy, because faults are scheduled by the number of operations on a disk.
+        let (recovered, _corruption) = Recovered::read(Arc::new(host.disk.fork()), Path::new("/data/wal"))?;
+        let (base, content) = recovered.compacted.map_or((BOOTSTRAP, "initial members"), |last| (last, "snapshot"));
+        row.entries.insert(base.index, (base.term, content.to_owned()));
+        for entry in recovered.entries.read() {
+            let entry = entry?;
+            row.entries.insert(entry.index, (entry.term, describe(&entry)));
+        }
+        row.hard_state = recovered.hard_state;
+        Ok(row)
+    }
+}
+
+/// Returns the lines of the table, with the columns from index `first` on.
+pub fn table(rows: &[Row], first: u64) -> Vec<String> {
+    let last = rows.iter().filter_map(|row| row.entries.keys().last().copied()).max().unwrap_or(0);
+    let width = last.to_string().len().max(2) + 1;
+    let indexes: String = (first..=last).map(|index| format!("{index:>width$}")).collect();
+    let mut lines = vec![format!("member  role       term  vote  commit  index{indexes}")];
+    for Row { id, role, commit, hard_state, entries } in rows {
+        let [term, vote, commit] = [hard_state.term, hard_state.vote, commit.unwrap_or(0)]
+            .map(|number| if number == 0 { "-".to_owned() } else { number.to_string() });
+        let mut line = format!("{id:>6}  {role:<9}  {term:>4}  {vote:>4}  {commit:>6}      |");
+        for index in first..=last {
+            let term = entries.get(&index).map_or(String::new(), |(term, _)| term.to_string());
+            line += &format!("{term:>width$}");
+        }
+        lines.push(line.trim_end().to_owned());
+    }
+    lines
+}
+
+/// Returns a line with the content of each distinct entry from index `first` on.
+pub fn contents(rows: &[Row], first: u64) -> Vec<String> {
+    let mut entries = Vec::from_iter(rows.iter().flat_map(|row| row.entries.range(first..)));
+    entries.sort();
+    entries.dedup();
+    entries.into_iter().map(|(index, (term, content))| format!("{index:>4}@{term}  {content}")).collect()
+}
+
+fn describe(entry: &Entry) -> String {
+    if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
+        let change = ConfChangeV2::parse_from_bytes(&entry.data).expect("a leader has encoded the change");
+        return Vec::from_iter(change.changes.iter().map(describe_change)).join(", ");
+    }
+    if !entry.context.is_empty() {
+        let writes = Writes::read(entry.context.clone(), entry.data.clone()).expect("a leader has packed the writes");
+        let writes = Vec::from_iter(writes.iter().map(|(_, command)| describe_write(command)));
+        return writes.join(", ");
+    }
+    match serde_json::from_slice::<serde_json::Value>(&entry.data) {
+        Ok(notice) if notice.get("bootstrap").is_some() => "cluster ID".to_owned(),
+        Ok(notice) if notice.get("member").is_some() => format!("profile of member {}", notice["member"]["id"]),
+        _ => "no-op".to_owned(),
+    }
+}
+
+fn describe_change(change: &ConfChangeSingle) -> String {
+    match change.get_change_type() {
+        ConfChangeType::AddLearnerNode => format!("add {} as a learner", change.node_id),
+        ConfChangeType::AddNode => format!("make {} a voter", change.node_id),
+        ConfChangeType::RemoveNode => format!("remove {}", change.node_id),
+    }
+}
+
+fn describe_write(command: &[u8]) -> String {
+    if let Ok(envelope) = Envelope::decode(command)
+        && let [Command::Put { key, value }] = envelope.commands[..]
+    {
+        return format!("{} = {}", String::from_utf8_lossy(key), without_padding(Some(value)));
+    }
+    "a command other than put".to_owned()
+}

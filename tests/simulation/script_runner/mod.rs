@@ -1,0 +1,152 @@
+//! Runs the scripts in `scripts/` and compares their output with the recorded one. A script is one
+//! scenario in a small simulated cluster, written to be read.
+//!
+//! A line that starts with `>` is a command; `commands` describes them. The lines below it are its
+//! output: the result, the log lines of the nodes and the events of the simulation, with the time
+//! since the start of the command. Lines that start with `#` are comments.
+//!
+//! The oracle checks every script. A recorded script must end with `agree`, which repairs all faults
+//! and checks that all members agree.
+//!
+//! | Module | Content |
+//! |---|---|
+//! | [`commands`] | The commands of a script |
+//! | [`event_log`] | The log lines and events that a command prints |
+//! | [`log_table`] | The output of the command `log` |
+
+pub mod commands;
+pub mod event_log;
+pub mod log_table;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use tracing::Dispatch;
+use tracing::subscriber::NoSubscriber;
+use tracing_subscriber::layer::SubscriberExt as _;
+
+use self::commands::Cluster;
+use self::event_log::EventLog;
+use crate::world::panics;
+
+/// Environment variable that makes the test update the scripts.
+const RECORD: &str = "RAFTKV_RECORD_SCRIPTS";
+
+/// Runs the scripts whose names are selected. Panics with the differences, or records the new output
+/// if [`RECORD`] is set.
+pub fn check_all(dir: &str, is_selected: impl Fn(&str) -> bool) {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
+    let entries = fs::read_dir(&dir).expect("read the scripts directory");
+    let names = entries.map(|entry| entry.expect("read the scripts directory").file_name());
+    let names = names.map(|name| name.to_string_lossy().into_owned());
+    let names = BTreeSet::from_iter(names.filter(|name| is_selected(name)));
+    assert!(!names.is_empty(), "no scripts in {}", dir.display());
+    let mut failures = Vec::new();
+    for name in names {
+        let file = dir.join(&name);
+        let expected = fs::read_to_string(&file).expect("read a script");
+        let (output, outcome) = run_script(&expected);
+        if let Err(why) = outcome.and_then(|()| check_ending(&expected)) {
+            failures.push(format!("{name}: {why}\n{output}"));
+        } else if std::env::var_os(RECORD).is_some() {
+            fs::write(&file, output).expect("write a script");
+        } else if output != expected {
+            failures.push(format!("{name} has a different output:\n{}", difference(&expected, &output)));
+        }
+    }
+    assert!(failures.is_empty(), "\n{}\n{RECORD}=1 records the new output.", failures.join("\n"));
+}
+
+fn check_ending(script: &str) -> Result<(), String> {
+    match script.lines().rfind(|line| line.starts_with("> ")) {
+        Some("> agree") => Ok(()),
+        _ => Err("the last command must be: agree".to_owned()),
+    }
+}
+
+/// Runs a script. Returns the script with its new output, up to the first failed command.
+pub fn run_script(text: &str) -> (String, Result<(), String>) {
+    raftkv_base::blocking::in_place();
+    panics::keep();
+    // If only one subscriber exists, `tracing` asks it once, on any thread, whether a log line is
+    // wanted. A simulation on another thread would turn the line off for all threads.
+    static SECOND: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::default()));
+    LazyLock::force(&SECOND);
+    let event_log = EventLog::default();
+    let subscriber = tracing_subscriber::registry().with(event_log.clone());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let result = tracing::subscriber::with_default(subscriber, || {
+        runtime.expect("build a runtime").block_on(async { run_commands(text, &event_log).await })
+    });
+    panics::print();
+    result
+}
+
+async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), String>) {
+    let mut cluster = Cluster::new(event_log.clone());
+    let mut output = String::new();
+    let mut outcome = Ok(());
+    for line in text.lines() {
+        let command = line.strip_prefix("> ");
+        if command.is_none() && !line.is_empty() && !line.starts_with('#') {
+            continue;
+        }
+        output += &format!("{line}\n");
+        let Some(command) = command else { continue };
+        event_log.begin_command();
+        outcome = cluster.execute(command).await.map_err(|why| format!("{command}: {why}"));
+        event_log.take().iter().for_each(|line| output += &format!("{line}\n"));
+        outcome = outcome.and_then(|()| cluster.check_oracle());
+        if outcome.is_err() {
+            break;
+        }
+    }
+    (output, outcome)
+}
+
+/// Returns the lines of both texts, with `-` before removed and `+` before added ones.
+fn difference(before: &str, after: &str) -> String {
+    let [before, after]: [Vec<&str>; 2] = [before, after].map(|text| text.lines().collect());
+    // common[i][j] is the length of the longest common subsequence of before[i..] and after[j..].
+    let mut common = vec![vec![0; after.len() + 1]; before.len() + 1];
+    for (i, one) in before.iter().enumerate().rev() {
+        for (j, other) in after.iter().enumerate().rev() {
+            let longer = common[i + 1][j].max(common[i][j + 1]);
+            common[i][j] = if one == other { 1 + common[i + 1][j + 1] } else { longer };
+        }
+    }
+    let (mut i, mut j) = (0, 0);
+    let mut lines = Vec::new();
+    while i < before.len() || j < after.len() {
+        if i < before.len() && j < after.len() && before[i] == after[j] {
+            lines.push(format!("  {}", before[i]));
+            (i, j) = (i + 1, j + 1);
+        } else if j == after.len() || i < before.len() && common[i + 1][j] >= common[i][j + 1] {
+            lines.push(format!("- {}", before[i]));
+            i += 1;
+        } else {
+            lines.push(format!("+ {}", after[j]));
+            j += 1;
+        }
+    }
+    lines.join("\n")
+}
+
+#[test]
+fn wrong_output_and_commands_are_reported() {
+    let (output, outcome) = run_script("# Why.\n> cluster 1\nnode 1 leads in term 9\n> put 1 a one\n> agree\n");
+    assert_eq!(outcome, Ok(()));
+    let expected =
+        "# Why.\n> cluster 1\nnode 1 leads in term 2\n> put 1 a one\ndone\n> agree\nmembers 1 agree, a is one\n";
+    assert_eq!(output, expected);
+    let changed = difference("> a\none\n> b\nfour\n", "> a\ntwo\nthree\n> b\nfour\n");
+    assert_eq!(changed, "  > a\n- one\n+ two\n+ three\n  > b\n  four");
+
+    let error = |script: &str| run_script(script).1.expect_err(script);
+    assert!(check_ending("> agree\n> put 1 a one\n").unwrap_err().contains("the last command must be: agree"));
+    assert!(error("> cluster 1\n> teleport 1\n> agree\n").contains("unknown command"));
+    assert!(error("> lab 1\n> rewind\n").contains("no mark"));
+    assert!(error("> lab 1\n> campaign 1\n").contains("hold-elections on"));
+}

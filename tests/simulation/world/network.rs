@@ -1,0 +1,853 @@
+//! The simulated network. It delays, drops, duplicates and reorders messages, and carries
+//! handshakes, forwarded requests and snapshots.
+//!
+//! It replaces the log's `transport` module, up to and including deduplication. It also shows every
+//! outgoing message to the oracle, because other nodes may rely on it.
+//!
+//! Links and streams connect hosts, but a process knows its peers by member ID. It dials their URLs,
+//! where any process may respond.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::Future;
+use std::pin::Pin;
+
+use bytes::Bytes;
+use protobuf::Message as _;
+use raft::eraftpb::{Message, MessageType};
+use raftkv_log::internal::channel::{Rejection, RequestId};
+use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl};
+use raftkv_log::internal::transport::{
+    Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate,
+};
+use raftkv_log::internal::wal;
+use raftkv_log::internal::window::{Seen, Window};
+use raftkv_log::status::PeerStatus;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::oneshot;
+
+use crate::startup;
+use crate::world::slow_link::SlowLink;
+use crate::world::{Millis, Shared, World, lock};
+
+/// Size of the deduplication window for reordered frames.
+const WINDOW_FRAMES: usize = 8192;
+/// Pause between two attempts to open a stream.
+const DIAL_MILLIS: Millis = 150;
+/// A forwarded request fails after this time without a response, as in the transport.
+pub const FORWARD_TIMEOUT_MILLIS: Millis = 5000;
+/// Delay before retrying a full queue.
+const QUEUE_RETRY_MILLIS: Millis = 1;
+/// A connection without progress is closed after this time.
+const STALLED_MILLIS: Millis = 5000;
+/// Heartbeats, votes and appends of one small write are below this size.
+const LARGE_BYTES: usize = 200;
+
+/// One direction of the path between two hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    pub from: u64,
+    pub to: u64,
+}
+
+/// Which messages a single link loses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LinkFault {
+    LosesAll,
+    /// Only small messages arrive, as on a path with a wrong MTU.
+    LosesLarge,
+}
+
+/// The generations of the processes at both ends of a stream.
+#[derive(Debug, Clone, Copy)]
+struct Generations {
+    sender: u64,
+    receiver: u64,
+}
+
+/// Identifies a process by its host and generation, and names its member.
+#[derive(Clone, Copy)]
+struct ProcessId {
+    host: u64,
+    generation: u64,
+    member: u64,
+}
+
+/// Identifies a process as its peers see it.
+#[derive(PartialEq)]
+struct Handshake {
+    directory_id: u64,
+    boot: u64,
+}
+
+/// The state of the network. Probabilities are per mille.
+#[derive(Debug, Clone)]
+pub struct Network {
+    pub latency: Millis,
+    pub jitter: Millis,
+    pub loss: u32,
+    pub duplicates: u32,
+    /// Blocked links.
+    pub cut: BTreeSet<Link>,
+    /// Links that fail while the other links of both hosts work.
+    pub faulty: BTreeMap<Link, LinkFault>,
+    /// Hosts with limited inbound bandwidth.
+    pub slow: BTreeMap<u64, SlowLink>,
+    /// Open streams.
+    streams: BTreeMap<Link, Generations>,
+    /// When each link last lost a message or failed a snapshot transfer. Members back off for a few
+    /// seconds before they retry.
+    lost_at: BTreeMap<Link, Millis>,
+    pub snapshots_lost: bool,
+    pub snapshots_corrupt: bool,
+    /// When each host last received a snapshot.
+    pub snapshot_received_at: BTreeMap<u64, Millis>,
+}
+
+impl Default for Network {
+    fn default() -> Self {
+        Network {
+            latency: 1,
+            jitter: 0,
+            loss: 0,
+            duplicates: 0,
+            cut: BTreeSet::new(),
+            faulty: BTreeMap::new(),
+            slow: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            lost_at: BTreeMap::new(),
+            snapshots_lost: false,
+            snapshots_corrupt: false,
+            snapshot_received_at: BTreeMap::new(),
+        }
+    }
+}
+
+impl Network {
+    pub fn reaches(&self, from: u64, to: u64) -> bool {
+        self.carries(Link { from, to }, 0)
+    }
+
+    /// Whether a message of this size can pass a link.
+    fn carries(&self, link: Link, size_bytes: usize) -> bool {
+        match self.faulty.get(&link) {
+            Some(LinkFault::LosesAll) => false,
+            Some(LinkFault::LosesLarge) if size_bytes >= LARGE_BYTES => false,
+            _ => !self.cut.contains(&link),
+        }
+    }
+
+    /// Gives both directions of the link between two hosts a fault.
+    pub fn break_link(&mut self, one: u64, other: u64, fault: LinkFault) {
+        self.faulty.extend([(Link { from: one, to: other }, fault), (Link { from: other, to: one }, fault)]);
+    }
+
+    /// Whether the link between two hosts has a fault in either direction.
+    pub fn is_faulty(&self, one: u64, other: u64) -> bool {
+        [Link { from: one, to: other }, Link { from: other, to: one }].iter().any(|link| self.faulty.contains_key(link))
+    }
+
+    /// Blocks both directions between a host and each of the others.
+    pub fn separate(&mut self, host: u64, others: &[u64]) {
+        for other in others {
+            self.cut.extend([Link { from: host, to: *other }, Link { from: *other, to: host }]);
+        }
+    }
+
+    /// Whether a message between these hosts was lost at this time or later.
+    pub fn has_lost(&self, hosts: &BTreeMap<u64, u64>, since: Millis) -> bool {
+        self.lost_at
+            .iter()
+            .any(|(Link { from, to }, at)| *at >= since && hosts.contains_key(from) && hosts.contains_key(to))
+    }
+}
+
+/// What a process knows about its peers. Mirrors the transport's hub.
+#[derive(Default)]
+pub struct PeerTable {
+    /// Peers to connect to, with their addresses.
+    pub peers: BTreeMap<u64, Vec<PeerUrl>>,
+    /// The members at their URLs in the log.
+    logged: Vec<Member>,
+    /// Peers that connected without being on the list, with the hosts that they have announced.
+    unlisted: BTreeMap<u64, u64>,
+    /// The accepted process of each peer.
+    accepted: BTreeMap<u64, Handshake>,
+    /// The summary of the log in this process's handshakes.
+    log: Option<LogSummary>,
+    /// How often a peer was dropped.
+    dropped: u64,
+    /// The newest boot of each peer, and the frames received from it.
+    received: BTreeMap<u64, (u64, Window)>,
+    /// The number of frames sent to each peer.
+    sent: BTreeMap<u64, u64>,
+    /// Events that do not fit into the queue of the node yet, and when they arrived.
+    queued_events: VecDeque<(Millis, Event)>,
+    /// Peers that are receiving a snapshot.
+    snapshots_in_flight: BTreeSet<u64>,
+    /// The leader that this process reports to its peers.
+    pub leader: u64,
+    /// Whether its last request for votes was a pre-vote. Its status does not tell.
+    pub is_pre_voting: bool,
+}
+
+impl PeerTable {
+    fn knows(&self, peer: u64) -> bool {
+        self.peers.contains_key(&peer) || self.unlisted.contains_key(&peer)
+    }
+
+    /// Records the boot of a peer. Rejects a boot that is older than a known one.
+    fn check_boot(&mut self, peer: u64, boot: u64) -> Option<PeerRejection> {
+        let received = self.received.entry(peer).or_insert_with(|| (boot, Window::new(WINDOW_FRAMES)));
+        if boot > received.0 {
+            *received = (boot, Window::new(WINDOW_FRAMES));
+        }
+        (boot < received.0).then_some(PeerRejection::Superseded)
+    }
+}
+
+/// The connection of a process to its peers.
+pub struct SimulatedPeers {
+    pub world: Shared,
+    pub id: u64,
+    pub generation: u64,
+    pub member: u64,
+}
+
+impl SimulatedPeers {
+    fn with(&self, act: impl FnOnce(&mut World)) {
+        let mut world = lock(&self.world);
+        // Messages of a dead process are dropped.
+        if world.is_up(self.id, self.generation) {
+            act(&mut world);
+        }
+    }
+}
+
+impl Peers for SimulatedPeers {
+    fn send(&self, packets: Vec<Packet>) {
+        self.with(|world| packets.into_iter().for_each(|packet| world.send(self.id, self.generation, packet)));
+    }
+
+    fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
+        self.with(|world| world.send_snapshot(self.id, self.generation, message, snapshot));
+    }
+
+    fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
+        let (from, (reply, response)) = (self.member, oneshot::channel());
+        let size_bytes = proposals.iter().map(|(_, command)| command.len()).sum();
+        let request = move |reply| Event::Propose { from, proposals, reply };
+        self.with(|world| world.forward(self.id, self.generation, leader, size_bytes, request, reply));
+        Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
+    }
+
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
+        let (reply, response) = oneshot::channel();
+        let size_bytes = body.len();
+        let request = move |reply| Event::Call { body, reply };
+        self.with(|world| world.forward(self.id, self.generation, peer, size_bytes, request, reply));
+        Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
+    }
+
+    fn set_leader(&self, leader: u64) {
+        self.with(|world| world.peer_table(self.id).leader = leader);
+    }
+
+    fn set_log_summary(&self, log: Option<LogSummary>) {
+        self.with(|world| world.peer_table(self.id).log = log);
+    }
+
+    fn set_cluster_id(&self, cluster_id: ClusterId) {
+        self.with(|world| {
+            world.process_mut(self.id).cluster_id.get_or_insert(cluster_id);
+            if !world.hosts[&self.id].directory.is_outside() {
+                world.oracle.identified(self.id, cluster_id);
+            }
+        });
+    }
+
+    fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>) {
+        self.with(|world| {
+            let listed: BTreeMap<u64, Vec<PeerUrl>> =
+                peers.into_iter().filter(|peer| peer.id != self.member).map(|peer| (peer.id, peer.urls)).collect();
+            let known = world.peer_table(self.id);
+            known.logged = logged;
+            known.unlisted.retain(|peer, _| !listed.contains_key(peer));
+            let before = std::mem::replace(&mut known.peers, listed.clone());
+            for peer in before.keys().filter(|peer| !listed.contains_key(peer)) {
+                world.disconnect(self.id, *peer);
+            }
+            for (peer, urls) in &listed {
+                match before.get(peer) {
+                    None => world.dial(self.id, self.generation, *peer),
+                    // Close the connections to the old address. This peer's dialer keeps running.
+                    Some(known) if known != urls => {
+                        if let Some(other) = world.connected(self.id, *peer) {
+                            world.net.streams.remove(&Link { from: other.host, to: self.id });
+                        }
+                    }
+                    Some(_) => {}
+                }
+            }
+        });
+    }
+
+    fn drop_peer(&self, id: u64) {
+        self.with(|world| {
+            let known = world.peer_table(self.id);
+            known.peers.remove(&id);
+            known.unlisted.remove(&id);
+            world.disconnect(self.id, id);
+        });
+    }
+
+    fn status(&self) -> Vec<PeerStatus> {
+        let mut peers = BTreeMap::new();
+        self.with(|world| peers.clone_from(&world.peer_table(self.id).peers));
+        let status = |(id, urls)| PeerStatus {
+            id,
+            urls,
+            stream_in: false,
+            stream_out: false,
+            round_trip_seconds: None,
+            clock_drift_seconds: None,
+            queued_messages: 0,
+            queued_bytes: 0,
+            snapshot: None,
+            last_error: None,
+            secrets: Vec::new(),
+        };
+        peers.into_iter().map(status).collect()
+    }
+
+    fn system_clocks(&self) -> Vec<u64> {
+        let mut clocks = Vec::new();
+        self.with(|world| {
+            let peers = Vec::from_iter(world.peer_table(self.id).peers.keys().copied());
+            let hosts = [self.id].into_iter().chain(peers).filter(|id| world.hosts.contains_key(id));
+            clocks.extend(hosts.map(|id| world.wall_clock_micros(id) / 1000));
+        });
+        clocks
+    }
+
+    fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async {})
+    }
+}
+
+fn no_response() -> ForwardError {
+    ForwardError::Unknown("no response".to_owned())
+}
+
+impl World {
+    fn peer_table(&mut self, id: u64) -> &mut PeerTable {
+        &mut self.process_mut(id).peer_table
+    }
+
+    fn disconnect(&mut self, id: u64, peer: u64) {
+        let known = self.peer_table(id);
+        known.accepted.remove(&peer);
+        known.dropped += 1;
+        if let Some(other) = self.connected(id, peer) {
+            self.net.streams.remove(&Link { from: other.host, to: id });
+            self.net.streams.remove(&Link { from: id, to: other.host });
+        }
+    }
+
+    /// Whether the firewall of host `to` lets host `from` open a connection.
+    pub fn passes_firewall(&self, from: u64, to: u64) -> bool {
+        from == to || !self.hosts[&to].is_firewalled
+    }
+
+    fn delay(&mut self) -> Millis {
+        self.net.latency + if self.net.jitter > 0 { self.rng.u64(0..=self.net.jitter) } else { 0 }
+    }
+
+    fn is_lost(&mut self, from: u64, to: u64, size_bytes: usize) -> bool {
+        let loss = self.net.loss;
+        let is_lost = !self.net.carries(Link { from, to }, size_bytes) || self.chance(loss);
+        if is_lost {
+            self.net.lost_at.insert(Link { from, to }, self.now());
+        }
+        is_lost
+    }
+
+    fn chance(&mut self, per_mille: u32) -> bool {
+        per_mille > 0 && self.rng.u32(0..1000) < per_mille
+    }
+
+    /// Sends an event to a node. If its queue is full, the event and all later ones wait, as on a
+    /// TCP connection. Returns false if the process is gone.
+    fn send_event(&mut self, id: u64, generation: u64, event: Event) -> bool {
+        let now = self.now();
+        let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_mut());
+        let Some(process) = process.filter(|process| process.generation == generation) else { return false };
+        let queued_events = &mut process.peer_table.queued_events;
+        if !queued_events.is_empty() {
+            queued_events.push_back((now, event));
+        } else if let Err(TrySendError::Full(event)) = process.peer_events.try_send(event) {
+            queued_events.push_back((now, event));
+            self.after(QUEUE_RETRY_MILLIS, move |world| world.send_queued_events(id, generation));
+        }
+        true
+    }
+
+    /// Sends the queued events to a node. Events that waited too long are lost with their
+    /// connection.
+    fn send_queued_events(&mut self, id: u64, generation: u64) {
+        let now = self.now();
+        let process = self.hosts.get_mut(&id).and_then(|host| host.process.as_mut());
+        let Some(process) = process.filter(|process| process.generation == generation) else { return };
+        let mut stalled = false;
+        while let Some((since, event)) = process.peer_table.queued_events.pop_front() {
+            // The transport always reports the end of a transfer. See `Peers::send_snapshot`.
+            if since + STALLED_MILLIS < now && !matches!(event, Event::SnapshotSent { .. }) {
+                stalled = true;
+                continue;
+            }
+            if let Err(TrySendError::Full(event)) = process.peer_events.try_send(event) {
+                process.peer_table.queued_events.push_front((since, event));
+                break;
+            }
+        }
+        if !process.peer_table.queued_events.is_empty() {
+            self.after(QUEUE_RETRY_MILLIS, move |world| world.send_queued_events(id, generation));
+        }
+        if stalled {
+            // The lost events may include the one that opened the stream.
+            self.net.streams.retain(|link, _| link.to != id && link.from != id);
+        }
+    }
+
+    /// Returns the process that runs raft on a host.
+    fn process_id(&self, host: u64) -> Option<ProcessId> {
+        let process = self.hosts.get(&host)?.process.as_ref()?;
+        Some(ProcessId { host, generation: process.generation, member: process.member })
+    }
+
+    /// Whether the stream from one host to another is open.
+    fn has_stream(&self, from: u64, to: u64) -> bool {
+        let Some(generations) = self.net.streams.get(&Link { from, to }) else { return false };
+        let ends = self.process(from, generations.sender).zip(self.process(to, generations.receiver));
+        ends.is_some_and(|(sender, receiver)| sender.is_same_cluster(receiver))
+    }
+
+    /// Returns the process of member `peer` if it has dialed this host, or this host has dialed it.
+    /// One may know only an old address of the other, and then uses reverse connections.
+    fn connected(&self, id: u64, peer: u64) -> Option<ProcessId> {
+        let hosts = self.hosts.values().filter(|host| host.process.as_ref().is_some_and(|other| other.member == peer));
+        let host = hosts.map(|host| host.id).find(|host| self.has_stream(id, *host) || self.has_stream(*host, id))?;
+        self.process_id(host)
+    }
+
+    /// Shows an outgoing message to the oracle.
+    fn observe(&mut self, from: u64, message: &Message) {
+        let process = self.hosts[&from].process.as_ref().expect("the sender is running");
+        let (member, directory_id) = (process.member, process.process.directory_id);
+        // Without the shipped startup, a wiped host runs under its old ID until a peer rejects it.
+        // Hosts without their volumes are another cluster, which uses the same IDs.
+        if self.is_supervised && self.hosts[&from].directory.defect != Some(startup::Defect::Unmounted) {
+            self.oracle.sent_by_directory(directory_id, message);
+        }
+        if let Some(oracle) = self.oracle_for(from) {
+            oracle.sent(member, message);
+        }
+    }
+
+    /// Shows a message to a script, unless its receiver is down.
+    fn trace(&self, message: &Message, is_lost: bool) {
+        if let Some(trace) = &self.message_rules.trace
+            && self.process_id(message.to).is_some()
+        {
+            trace.record(message, is_lost);
+        }
+    }
+
+    /// Transmits a message, unless a script holds it.
+    fn send(&mut self, from: u64, generation: u64, packet: Packet) {
+        let is_pre_vote = packet.message.msg_type == MessageType::MsgRequestPreVote;
+        if is_pre_vote || packet.message.msg_type == MessageType::MsgRequestVote {
+            self.peer_table(from).is_pre_voting = is_pre_vote;
+        }
+        if is_pre_vote && self.message_rules.holds_pre_votes {
+            self.message_rules.held.insert(Link { from, to: packet.message.to }, (generation, packet));
+        } else {
+            self.transmit(from, generation, packet);
+        }
+    }
+
+    /// Transmits the held pre-votes of these hosts, and drops the others.
+    pub fn release_pre_votes(&mut self, hosts: &[u64]) {
+        for (link, (generation, packet)) in std::mem::take(&mut self.message_rules.held) {
+            if hosts.contains(&link.from) && self.is_up(link.from, generation) {
+                self.transmit(link.from, generation, packet);
+            }
+        }
+    }
+
+    fn transmit(&mut self, from: u64, generation: u64, packet: Packet) {
+        let message = &packet.message;
+        self.observe(from, message);
+        self.messages += 1;
+        let peer = message.to;
+        let receiver = self.connected(from, peer);
+        let to = receiver.map_or(peer, |receiver| receiver.host);
+        if self.message_rules.loses_entry(message) {
+            return self.trace(message, true);
+        }
+        let lost = self.is_lost(from, to, message.compute_size() as usize) || self.message_rules.loses_kind(message);
+        let now = self.now();
+        let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(message, now));
+        self.trace(message, lost || receiver.is_none() || sends.is_none());
+        let Some((receiver, sends)) = receiver.filter(|_| !lost).zip(sends) else {
+            // The transport notices some of the losses, and reports several losses as one.
+            if self.scripted || self.chance(100) {
+                self.send_event(from, generation, Event::Unreachable { peer });
+            }
+            return;
+        };
+        let sent = self.peer_table(from).sent.entry(peer).or_default();
+        *sent += 1;
+        let sequence = *sent;
+        let sender = self.process_id(from).expect("the sender is running");
+        let boot = self.process(from, generation).expect("the sender is running").process.boot;
+        let duplicates = self.net.duplicates;
+        let twice = self.chance(duplicates);
+        for copy in if twice { vec![packet.clone(), packet] } else { vec![packet] } {
+            let delay = sends + self.delay();
+            self.after(delay, move |world| world.deliver(sender, boot, receiver, sequence, copy));
+        }
+    }
+
+    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, sequence: u64, mut packet: Packet) {
+        let message = &packet.message;
+        let (from, to) = (sender.host, receiver.host);
+        if !self.net.reaches(from, to) || self.process(to, receiver.generation).is_none() {
+            return;
+        }
+        // Drop duplicates and messages from an earlier boot.
+        let Some((newest, window)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
+        if *newest != boot || window.mark(sequence) != Seen::New {
+            return;
+        }
+        if let Some(automation) = &mut self.oracle.automation {
+            automation.delivered(message);
+        }
+        let kind = message.get_msg_type() as u64;
+        self.digest_numbers(&[
+            from,
+            to,
+            kind,
+            message.term,
+            message.index,
+            message.commit,
+            message.entries.len() as u64,
+        ]);
+        let now = self.now();
+        self.digest_numbers(&[now]);
+        self.hosts[&to].directory.pretend_newer_version(&mut packet);
+        self.send_event(to, receiver.generation, Event::Message(packet));
+    }
+
+    /// Opens the message stream from a peer to a process. Retries as long as the peer is listed.
+    pub fn dial(&mut self, id: u64, generation: u64, peer: u64) {
+        if !self.process(id, generation).is_some_and(|process| process.peer_table.knows(peer)) {
+            return;
+        }
+        if !self.connected(id, peer).is_some_and(|other| self.has_stream(other.host, id)) {
+            self.request_stream(self.process_id(id).expect("checked above"), peer);
+        }
+        let pause = DIAL_MILLIS + if self.scripted { 0 } else { self.rng.u64(0..DIAL_MILLIS) };
+        self.after(pause, move |world| world.dial(id, generation, peer));
+    }
+
+    /// Sends a connection request to the address of member `peer`.
+    fn request_stream(&mut self, caller: ProcessId, peer: u64) {
+        let id = caller.host;
+        let process = self.hosts[&id].process.as_ref().expect("the caller is running");
+        let found = match process.peer_table.peers.get(&peer) {
+            Some(urls) => urls.iter().find_map(|url| self.resolve(id, url)),
+            None => process.peer_table.unlisted.get(&peer).copied(),
+        };
+        let found = found.filter(|host| self.passes_firewall(id, *host));
+        let announced = process.cluster_id.map(|_| process.handle.own_urls().to_vec());
+        let host = found.unwrap_or(peer);
+        let delay = self.delay();
+        let lost = self.is_lost(id, host, 0) || found.is_none();
+        let is_heard = !lost && self.hosts[&host].listens();
+        if is_heard && let Some(urls) = announced {
+            self.host(host).record_inbound_peer(urls);
+        }
+        let event = match self.process_id(host) {
+            Some(responder) if !lost => return self.after(delay, move |world| world.connect(caller, peer, responder)),
+            // The startup serves no streams.
+            None if is_heard => return,
+            // A host without power does not respond. A host without the process refuses the
+            // connection.
+            None if !lost && !self.scripted && self.rng.bool() => Event::ConnectionRefused { peer },
+            // A firewall can refuse a connection although the process is running.
+            Some(_) if !self.scripted && self.chance(100) => Event::ConnectionRefused { peer },
+            _ => Event::Unreachable { peer },
+        };
+        self.send_event(id, caller.generation, event);
+    }
+
+    /// The connection request for member `wanted` arrives at a process, which may be another member
+    /// or belong to another cluster.
+    fn connect(&mut self, caller: ProcessId, wanted: u64, peer: ProcessId) {
+        let Some(calling) = self.process(caller.host, caller.generation) else { return };
+        let Some(responding) = self.process(peer.host, peer.generation) else { return };
+        if calling.cluster_id.is_some_and(|cluster_id| responding.replaces.contains(&cluster_id)) {
+            let rejected = Event::Rejected { peer: wanted, rejection: PeerRejection::Replaced };
+            self.send_event(caller.host, caller.generation, rejected);
+            return;
+        }
+        if peer.member != wanted || !calling.is_same_cluster(responding) {
+            return;
+        }
+        let (directory_id, boot) = (calling.process.directory_id, calling.process.boot);
+        let is_known = responding.peer_table.accepted.get(&caller.member) == Some(&Handshake { directory_id, boot });
+        if is_known || !self.is_supervised {
+            return self.admit(caller, peer);
+        }
+        // A new process is a copy if another one with its directory responds at its address.
+        let PeerTable { peers, logged, .. } = &responding.peer_table;
+        let mut urls = peers.get(&caller.member).cloned().unwrap_or_default();
+        let logged = logged.iter().filter(|member| member.id == caller.member).flat_map(|member| &member.urls);
+        urls.extend(Vec::from_iter(logged.filter(|url| !urls.contains(url)).cloned()));
+        let world = self.shared();
+        tokio::spawn(async move {
+            let discover = |url| startup::discover(world.clone(), peer.host, url);
+            match find_duplicate(&urls, directory_id, boot, discover).await {
+                Some(_) => lock(&world).on_rejected(caller, peer, PeerRejection::Superseded),
+                None => lock(&world).admit(caller, peer),
+            }
+        });
+    }
+
+    /// Opens the stream if the peer accepts the caller, and the caller then accepts the peer.
+    fn admit(&mut self, caller: ProcessId, peer: ProcessId) {
+        self.check_peer(peer, caller, move |world, rejection| {
+            let delay = world.delay();
+            if !world.net.reaches(peer.host, caller.host) {
+                return;
+            }
+            if let Some(rejection) = rejection {
+                world.host(caller.host).rejected |= rejection == PeerRejection::OtherDirectory;
+                return world.after(delay, move |world| world.on_rejected(caller, peer, rejection));
+            }
+            let known = world.peer_table(peer.host);
+            if !known.peers.contains_key(&caller.member) {
+                known.unlisted.insert(caller.member, caller.host);
+                world.dial(peer.host, peer.generation, caller.member);
+            }
+            world.after(delay, move |world| {
+                world.check_peer(caller, peer, move |world, rejection| {
+                    if rejection.is_none() {
+                        world.open_stream(caller, peer);
+                    }
+                });
+            });
+        });
+    }
+
+    /// A rejection arrives at the caller. Where any process may respond at an address, the caller
+    /// believes only a peer that it accepts.
+    fn on_rejected(&mut self, caller: ProcessId, peer: ProcessId, rejection: PeerRejection) {
+        let rejected = Event::Rejected { peer: peer.member, rejection };
+        if !self.is_supervised {
+            self.send_event(caller.host, caller.generation, rejected);
+            return;
+        }
+        self.check_peer(caller, peer, move |world, distrust| {
+            if distrust.is_none() {
+                world.send_event(caller.host, caller.generation, rejected);
+            }
+        });
+    }
+
+    fn open_stream(&mut self, receiver: ProcessId, sender: ProcessId) {
+        // A peer that was dropped in the meantime has to connect again.
+        let knows = |own: ProcessId, other: ProcessId| {
+            self.process(own.host, own.generation).is_some_and(|process| process.peer_table.knows(other.member))
+        };
+        if !knows(receiver, sender) || !knows(sender, receiver) {
+            return;
+        }
+        let leader = self.peer_table(sender.host).leader;
+        if self.send_event(receiver.host, receiver.generation, Event::Accepted { peer: sender.member, leader })
+            && self.send_event(sender.host, sender.generation, Event::StreamOpened { peer: receiver.member })
+        {
+            self.digest_numbers(&[1, receiver.host, sender.host]);
+            let generations = Generations { sender: sender.generation, receiver: receiver.generation };
+            self.net.streams.insert(Link { from: sender.host, to: receiver.host }, generations);
+        }
+    }
+
+    /// A process decides whether to accept a peer. `then` gets the decision. It is not called if
+    /// the process never decides.
+    fn check_peer(
+        &mut self,
+        ProcessId { host: id, generation, .. }: ProcessId,
+        ProcessId { host: peer_host, generation: peer_generation, member: peer }: ProcessId,
+        then: impl FnOnce(&mut World, Option<PeerRejection>) + Send + 'static,
+    ) {
+        let Some(other) = self.process(peer_host, peer_generation) else { return };
+        let process = other.process.clone();
+        let log = other.peer_table.log;
+        let (directory_id, boot) = (process.directory_id, process.boot);
+        if self.process(id, generation).is_none() {
+            return;
+        }
+        if self.peer_table(id).accepted.get(&peer) == Some(&Handshake { directory_id, boot }) {
+            let rejection = self.peer_table(id).check_boot(peer, boot);
+            return then(self, rejection);
+        }
+        let dropped = self.peer_table(id).dropped;
+        let (reply, response) = oneshot::channel();
+        if !self.send_event(id, generation, Event::CheckPeer { peer, process, log, reply }) {
+            return;
+        }
+        let world = self.shared();
+        tokio::spawn(async move {
+            let Ok(check) = response.await else { return };
+            let mut world = lock(&world);
+            // If a peer was dropped meanwhile, the response may be outdated.
+            if world.process(id, generation).is_none() || world.peer_table(id).dropped != dropped {
+                return;
+            }
+            let rejection = match check {
+                Ok(()) => {
+                    world.peer_table(id).accepted.insert(peer, Handshake { directory_id, boot });
+                    world.witnesses.insert(Link { from: peer_host, to: id });
+                    world.peer_table(id).check_boot(peer, boot)
+                }
+                Err(rejection) => Some(rejection),
+            };
+            then(&mut world, rejection);
+        });
+    }
+
+    /// Forwards a request to the leader and returns its response. Either can be lost.
+    fn forward<T: Send + 'static>(
+        &mut self,
+        id: u64,
+        generation: u64,
+        leader: u64,
+        size_bytes: usize,
+        request: impl FnOnce(oneshot::Sender<T>) -> Event + Send + 'static,
+        reply: oneshot::Sender<Result<T, ForwardError>>,
+    ) {
+        let Some(ProcessId { host: leader, generation: leader_generation, .. }) = self.connected(id, leader) else {
+            // The requester may be gone.
+            reply.send(Err(ForwardError::NotSent("not connected".to_owned()))).ok();
+            return;
+        };
+        if self.is_lost(id, leader, size_bytes) {
+            return self.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
+        }
+        let delay = self.delay();
+        self.after(delay, move |world| {
+            let (request_reply, response) = oneshot::channel();
+            let now = world.now();
+            world.digest_numbers(&[2, id, leader, now]);
+            if world.process(id, generation).is_none()
+                || !world.send_event(leader, leader_generation, request(request_reply))
+            {
+                return world.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
+            }
+            let shared = world.shared();
+            tokio::spawn(async move {
+                let response = response.await;
+                let mut world = lock(&shared);
+                let (delay, lost) = (world.delay(), world.is_lost(leader, id, 0));
+                match response {
+                    Ok(response) if !lost => {
+                        // The requester may be gone.
+                        world.after(delay, move |_| drop(reply.send(Ok(response))));
+                    }
+                    _ => world.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply)),
+                }
+            });
+        });
+    }
+
+    fn send_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) {
+        assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot);
+        self.observe(from, &message);
+        let to = message.to;
+        if !self.peer_table(from).snapshots_in_flight.insert(to) {
+            return self.snapshot_sent(from, generation, to, false);
+        }
+        self.process_mut(from).snapshots_sent += 1;
+        let delay = self.delay() * 5;
+        self.after(delay, move |world| {
+            let delivered = world.copy_snapshot(from, generation, message, snapshot);
+            if !delivered {
+                let now = world.now();
+                world.net.lost_at.insert(Link { from, to }, now);
+            }
+            if world.process(from, generation).is_some() {
+                world.peer_table(from).snapshots_in_flight.remove(&to);
+            }
+            let delay = world.delay();
+            world.after(delay, move |world| world.snapshot_sent(from, generation, to, delivered));
+        });
+    }
+
+    /// Copies the snapshot to the other host and delivers the message. Returns false if any step
+    /// fails.
+    fn copy_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) -> bool {
+        let receiver = self.connected(from, message.to);
+        let to = receiver.map_or(message.to, |receiver| receiver.host);
+        let lost = self.is_lost(from, to, LARGE_BYTES) || self.is_lost(to, from, 0) || self.net.snapshots_lost;
+        self.trace(&message, lost || receiver.is_none());
+        if self.net.snapshots_lost {
+            self.note(format_args!("a snapshot from {from} to {to} is lost"));
+        }
+        let Some(ProcessId { generation: to_generation, .. }) = receiver.filter(|_| !lost) else {
+            return false;
+        };
+        let (Some(_), Some(receiver)) = (self.process(from, generation), self.process(to, to_generation)) else {
+            return false;
+        };
+        let (index, mut bytes) = (message.get_snapshot().get_metadata().index, Vec::new());
+        if let Err(error) = (snapshot.write)(&mut bytes) {
+            let is_tampered = self.hosts[&from].directory.defect == Some(startup::Defect::Tampered);
+            self.oracle.expect(is_tampered, || format!("host {from} cannot send its state: {error}"));
+            return false;
+        }
+        let snapshots = receiver.snapshots.clone();
+        let loss = self.net.loss;
+        let corrupt = self.net.snapshots_corrupt || self.chance(loss);
+        if corrupt {
+            let at = self.rng.usize(0..bytes.len());
+            bytes[at] ^= 1;
+        }
+        let outcome = snapshots.receive().and_then(|mut incoming| {
+            incoming.write(&bytes)?;
+            incoming.finish()
+        });
+        if self.hosts[&to].disk.has_stopped() {
+            self.cut_power(to);
+            return false;
+        }
+        if corrupt && outcome.is_ok() {
+            self.oracle.fail(format!("host {to} accepted a corrupt snapshot of entry {index}"));
+        }
+        let now = self.now();
+        self.digest_numbers(&[3, from, to, index, now]);
+        if let Err(error) = outcome {
+            if matches!(error, wal::Error::IncomingCorrupt { .. }) {
+                self.send_event(from, generation, Event::SnapshotRejected);
+            }
+            return false;
+        }
+        self.net.snapshot_received_at.insert(to, now);
+        self.note(format_args!("snapshot {index} goes from {from} to {to}"));
+        self.send_event(to, to_generation, Event::Snapshot { message })
+    }
+
+    fn snapshot_sent(&mut self, id: u64, generation: u64, peer: u64, delivered: bool) {
+        self.send_event(id, generation, Event::SnapshotSent { peer, delivered });
+    }
+}
