@@ -95,7 +95,7 @@ impl Acceptor {
     }
 
     fn count_plain(&self, port: Port) -> Counted {
-        let labels = [("port", <&str>::from(port))];
+        let labels = [("port", port.name())];
         self.tls.plain.accepted.get_or_create(&labels).inc();
         let open = self.tls.plain.open.get_or_create(&labels).clone();
         open.inc();
@@ -104,7 +104,7 @@ impl Acceptor {
 
     fn warn(&self, port: Port, from: SocketAddr, why: &str) {
         if self.log_throttle.is_due() {
-            warn!(%from, "rejected a connection to the {} port: {why}", <&str>::from(port));
+            warn!(%from, "rejected a connection to the {} port: {why}", port.name());
         }
     }
 }

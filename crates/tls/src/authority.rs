@@ -27,14 +27,25 @@ const SERVER_LIFETIME: Duration = DAY.saturating_mul(90);
 const BACKDATING: Duration = DAY;
 
 /// Whom a CA vouches for. Separate CAs keep clients off the peer port.
-///
-/// As a string, it is the start of the CA's common name. The fingerprint follows it.
-#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[derive(Debug, Clone, Copy)]
 pub enum CaKind {
-    #[strum(serialize = "raftkv peer CA")]
     Peer,
-    #[strum(serialize = "raftkv client CA")]
     Client,
+}
+
+// These names are inputs of the key derivation. A change would give every existing secret other
+// keys, and lock out all members and clients.
+const PEER_CA_NAME: &str = "raftkv peer CA";
+const CLIENT_CA_NAME: &str = "raftkv client CA";
+
+impl CaKind {
+    /// Returns the CA's name. Its certificate's common name is this name plus the fingerprint.
+    pub fn name(self) -> &'static str {
+        match self {
+            CaKind::Peer => PEER_CA_NAME,
+            CaKind::Client => CLIENT_CA_NAME,
+        }
+    }
 }
 
 /// A CA whose name and key follow from a secret.
@@ -47,7 +58,7 @@ impl Authority {
     /// Derives the CA's P-256 key with HKDF-SHA-256. A change here would lock out all existing
     /// members and clients.
     pub fn derive(secret: &[u8; 32], kind: CaKind) -> Self {
-        let name = <&str>::from(kind);
+        let name = kind.name();
         let hkdf = Hkdf::<Sha256>::new(None, secret);
         // One in 2^32 candidates exceeds the order of the curve.
         let key = (0..=u8::MAX).find_map(|attempt| {

@@ -74,10 +74,8 @@ impl ServerCertVerifier for ServerVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         self.0.verify_server_cert(certificate, intermediates, host, ocsp_response, now).map_err(|error| {
-            match issuer_name(certificate).is_some_and(|issuer| issuer.starts_with(<&str>::from(CaKind::Peer))) {
-                true => CertificateError::Other(OtherError(Arc::new(PeerPort))).into(),
-                false => error,
-            }
+            let is_peer_port = issuer_name(certificate).is_some_and(|issuer| issuer.starts_with(CaKind::Peer.name()));
+            if is_peer_port { CertificateError::Other(OtherError(Arc::new(PeerPort))).into() } else { error }
         })
     }
 

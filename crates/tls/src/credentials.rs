@@ -21,12 +21,22 @@ use crate::provider::provider;
 const MEMBER_PROTOCOL: &[u8] = b"raftkv-member";
 
 /// A port of a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Port {
     Client,
     Redis,
     Peer,
+}
+
+impl Port {
+    /// Returns the port's name in log messages and metric labels.
+    pub fn name(self) -> &'static str {
+        match self {
+            Port::Client => "client",
+            Port::Redis => "redis",
+            Port::Peer => "peer",
+        }
+    }
 }
 
 /// Who is at the other end of a connection.
