@@ -1,10 +1,14 @@
-//! The two CAs that a secret stands for, and the certificates that they issue.
+//! The two certificate authorities (CAs) that are derived from a secret, and their certificates.
+//!
+//! The derivation is deterministic. All members with the same secret therefore have the same CAs,
+//! and each member issues its own certificates without asking another.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hkdf::Hkdf;
 use p256::pkcs8::EncodePrivateKey;
+use raftkv_base::hex;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -48,7 +52,7 @@ impl CaKind {
     }
 }
 
-/// A CA whose name and key follow from a secret.
+/// A CA whose name and key are derived from a secret.
 pub struct Authority {
     name: &'static str,
     key: KeyPair,
@@ -72,7 +76,8 @@ impl Authority {
 
     /// Returns the first 8 bytes of the public key's SHA-256, in hex.
     pub fn fingerprint(&self) -> String {
-        Sha256::digest(self.key.public_key_raw())[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+        let digest = Sha256::digest(self.key.public_key_raw());
+        hex(&digest[..8])
     }
 
     /// Returns the CA's own certificate. Only the signature differs between calls.
@@ -85,7 +90,7 @@ impl Authority {
         self.issue(expiring(params(user), USER_LIFETIME), vec![ClientAuth])
     }
 
-    /// Issues the certificate of a client port. It cannot log in.
+    /// Issues the certificate of a client port. It is not valid for client authentication.
     pub fn issue_server(&self, hosts: Vec<String>) -> Result<Issued, Error> {
         let mut params = expiring(params("raftkv server"), SERVER_LIFETIME);
         params.subject_alt_names = CertificateParams::new(hosts)?.subject_alt_names;
@@ -104,7 +109,9 @@ impl Authority {
         // Python requires this extension.
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-        Ok(Issued { certificate: params.signed_by(&key, &Issuer::new(self.params(), &self.key))?, key })
+        let issuer = Issuer::new(self.params(), &self.key);
+        let certificate = params.signed_by(&key, &issuer)?;
+        Ok(Issued { certificate, key })
     }
 
     fn params(&self) -> CertificateParams {
@@ -120,13 +127,17 @@ fn params(common_name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
-    (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(9999, 12, 31));
+    params.not_before = date_time_ymd(1970, 1, 1);
+    params.not_after = date_time_ymd(9999, 12, 31);
     params
 }
 
+/// Limits the validity to `lifetime` from now.
 fn expiring(mut params: CertificateParams, lifetime: Duration) -> CertificateParams {
-    let (epoch, now) = (date_time_ymd(1970, 1, 1), SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-    (params.not_before, params.not_after) = (epoch + now.saturating_sub(BACKDATING), epoch + now + lifetime);
+    let epoch = date_time_ymd(1970, 1, 1);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    params.not_before = epoch + now.saturating_sub(BACKDATING);
+    params.not_after = epoch + now + lifetime;
     params
 }
 

@@ -46,12 +46,12 @@ pub enum Remote {
     Member,
 }
 
-/// When a certificate in use ends.
+/// When a certificate in use expires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expiry {
     /// `server`, `client-ca`, `peer` or `peer-ca`.
     pub certificate: &'static str,
-    /// Seconds since 1970. For a chain or a bundle, this is the earliest end.
+    /// Seconds since 1970. For a chain or a bundle, this is the earliest expiry.
     pub unix_seconds: i64,
 }
 
@@ -126,8 +126,9 @@ impl MemberCredentials {
     }
 
     fn record_expiry(&mut self, certificate: &'static str, all: &Certificates) {
-        let earliest = all.iter().filter_map(not_after).min();
-        self.expiries.extend(earliest.map(|unix_seconds| Expiry { certificate, unix_seconds }));
+        if let Some(unix_seconds) = all.iter().filter_map(not_after).min() {
+            self.expiries.push(Expiry { certificate, unix_seconds });
+        }
     }
 
     /// Returns whether the port has TLS. A reload never changes that.
@@ -143,11 +144,12 @@ impl MemberCredentials {
     pub fn accept(&self, port: Port, hello: &ClientHello<'_>) -> Option<(Arc<ServerConfig>, Remote)> {
         let is_member = hello.alpn().is_some_and(|mut offered| offered.any(|name| name == MEMBER_PROTOCOL));
         let member = self.peers.as_ref().map(|peers| (peers.accept.clone(), Remote::Member));
-        // The peer handshake would bypass the CAs of clients, and grant root.
-        let admits_members = !self.clients.as_ref().is_some_and(|clients| clients.requires_certificate);
+        // A member may use the peer handshake at the client port, where it counts as root. If the
+        // operator requires client certificates, that would bypass the client CAs.
+        let allows_members = !self.clients.as_ref().is_some_and(|clients| clients.requires_certificate);
         match port {
             Port::Peer => member,
-            Port::Client if is_member && admits_members && member.is_some() => member,
+            Port::Client if is_member && allows_members && member.is_some() => member,
             Port::Client => Some((self.clients.as_ref()?.http.clone(), Remote::Client)),
             Port::Redis => Some((self.clients.as_ref()?.redis.clone(), Remote::Client)),
         }
@@ -158,7 +160,7 @@ impl MemberCredentials {
         self.peers.as_ref().map(|peers| peers.dial.clone())
     }
 
-    /// Returns whether a chain that was accepted at `then` still leads to a trusted CA.
+    /// Returns whether a chain that was accepted at the time `then` still leads to a trusted CA.
     pub fn still_trusts(&self, remote: Remote, chain: &[CertificateDer<'_>], then: UnixTime) -> bool {
         let verifier = match remote {
             Remote::Client => self.clients.as_ref().map(|clients| &clients.chain),

@@ -27,12 +27,15 @@ pub fn annotate(source: io::Error, remote: Remote) -> io::Error {
 /// remote end is a server, unless [`annotate`] has named another party.
 ///
 /// In TLS 1.3, a client learns at its first read that the server has rejected its certificate. So
-/// the errors of a request need this, too.
+/// call this for a failed request, too, and not only for a failed handshake.
 pub fn explain(error: &(dyn Error + 'static)) -> Option<String> {
-    find(error).map(Annotated::to_string).or_else(|| Some(describe(find(error)?, None)))
+    if let Some(annotated) = find::<Annotated>(error) {
+        return Some(annotated.to_string());
+    }
+    find::<rustls::Error>(error).map(|error| describe(error, None))
 }
 
-/// Describes an error of a member with this `remote` end, or without one, of a client.
+/// Returns the message for a TLS error. `remote` is `None` if this process is a client.
 fn describe(error: &rustls::Error, remote: Option<Remote>) -> String {
     use AlertDescription as Alert;
     let (remote, local) = match remote {
@@ -120,6 +123,7 @@ fn is_plain(error: &rustls::Error) -> bool {
     matches!(error, rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
 }
 
+/// Returns the first error of type `E` in the chain of sources.
 fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     // `io::Error::source` skips the error that it wraps.
     let next = |&error: &&'a (dyn Error + 'static)| match error.downcast_ref::<io::Error>() {
@@ -129,6 +133,7 @@ fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a 
     iter::successors(Some(error), next).find_map(|error| error.downcast_ref())
 }
 
+/// Returns the rest of a sentence whose subject is the certificate, such as "expired at …".
 pub fn describe_certificate(error: &CertificateError) -> String {
     let date = |time: &UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
     match error {
@@ -142,7 +147,8 @@ pub fn describe_certificate(error: &CertificateError) -> String {
             format!("is not valid before {}; correct the clock", date(not_before))
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let (host, names) = (expected.to_str(), Vec::from_iter(presented.iter().map(|name| bare(name))));
+            let host = expected.to_str();
+            let names = Vec::from_iter(presented.iter().map(|name| bare(name)));
             let names = if names.is_empty() { "no host".to_owned() } else { names.join(", ") };
             format!(
                 "is not valid for {host}: it names {names}; use one of its names, or start the server with \

@@ -20,7 +20,7 @@ use crate::policy::ClientPolicy;
 use crate::secret::{SecretSource, Secrets};
 
 /// Where a member's secrets and certificates come from. Certificate files take precedence over
-/// those that the secret yields.
+/// the certificates that are derived from the secret.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     pub secret: Option<SecretSource>,
@@ -40,19 +40,18 @@ pub struct PeerFiles {
 
 impl PeerFiles {
     /// Reads the files, and checks that a peer with the same CAs would accept the certificate.
-    fn read(&self) -> Result<(Identity, Certificates), Error> {
-        let (own, authorities) = (Identity::read(&self.own)?, read_authorities(&self.ca)?);
+    fn read(&self) -> Result<PeerCertificates, Error> {
+        let own = Identity::read(&self.own)?;
+        let authorities = read_authorities(&self.ca)?;
         let (certificate, intermediates) = own.key.cert.split_first().expect("a chain is not empty");
-        // A member with an expired certificate or a wrong clock still starts, and warns.
+        // A member with an expired certificate or a wrong clock still starts, and warns. So the
+        // check uses the nearest time within the validity period.
         let now = UnixTime::now().as_secs();
         let time = validity(certificate).map_or(now, |valid| now.max(*valid.start()).min(*valid.end()));
         let time = UnixTime::since_unix_epoch(Duration::from_secs(time));
-        let why = match PeerVerifier::new(&authorities, None, Vec::new())?.verify_client_cert(
-            certificate,
-            intermediates,
-            time,
-        ) {
-            Ok(_) => return Ok((own, authorities)),
+        let verifier = PeerVerifier::new(&authorities, None, Vec::new())?;
+        let why = match verifier.verify_client_cert(certificate, intermediates, time) {
+            Ok(_) => return Ok(PeerCertificates { own, authorities }),
             Err(rustls::Error::InvalidCertificate(why)) => describe_certificate(&why),
             Err(error) => format!("was rejected: {error}"),
         };
@@ -60,12 +59,19 @@ impl PeerFiles {
     }
 }
 
-/// The last good content of each source.
+/// The content of [`PeerFiles`].
+#[derive(PartialEq)]
+struct PeerCertificates {
+    own: Identity,
+    authorities: Certificates,
+}
+
+/// The last valid content of each source. A failed reload leaves it in use.
 pub struct Keyring {
     secrets: Option<Loaded<Secrets>>,
     server: Option<Loaded<Identity>>,
     client_ca: Option<Loaded<Certificates>>,
-    peer: Option<Loaded<(Identity, Certificates)>>,
+    peer: Option<Loaded<PeerCertificates>>,
     peer_names: Arc<PeerNames>,
     policy: ClientPolicy,
 }
@@ -130,12 +136,12 @@ impl Keyring {
         reload.update(&mut self.secrets, trigger, |_, _| Ok(()));
         reload.update(&mut self.server, trigger, Identity::check_successor);
         reload.update(&mut self.client_ca, trigger, |_, _| Ok(()));
-        reload.update(&mut self.peer, trigger, |(old, _), (new, _)| old.check_successor(new));
+        reload.update(&mut self.peer, trigger, |old, new| old.own.check_successor(&new.own));
         reload
     }
 
-    /// Builds the credentials. Derived certificates get new keys, and that of the client ports
-    /// names `hosts`. It leaves out hosts that no client could verify.
+    /// Builds the credentials. Each derived certificate gets a new key. The server certificate is
+    /// issued for `hosts`, except for those that are neither a valid DNS name nor an IP address.
     pub fn credentials(&self, hosts: &BTreeSet<String>) -> Result<MemberCredentials, Error> {
         let secrets = self.secrets.as_ref().map(|secrets| &secrets.content);
         let derived = |kind| -> Result<Certificates, Error> {
@@ -155,7 +161,7 @@ impl Keyring {
             credentials.serve_clients(own.into_identity()?, &authorities, &self.policy)?;
         }
 
-        if let Some(Loaded { content: (own, authorities), .. }) = &self.peer {
+        if let Some(Loaded { content: PeerCertificates { own, authorities }, .. }) = &self.peer {
             credentials.serve_peers(own.key.clone(), authorities, Some(self.peer_names.clone()))?;
         } else if let Some(secrets) = secrets {
             let own = secrets.signer(CaKind::Peer).issue_peer()?;
@@ -165,7 +171,7 @@ impl Keyring {
     }
 }
 
-/// A certificate chain and its key. The chain determines the key.
+/// A certificate chain and its key. Equal chains have equal keys.
 struct Identity {
     key: Arc<CertifiedKey>,
     /// The certificate file.
@@ -210,20 +216,31 @@ impl<T> Loaded<T> {
     fn new(is_regular: bool, read: impl Fn() -> Result<T, Error> + Send + 'static) -> Result<Self, Error> {
         Ok(Loaded { content: read()?, read: Box::new(read), is_regular, candidate: None, failure: None })
     }
+
+    fn read_checked(&self, check: Check<T>) -> Result<T, Error> {
+        let content = (self.read)()?;
+        check(&self.content, &content)?;
+        Ok(content)
+    }
 }
 
 /// Checks that new content, the second argument, may replace the current one.
 type Check<T> = fn(&T, &T) -> Result<(), Error>;
 
 impl Reload {
-    /// `check` gets the old and the new content, and may reject the change.
+    /// Reads one source again, and records whether it has changed or newly failed.
     fn update<T: PartialEq>(&mut self, source: &mut Option<Loaded<T>>, trigger: Trigger, check: Check<T>) {
-        let Some(loaded) = source.as_mut().filter(|loaded| loaded.is_regular) else { return };
-        let (candidate, failure) = (loaded.candidate.take(), loaded.failure.take());
-        match (loaded.read)().and_then(|content| check(&loaded.content, &content).map(|()| content)) {
+        let Some(loaded) = source else { return };
+        if !loaded.is_regular {
+            return;
+        }
+        let candidate = loaded.candidate.take();
+        let failure = loaded.failure.take();
+        match loaded.read_checked(check) {
             Ok(content) if content == loaded.content => {}
             Ok(content) if trigger == Trigger::Signal || candidate.as_ref() == Some(&content) => {
-                (loaded.content, self.has_changed) = (content, true);
+                loaded.content = content;
+                self.has_changed = true;
             }
             Ok(content) => loaded.candidate = Some(content),
             Err(error) => {

@@ -1,4 +1,7 @@
 //! Decides whether a certificate belongs to a member. Both ends of a connection apply the same rule.
+//!
+//! The peer CA that is derived from a secret signs only for members, so its signature is enough. An
+//! operator's CA may also sign for clients. Its certificates must therefore name a member's host.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -29,10 +32,10 @@ impl FromStr for NamePattern {
             let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_:*".contains(&byte);
             !label.is_empty() && label.bytes().all(is_valid) && label.matches('*').count() <= 1
         };
-        match text.split('.').all(is_label) {
-            true => Ok(NamePattern(text.to_ascii_lowercase())),
-            false => Err(format!("{text:?} is not a pattern like kv4, kv-*.example.com or 10.0.0.*")),
+        if !text.split('.').all(is_label) {
+            return Err(format!("{text:?} is not a pattern like kv4, kv-*.example.com or 10.0.0.*"));
         }
+        Ok(NamePattern(text.to_ascii_lowercase()))
     }
 }
 
@@ -52,14 +55,14 @@ pub struct PeerNames {
     patterns: Vec<NamePattern>,
     hosts: Mutex<Hosts>,
     accepts_all: bool,
-    /// The names in the last certificate from the peer CA that could not connect, because none counted.
+    /// The names in the last certificate that was rejected only because it named no member's host.
     rejected_caller: Mutex<Vec<String>>,
 }
 
 #[derive(Debug, Default)]
 struct Hosts {
     members: BTreeSet<String>,
-    /// These may answer this member, but may not connect to it.
+    /// Hosts that are trusted only when this member dials them, such as a load balancer.
     servers: BTreeSet<String>,
 }
 
@@ -73,13 +76,14 @@ impl PeerNames {
         PeerNames { accepts_all: true, ..PeerNames::default() }
     }
 
-    /// Replaces the hosts that count besides the patterns. `servers` count only when this member
-    /// dials.
+    /// Replaces the hosts that are accepted in addition to the patterns. `servers` are accepted
+    /// only on outgoing connections.
     pub fn set_hosts(&self, members: BTreeSet<String>, servers: BTreeSet<String>) {
         *self.hosts.lock() = Hosts { members, servers };
     }
 
-    /// Returns a host of the last caller that was rejected only for its names, as a URL has it.
+    /// Returns a host, in URL syntax, from the last incoming certificate that was rejected only for
+    /// its names. It prefers an IP address.
     pub fn take_rejected_caller(&self) -> Option<String> {
         let names = std::mem::take(&mut *self.rejected_caller.lock());
         match names.iter().filter_map(|name| name.parse::<IpAddr>().ok()).find(|ip| !ip.is_loopback()) {
@@ -89,9 +93,10 @@ impl PeerNames {
         }
     }
 
-    /// Checks the subject alternative names. The common name never counts, because it names users.
+    /// Checks the subject alternative names. The common name is ignored, because it names a user.
     fn check(&self, certificate: &CertificateDer<'_>, is_dialing: bool) -> Result<(), Error> {
-        let (parsed, names) = (ParsedCertificate::try_from(certificate)?, host_names(certificate));
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let names = host_names(certificate);
         // The name must be literal: a wildcard certificate may belong to any service in the domain.
         let is_named = |host: &String| {
             server_name(host.trim_end_matches('.')).is_ok_and(|host| {
@@ -153,9 +158,11 @@ impl PeerVerifier {
         is_dialing: bool,
     ) -> Result<(), Error> {
         self.chain.verify_client_cert(certificate, intermediates, now)?;
-        let (parsed, algorithms) = (certificate.try_into()?, provider().signature_verification_algorithms.all);
+        let parsed = certificate.try_into()?;
+        let algorithms = provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
-        // Members may share a wildcard certificate. The CA vouches for its holder exactly as for this member.
+        // A certificate with exactly this member's names is as good as its own. That lets members
+        // share a wildcard certificate.
         if !self.own_hosts.is_empty() && host_names(certificate) == self.own_hosts {
             return Ok(());
         }
@@ -203,7 +210,8 @@ mod tests {
 
     #[test]
     fn member_needs_literal_host_name() {
-        let (names, host) = (PeerNames::default(), |host: &str| BTreeSet::from([host.to_owned()]));
+        let names = PeerNames::default();
+        let host = |host: &str| BTreeSet::from([host.to_owned()]);
         names.set_hosts(host("kv1.example.com"), host("balancer"));
         for (name, accepted) in
             [("KV1.example.com", [true, true]), ("*.example.com", [false, false]), ("balancer", [false, true])]

@@ -38,9 +38,10 @@ impl FromStr for Tls12Suite {
     fn from_str(name: &str) -> Result<Self, String> {
         let provider = provider();
         let suites = || provider.cipher_suites.iter().filter(|suite| *suite.version() == version::TLS12);
-        suites().find(|suite| suite.suite().as_str() == Some(name)).copied().map(Tls12Suite).ok_or_else(|| {
-            let names = Vec::from_iter(suites().filter_map(|suite| suite.suite().as_str()));
-            format!("{name:?} is not a supported cipher suite; use some of {}", names.join(","))
-        })
+        if let Some(suite) = suites().find(|suite| suite.suite().as_str() == Some(name)) {
+            return Ok(Tls12Suite(*suite));
+        }
+        let names = Vec::from_iter(suites().filter_map(|suite| suite.suite().as_str()));
+        Err(format!("{name:?} is not a supported cipher suite; use some of {}", names.join(",")))
     }
 }

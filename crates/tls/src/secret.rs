@@ -5,6 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::{env, fmt, fs};
 
+use raftkv_base::hex;
+
 use crate::authority::{Authority, CaKind, UserCertificate};
 use crate::certificate::read;
 use crate::error::Error;
@@ -47,7 +49,7 @@ impl Secret {
 
 impl fmt::Display for Secret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        f.write_str(&hex(&self.0))
     }
 }
 
@@ -57,18 +59,23 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// One or more secrets. The first one signs, and all are trusted.
+/// One or more secrets. The first one signs, and all are trusted, which allows a rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Secrets(Vec<Secret>);
 
 impl Secrets {
     /// Parses one secret per line, and skips empty lines. Errors name `origin`.
     pub fn parse(text: &str, origin: &str) -> Result<Self, Error> {
-        let lines = (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty());
-        let parse = |(number, line)| {
-            Secret::from_hex(line).ok_or_else(|| Error::Secret { origin: format!("line {number} of {origin}") })
-        };
-        let secrets: Vec<_> = lines.map(parse).collect::<Result<_, _>>()?;
+        let mut secrets = Vec::new();
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+            if line.is_empty() {
+                continue;
+            }
+            let Some(secret) = Secret::from_hex(line) else {
+                return Err(Error::Secret { origin: format!("line {number} of {origin}") });
+            };
+            secrets.push(secret);
+        }
         if secrets.is_empty() {
             return Err(Error::Secret { origin: format!("the empty content of {origin}") });
         }
@@ -128,9 +135,12 @@ impl SecretSource {
         match self {
             SecretSource::File(path) => {
                 let name = path.display().to_string();
-                // After `--secret-file $(cat secret)`, the error must not repeat the name.
-                let hide = |error| Secrets::parse(&name, "").map_or(error, |_| Error::SecretAsPath);
-                Secrets::parse(&String::from_utf8_lossy(&read(path).map_err(hide)?), &name)
+                match read(path) {
+                    Ok(content) => Secrets::parse(&String::from_utf8_lossy(&content), &name),
+                    // After `--secret-file $(cat secret)`, the path is the secret. Do not print it.
+                    Err(_) if Secrets::parse(&name, "").is_ok() => Err(Error::SecretAsPath),
+                    Err(error) => Err(error),
+                }
             }
             SecretSource::Environment => {
                 Secrets::parse(&env::var_os(SECRET_VARIABLE).unwrap_or_default().to_string_lossy(), SECRET_VARIABLE)

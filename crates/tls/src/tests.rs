@@ -59,7 +59,8 @@ fn connect(client: Arc<ClientConfig>, host: &str, member: &Member, port: Port) -
         Ok(())
     }
     let mut client = ClientConnection::new(client, server_name(host).unwrap()).unwrap();
-    let (mut acceptor, mut hello) = (Acceptor::default(), Vec::new());
+    let mut acceptor = Acceptor::default();
+    let mut hello = Vec::new();
     client.write_tls(&mut hello).unwrap();
     acceptor.read_tls(&mut &hello[..]).unwrap();
     let hello = acceptor.accept().unwrap().unwrap();
