@@ -16,7 +16,7 @@ const ENTRY_BYTES: usize = 256;
 
 /// Values that outlive the connection that has added them.
 ///
-/// A full cache evicts the oldest entry of the user that holds the most bytes. The newest entry
+/// A full cache removes the oldest entry of the user that holds the most bytes. The newest entry
 /// always stays.
 #[derive(Debug)]
 pub struct Cache<K, V> {
@@ -54,11 +54,14 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
         self.entries.get(key).map(|entry| &entry.value)
     }
 
-    /// Adds or replaces a value for the user of `account`. Key and value point to `heap_bytes`.
+    /// Adds or replaces a value for the user of `account`. `heap_bytes` is the heap memory that
+    /// the key and the value own.
     pub fn insert(&mut self, account: &Account, key: K, value: V, heap_bytes: usize) {
         self.remove(&key);
-        let (user, bytes) = (account.user().unwrap_or_default().to_owned(), ENTRY_BYTES + heap_bytes);
-        while self.bytes + bytes > BYTES_MAX.min(self.budget.bytes_max / BUDGET_DIVISOR)
+        let user = account.user().unwrap_or_default().to_owned();
+        let bytes = ENTRY_BYTES + heap_bytes;
+        let bytes_max = BYTES_MAX.min(self.budget.bytes_max / BUDGET_DIVISOR);
+        while self.bytes + bytes > bytes_max
             && let Some(heaviest) = self.shares.values().max_by_key(|share| share.bytes)
         {
             let oldest = heaviest.keys.values().next().expect("a share has an entry").clone();
@@ -109,9 +112,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flood_of_one_user_evicts_only_its_own_entries() {
+    fn flood_of_one_user_removes_only_its_own_entries() {
         let budget = Budget::new(BUDGET_DIVISOR * 10 * ENTRY_BYTES);
-        let (quiet, busy, mut cache) = (budget.open(), budget.open(), Cache::new(budget.clone()));
+        let quiet = budget.open();
+        let busy = budget.open();
+        let mut cache = Cache::new(budget.clone());
         quiet.set_user("quiet");
         busy.set_user("busy");
         cache.insert(&quiet, 0, (), 0);

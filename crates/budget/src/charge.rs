@@ -1,14 +1,17 @@
-//! Charges, and the queues in which large ones wait.
+//! Charges, which count memory toward the budget, and the queues in which large charges wait.
 //!
-//! A queue grants memory while the total stays below its threshold. Requests that hold a part of
-//! their memory could then wait for each other forever. So one charge per queue may *overdraw*: it
-//! exceeds the threshold, as often as it needs to, and its request always finishes. If it
-//! takes long, the next one may overdraw, too.
+//! Requests and responses have one queue each. A queue grants memory while the budget's total stays
+//! below the queue's threshold. Each user waits separately, so an allocation that does not fit
+//! delays no other user.
 //!
-//! Each user has its own line in a queue, so an allocation that does not fit delays no other user.
+//! **Overdrafts prevent deadlock.** Suppose that the threshold is 8 MiB, and that two requests each
+//! hold 4 MiB and need 1 MiB more. They would wait for each other forever. So one charge per queue
+//! may *overdraw*: it grows beyond the threshold until its request has finished. If that takes too
+//! long, the next charge may overdraw, too.
 //!
-//! A *reservation* waits even if it is small, because hundreds of connections can make one at once. So
-//! that a lock does not queue behind slow downloads, reservations *bypass* a queue up to a fixed total.
+//! **Reservations.** A *reservation* charges memory before the work begins. It waits even if it is
+//! small, because hundreds of connections can reserve at once. Up to a fixed total, reservations
+//! *bypass* the queue, so that a short request does not wait behind slow downloads.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -27,11 +30,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::fair_semaphore::Turns;
 use super::{Account, SMALL_BYTES_MAX};
 
-/// How long an overdraft keeps the same user from another one. It may be idle, like the
-/// commands of an open `MULTI`. Slow clients are evicted earlier.
+/// How long after an overdraft has begun the same user may begin another. An overdraft can last
+/// indefinitely, for example in an open Redis `MULTI`. Slow clients are evicted before this timeout.
 pub(super) const OVERDRAFT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The same for other users, whose requests must not wait for a slow transfer.
+/// How long after an overdraft has begun another user may begin one.
 pub(super) const OTHER_USER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The reservations that bypass a queue may take the budget divided by this.
@@ -54,6 +57,7 @@ pub(super) struct Queue {
     /// The threshold for the budget's total.
     pub used_bytes_max: usize,
     turns: Turns,
+    /// The number of waiting allocations.
     len: AtomicUsize,
     /// The total of the reservations that have bypassed the queue.
     bypass_bytes: AtomicUsize,
@@ -64,22 +68,42 @@ pub(super) struct Queue {
 #[derive(Debug, Default)]
 struct Overdrafts {
     last_number: u64,
-    /// The user and the start of those that are in use, by number.
-    open: BTreeMap<u64, (Option<String>, Instant)>,
+    /// The overdrafts in use, by number. Numbers start at 1.
+    open: BTreeMap<u64, Overdraft>,
+}
+
+#[derive(Debug)]
+struct Overdraft {
+    user: Option<String>,
+    began: Instant,
 }
 
 impl Overdrafts {
-    /// Begins an overdraft and returns its number. Otherwise returns when the others time out.
-    fn begin(&mut self, user: Option<&str>) -> Result<u64, Instant> {
-        let timeout = |owner| if owner == user { OVERDRAFT_TIMEOUT } else { OTHER_USER_TIMEOUT };
-        let end = self.open.values().map(|(owner, began)| *began + timeout(owner.as_deref())).max();
-        if let Some(end) = end.filter(|end| *end > Instant::now()) {
-            return Err(end);
-        }
-        self.last_number += 1;
-        self.open.insert(self.last_number, (user.map(str::to_owned), Instant::now()));
-        Ok(self.last_number)
+    /// Returns the time until which the open overdrafts keep `user` from beginning one.
+    fn blocked_until(&self, user: Option<&str>) -> Option<Instant> {
+        let deadline = |overdraft: &Overdraft| {
+            let is_own = overdraft.user.as_deref() == user;
+            overdraft.began + if is_own { OVERDRAFT_TIMEOUT } else { OTHER_USER_TIMEOUT }
+        };
+        let latest = self.open.values().map(deadline).max()?;
+        (latest > Instant::now()).then_some(latest)
     }
+
+    /// Begins an overdraft and returns its number.
+    fn begin(&mut self, user: Option<&str>) -> u64 {
+        self.last_number += 1;
+        self.open.insert(self.last_number, Overdraft { user: user.map(str::to_owned), began: Instant::now() });
+        self.last_number
+    }
+}
+
+/// The outcome of an attempt to get memory from a queue.
+enum Attempt {
+    Granted,
+    /// Even an overdraft would not fit into the budget.
+    NoMemory,
+    /// The allocation needs an overdraft, and another one blocks it until this time.
+    BlockedUntil(Instant),
 }
 
 impl Queue {
@@ -97,7 +121,7 @@ impl Queue {
 impl Account {
     /// Records memory without waiting. This may evict any connection, including this one.
     ///
-    /// If the charge grows, it waits with the responses.
+    /// If the charge grows, it waits in the queue of the responses.
     #[inline]
     pub fn charge(&self, bytes: usize) -> Charge {
         let mut charge = Charge::new(self.clone(), false);
@@ -105,7 +129,7 @@ impl Account {
         charge
     }
 
-    /// Returns an empty charge for a request. Use it for all that the request is decoded into.
+    /// Returns an empty charge for a request. Use the same charge for its decoded form.
     #[inline]
     pub fn charge_request(&self) -> Charge {
         Charge::new(self.clone(), true)
@@ -165,25 +189,28 @@ impl Charge {
         if bytes < self.bytes {
             self.shrink(bytes);
         } else if bytes > self.bytes {
-            self.account.add(bytes - mem::replace(&mut self.bytes, bytes));
+            let more = bytes - self.bytes;
+            self.bytes = bytes;
+            self.account.add(more);
         }
     }
 
     fn shrink(&mut self, bytes: usize) {
-        let less = mem::replace(&mut self.bytes, bytes) - bytes;
+        let less = self.bytes - bytes;
+        self.bytes = bytes;
         self.account.0.bytes.fetch_sub(less, Relaxed);
-        if bytes <= SMALL_BYTES_MAX
-            && let own @ 1.. = mem::take(&mut self.overdraft)
-        {
-            self.queue().overdrafts.lock().open.remove(&own);
+        if bytes <= SMALL_BYTES_MAX && self.overdraft != 0 {
+            self.queue().overdrafts.lock().open.remove(&self.overdraft);
+            self.overdraft = 0;
         }
         self.end_bypass();
         self.account.budget().release(less);
     }
 
     fn end_bypass(&mut self) {
-        if let own @ 1.. = mem::take(&mut self.bypass_bytes) {
-            self.queue().bypass_bytes.fetch_sub(own, Relaxed);
+        if self.bypass_bytes > 0 {
+            self.queue().bypass_bytes.fetch_sub(self.bypass_bytes, Relaxed);
+            self.bypass_bytes = 0;
         }
     }
 
@@ -222,12 +249,16 @@ impl Charge {
     fn try_bypass(&mut self, bytes: usize) -> bool {
         let budget = self.account.budget();
         let fits = bytes <= SMALL_BYTES_MAX || budget.charged_bytes() + bytes <= budget.eviction_target();
-        let add = |total: usize| Some(total + bytes).filter(|total| *total <= budget.bytes_max / BYPASS_DIVISOR);
-        let bypasses = fits && self.queue().bypass_bytes.fetch_update(Relaxed, Relaxed, add).is_ok();
-        if bypasses {
-            self.bypass_bytes += bytes;
+        if !fits {
+            return false;
         }
-        bypasses
+        let total_max = budget.bytes_max / BYPASS_DIVISOR;
+        let add = |total: usize| (total + bytes <= total_max).then_some(total + bytes);
+        if self.queue().bypass_bytes.fetch_update(Relaxed, Relaxed, add).is_err() {
+            return false;
+        }
+        self.bypass_bytes += bytes;
+        true
     }
 
     async fn grow_in_queue(&mut self, bytes: usize) -> Result<(), OverBudget> {
@@ -236,8 +267,8 @@ impl Charge {
             return Err(OverBudget { max });
         }
         let more = Charge::new(self.account.clone(), self.is_request);
-        // A response stream is not polled while its client does not read. Without a task, it could
-        // block the queue.
+        // Wait in a separate task. The caller may be a response stream, which is not polled while
+        // its client does not read. It would then keep its turn, and block the queue.
         let waiting = tokio::spawn(more.wait_in_queue(bytes - self.bytes, self.overdraft != 0));
         let mut more = blocking::finished(AbortOnDropHandle::new(waiting)).await;
         self.bytes += mem::take(&mut more.bytes);
@@ -245,10 +276,13 @@ impl Charge {
         Ok(())
     }
 
-    /// Waits until this empty charge may have `bytes`. It `extends_overdraft` if it will be added
-    /// to the charge that overdraws, for which the others are waiting.
+    /// Waits until this empty charge may have `bytes`.
+    ///
+    /// `extends_overdraft` is true if the bytes are for a charge that already overdraws. Such an
+    /// allocation skips the line, because the other allocations are waiting for it to finish.
     async fn wait_in_queue(mut self, bytes: usize, extends_overdraft: bool) -> Charge {
-        let (account, is_request) = (self.account.clone(), self.is_request);
+        let account = self.account.clone();
+        let is_request = self.is_request;
         let budget = account.budget();
         let queue = if is_request { &budget.requests } else { &budget.responses };
         queue.len.fetch_add(1, SeqCst);
@@ -257,7 +291,11 @@ impl Charge {
         let mut evicting = pin!(account.evict_for(bytes));
         loop {
             let released = queue.released.notified();
-            let Err(retry_at) = self.try_grant(queue, bytes, extends_overdraft) else { return self };
+            let retry_at = match self.try_grant(queue, bytes, extends_overdraft) {
+                Attempt::Granted => return self,
+                Attempt::NoMemory => None,
+                Attempt::BlockedUntil(deadline) => Some(deadline),
+            };
             tokio::select! {
                 biased;
                 () = &mut evicting => {
@@ -270,19 +308,23 @@ impl Charge {
         }
     }
 
-    /// Takes `bytes` if they fit. Otherwise returns the timeout of an overdraft that is in the way.
-    fn try_grant(&mut self, queue: &Queue, bytes: usize, extends_overdraft: bool) -> Result<(), Option<Instant>> {
+    /// Takes `bytes` if they fit below the queue's threshold, or as an overdraft.
+    fn try_grant(&mut self, queue: &Queue, bytes: usize, extends_overdraft: bool) -> Attempt {
         // The lock also keeps two users from taking the same free memory.
         let mut overdrafts = queue.overdrafts.lock();
         let total = self.account.budget().used.load(SeqCst) + bytes;
         if total > self.account.budget().eviction_target() {
-            return Err(None);
+            return Attempt::NoMemory;
         }
         if total > queue.used_bytes_max && !extends_overdraft {
-            self.overdraft = overdrafts.begin(self.account.user()).map_err(Some)?;
+            let user = self.account.user();
+            if let Some(deadline) = overdrafts.blocked_until(user) {
+                return Attempt::BlockedUntil(deadline);
+            }
+            self.overdraft = overdrafts.begin(user);
         }
         self.resize(bytes);
-        Ok(())
+        Attempt::Granted
     }
 
     fn queue(&self) -> &Queue {
@@ -294,10 +336,14 @@ impl Charge {
     /// keep up with the minimum rate.
     #[inline]
     pub fn set_in_transfer(&mut self, is_in_transfer: bool) {
-        match (mem::replace(&mut self.is_in_transfer, is_in_transfer), is_in_transfer) {
-            (false, true) => self.account.begin_transfer(),
-            (true, false) => self.account.end_transfer(),
-            _ => {}
+        if is_in_transfer == self.is_in_transfer {
+            return;
+        }
+        self.is_in_transfer = is_in_transfer;
+        if is_in_transfer {
+            self.account.begin_transfer();
+        } else {
+            self.account.end_transfer();
         }
     }
 

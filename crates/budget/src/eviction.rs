@@ -1,6 +1,10 @@
-//! Decides when connections are evicted, and how many. `order` decides which.
+//! Decides when connections are evicted, and how many. `order.rs` decides which.
 //!
-//! Eviction starts when the clients exceed a limit, or when a queue does not advance.
+//! To *evict* a connection is to close it in order to free its memory. There are three triggers:
+//!
+//! - A charge takes the total above the budget ([`Account::add`]).
+//! - A measurement shows that the sockets or the process use too much ([`Budget::enforce`]).
+//! - An allocation has waited too long in its queue ([`Account::evict_for`]).
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
@@ -14,14 +18,14 @@ use super::{Account, Budget, SMALL_BYTES_MAX};
 const RATE_BYTES: usize = 64 << 10;
 const SLOW_TIME: Duration = Duration::from_secs(1);
 
-/// How long the first allocation in a queue waits before the heaviest user gives way. It is longer
-/// than an election, during which requests keep their memory.
+/// How long the first allocation in a queue waits before the user with the most memory loses a
+/// connection. It is longer than an election, during which requests keep their memory.
 pub(super) const STUCK_TIME: Duration = Duration::from_secs(10);
 
 /// How often the first allocation in a queue looks for connections to evict.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Eviction runs each time the total passes a multiple of this fraction of the budget. Evicted
+/// Eviction runs each time the excess has grown by the budget divided by this. Evicted
 /// connections need a moment to free their memory, so it cannot run for every allocation.
 const EVICTION_STEPS: usize = 16;
 
@@ -55,6 +59,9 @@ impl Budget {
         if self.charged_bytes() > self.bytes_max {
             self.evict_to(self.connections_target(), Account::bytes);
         }
+
+        // Update the backpressure on the users that have lost connections. It ends once the charges
+        // have fallen to half of the limit.
         let pause_bytes = used_bytes_max.saturating_add(self.cache_bytes.load(Relaxed)).min(self.bytes_max);
         self.pause_bytes.store(pause_bytes, Relaxed);
         if self.charged_bytes() < pause_bytes / 2 {
@@ -71,6 +78,12 @@ impl Budget {
         }
     }
 
+    /// Returns by how many eviction steps `total_bytes` exceeds the budget, rounded up.
+    fn excess_steps(&self, total_bytes: usize) -> usize {
+        let step_bytes = self.bytes_max.div_ceil(EVICTION_STEPS);
+        total_bytes.saturating_sub(self.bytes_max).div_ceil(step_bytes)
+    }
+
     fn with_sockets_bytes_max(&self) -> usize {
         self.bytes_max.saturating_mul(WITH_SOCKETS_FACTOR)
     }
@@ -81,32 +94,38 @@ impl Budget {
         }
     }
 
+    /// Evicts connections until the rest fit into `target_bytes`, as measured by `size`.
     fn evict_to(&self, target_bytes: usize, size: fn(&Account) -> usize) {
-        Candidates::new(self, size).evict_while(|left, _, _| left.bytes() > target_bytes);
+        Candidates::new(self, size).evict_while(|remaining, _, _| remaining.bytes() > target_bytes);
     }
 }
 
 impl Account {
     /// Adds to the account and the total, and evicts connections if that exceeds the budget.
     pub(super) fn add(&self, bytes: usize) {
-        let (budget, own) = (self.budget(), self.0.bytes.fetch_add(bytes, Relaxed));
-        if own <= SMALL_BYTES_MAX && own + bytes > SMALL_BYTES_MAX {
+        let own_before = self.0.bytes.fetch_add(bytes, Relaxed);
+        let becomes_large = own_before <= SMALL_BYTES_MAX && own_before + bytes > SMALL_BYTES_MAX;
+        if becomes_large {
+            // The minimum transfer rate applies from now on.
             self.record_progress();
         }
-        let used = budget.used.fetch_add(bytes, SeqCst);
-        let steps =
-            |used: usize| used.saturating_sub(budget.bytes_max).div_ceil(budget.bytes_max.div_ceil(EVICTION_STEPS));
-        if used + bytes > budget.bytes_max && steps(used + bytes) > steps(used) {
+
+        let budget = self.budget();
+        let before = budget.used.fetch_add(bytes, SeqCst);
+        let after = before + bytes;
+        if after > budget.bytes_max && budget.excess_steps(after) > budget.excess_steps(before) {
             budget.evict_to(budget.connections_target(), Account::bytes);
         }
     }
 
-    /// Evicts connections while an allocation of `bytes` is the first of its user in a queue.
+    /// Makes room for an allocation of `bytes` that is at the head of its user's queue. The longer
+    /// the allocation waits, the more connections may be evicted for it.
     ///
     /// Completes once its evictions will free enough memory. The allocation must not wait until
     /// these connections close, because a flood would take their memory first.
     pub(super) async fn evict_for(&self, bytes: usize) {
-        let (budget, mut since) = (self.budget(), Instant::now());
+        let budget = self.budget();
+        let mut since = Instant::now();
         loop {
             let checked = Instant::now();
             sleep(CHECK_INTERVAL).await;
@@ -115,28 +134,33 @@ impl Account {
                 since = Instant::now();
             }
             let waited = since.elapsed();
-            let fits = |left: &Candidates| left.bytes() + bytes <= budget.connections_target();
+            let fits = |remaining: &Candidates| remaining.bytes() + bytes <= budget.connections_target();
             let mut candidates = Candidates::new(budget, Account::bytes);
-            let has_fitted = fits(&candidates);
-            // All slow clients go at once, or each would delay the queue by its overdraft.
+            let fitted_before = fits(&candidates);
+            // Evict all slow clients at once, or each would delay the queue by its overdraft.
             let evicts_slow = waited >= SLOW_TIME && self.user().is_some();
-            candidates.evict_while(|left, user, reason| {
-                (evicts_slow && left.has_slow()) || (!fits(left) && waited >= self.delay(bytes, left, user, reason))
+            candidates.evict_while(|remaining, user, reason| {
+                (evicts_slow && remaining.has_slow())
+                    || (!fits(remaining) && waited >= self.delay(bytes, remaining, user, reason))
             });
-            if !has_fitted && fits(&candidates) {
+            // An allocation that fitted before is only waiting for its turn to overdraw.
+            if !fitted_before && fits(&candidates) {
                 return;
             }
         }
     }
 
-    /// Returns how long an allocation of `bytes` waits before a connection of `user` makes room for it.
-    fn delay(&self, bytes: usize, left: &Candidates, user: Option<&str>, reason: Reason) -> Duration {
+    /// Returns how long an allocation of `bytes` waits before it evicts a connection of `user`.
+    fn delay(&self, bytes: usize, remaining: &Candidates, user: Option<&str>, reason: Reason) -> Duration {
         match reason {
             Reason::Unauthenticated => CHECK_INTERVAL,
-            _ if self.user().is_none() => Duration::MAX,
+            // An unauthenticated client never evicts a user.
+            Reason::Slow | Reason::HeaviestUser if self.user().is_none() => Duration::MAX,
             Reason::Slow => SLOW_TIME,
-            Reason::HeaviestUser if left.bytes_of(user) > left.bytes_of(self.user()) + bytes => SLOW_TIME,
-            Reason::HeaviestUser if user == self.user() && left.has_large_transfer(user) => Duration::MAX,
+            // The other user would hold more memory even after this allocation.
+            Reason::HeaviestUser if remaining.bytes_of(user) > remaining.bytes_of(self.user()) + bytes => SLOW_TIME,
+            // The user's own transfer is making progress, and will free the memory.
+            Reason::HeaviestUser if user == self.user() && remaining.has_large_transfer(user) => Duration::MAX,
             Reason::HeaviestUser => STUCK_TIME,
         }
     }
@@ -171,6 +195,7 @@ impl Account {
         self.0.transfers.load(Relaxed) > 0 || self.0.socket_buffers.sizes().send_bytes > RATE_BYTES
     }
 
+    /// Returns whether the client sends or reads at less than the minimum rate.
     pub(super) fn is_slow(&self) -> bool {
         let deadline_millis = self.0.progress_millis.load(Relaxed) + SLOW_TIME.as_millis() as u64;
         deadline_millis <= self.budget().now_millis() && self.is_in_transfer() && !self.waits_for_server()
@@ -184,6 +209,7 @@ impl Account {
         cfg!(target_os = "linux") && has_work && !buffers.has_unsent()
     }
 
+    /// Records whether a write is waiting for space in the socket's send buffer.
     pub fn set_write_blocked(&self, is_blocked: bool) {
         self.0.is_write_blocked.store(is_blocked, Relaxed);
     }

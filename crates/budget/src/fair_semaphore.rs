@@ -1,4 +1,7 @@
-//! A semaphore at which users take turns, and the connections of each user.
+//! A semaphore that is fair between users, and between the connections of each user.
+//!
+//! A request passes three FIFO queues: its connection's, its user's, and the semaphore's. Only the
+//! head of a queue enters the next. So each user has at most one request waiting at the semaphore.
 
 use std::sync::Arc;
 
@@ -58,7 +61,9 @@ mod tests {
     /// The user `a` has two connections, and `b` sends its request last.
     #[tokio::test]
     async fn users_and_connections_take_turns() {
-        let (budget, semaphore, order) = (Budget::unlimited(), FairSemaphore::new(1), Mutex::new(String::new()));
+        let budget = Budget::unlimited();
+        let semaphore = FairSemaphore::new(1);
+        let order = Mutex::new(String::new());
         let accounts = ["a", "a", "b"].map(|user| (budget.open(), user));
         accounts.iter().for_each(|(account, user)| account.set_user(user));
         let request = async |connection: usize| {

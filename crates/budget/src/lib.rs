@@ -3,11 +3,11 @@
 //! Each connection has an [`Account`], and everything that the server holds for it has a
 //! [`Charge`]. The total stays within the [`Budget`] by backpressure first, and by eviction last:
 //!
-//! - A connection without a user is read only within a small share. While the budget is
-//!   exceeded, the users that have lost connections are not read at all.
-//! - `charge`: a large allocation or a reservation waits in a queue until it fits.
-//! - `eviction`: connections are closed if a queue does not advance, or if the budget is exceeded.
-//! - `order`: all evictions follow one order.
+//! - Backpressure: the server stops reading an unauthenticated connection once it holds 1 MiB. While
+//!   the budget is exceeded, it also stops reading from each user whose connections were evicted.
+//! - `charge.rs`: a large allocation or a reservation waits in a queue until it fits.
+//! - `eviction.rs`: the server closes connections if a queue is stuck or the budget is exceeded.
+//! - `order.rs`: the order in which connections are evicted.
 //!
 //! Charges are estimates. [`Budget::enforce`] corrects them with the memory that is really free.
 //!
@@ -41,17 +41,18 @@ pub use self::charge::{Charge, OverBudget, UNRESERVED_BYTES_MAX};
 pub use self::fair_semaphore::FairSemaphore;
 use self::socket_buffers::SocketBuffers;
 
-/// An allocation or a connection up to this size is small.
+/// An allocation or a connection up to this size is *small*. A small allocation never waits.
 pub const SMALL_BYTES_MAX: usize = 128 << 10;
 
-/// The share of a connection without a user. It holds the 100 concurrent streams that RFC 9113 §6.5.2
-/// recommends, so a client can send its first requests while it logs in.
+/// The memory limit of a connection before login. It fits the 100 concurrent streams that RFC 9113
+/// §6.5.2 recommends, so a client can send its first requests while it logs in.
 const UNAUTHENTICATED_SHARE_BYTES: usize = 1 << 20;
 
 /// A connection without a watcher is idle this long after its last request.
 const IDLE_MILLIS: u64 = 10_000;
 
-/// The rate at which sockets are measured, unless they fill or memory is short. Each takes a system call.
+/// How many sockets are measured per millisecond, on average. Each takes a system call. The limit
+/// does not apply while the sockets are filling or memory is short.
 const SOCKETS_PER_MILLI: u64 = 20;
 
 /// The memory limit that the connections of one or more ports share.
@@ -64,7 +65,7 @@ pub struct Budget {
     cache_bytes: AtomicUsize,
     /// The memory of all sockets at the last measurement.
     socket_bytes: AtomicUsize,
-    /// How much the server has put into sockets, or accepted in them, since.
+    /// The bytes written to sockets, or found in newly accepted ones, since the last measurement.
     unmeasured_bytes: AtomicUsize,
     next_measurement_millis: AtomicU64,
     /// The time of the last [`Budget::enforce`]. Requests read it instead of the clock.
@@ -132,6 +133,7 @@ impl Budget {
             connection: AtomicWaker::new(),
         });
         let mut accounts = self.accounts.lock();
+        // Remove closed accounts only when the list is full, which takes amortized constant time.
         if accounts.len() == accounts.capacity() {
             accounts.retain(|account| account.strong_count() > 0);
             let len = accounts.len();
@@ -183,7 +185,8 @@ impl Budget {
 
     fn measure_sockets(&self) {
         self.unmeasured_bytes.store(0, Relaxed);
-        let (accounts, mut total_bytes) = (self.accounts(), 0);
+        let accounts = self.accounts();
+        let mut total_bytes = 0;
         for Account(usage) in &accounts {
             let sizes = usage.socket_buffers.sizes();
             let bytes = sizes.receive_bytes + sizes.send_bytes;
@@ -210,7 +213,7 @@ struct Usage {
     user: OnceLock<Box<str>>,
     bytes: AtomicUsize,
     socket_buffers: SocketBuffers,
-    /// Their size at the last measurement.
+    /// The size of the socket buffers at the last measurement.
     socket_bytes: AtomicUsize,
     /// [`Budget::enforced_millis`] at the last request.
     used_millis: AtomicU64,
@@ -222,6 +225,7 @@ struct Usage {
     progress_millis: AtomicU64,
     is_write_blocked: AtomicBool,
     is_evicted: AtomicBool,
+    /// Wakes the connection's task when it is evicted.
     connection: AtomicWaker,
 }
 
@@ -241,6 +245,7 @@ impl Account {
         self.bytes() + self.0.socket_bytes.load(Relaxed)
     }
 
+    /// Returns the kernel buffers of the connection's socket.
     pub fn socket_buffers(&self) -> &SocketBuffers {
         &self.0.socket_buffers
     }
@@ -250,15 +255,15 @@ impl Account {
         self.0.user.get().map(|user| &**user)
     }
 
-    /// Records that the client has authenticated. The first user of a connection stays. The name is
-    /// empty for a client that needs no authentication.
+    /// Records that the client has authenticated. A later login does not change the user. The
+    /// name is empty for a client that needs no authentication.
     #[inline]
     pub fn set_user(&self, user: &str) {
         self.0.user.get_or_init(|| user.into());
     }
 
-    /// Returns how much memory a burst of requests may take. It is 0 without a user, so that a
-    /// flood of such requests adds few tasks before those of users.
+    /// Returns how much memory a burst of requests may take. It is 0 before login, so that an
+    /// unauthenticated flood cannot put many tasks ahead of the requests of users.
     pub fn room_bytes(&self) -> usize {
         self.user().map_or(0, |_| self.budget().bytes_max.saturating_sub(self.budget().charged_bytes()))
     }
@@ -267,10 +272,11 @@ impl Account {
     pub fn is_paused(&self) -> bool {
         let is_exceeded = self.budget().charged_bytes() > self.budget().pause_bytes.load(Relaxed);
         let is_flooding = is_exceeded && self.budget().evicted_users.lock().contains(&self.user().map(str::to_owned));
-        is_flooding || self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES
+        let exceeds_share = self.user().is_none() && self.bytes() >= UNAUTHENTICATED_SHARE_BYTES;
+        is_flooding || exceeds_share
     }
 
-    /// Records a request.
+    /// Records a request, so that the connection does not count as idle.
     #[inline]
     pub fn touch(&self) {
         self.0.used_millis.store(self.budget().enforced_millis.load(Relaxed), Relaxed);
@@ -281,10 +287,10 @@ impl Account {
         self.0.is_watcher.store(true, Relaxed);
     }
 
-    /// Returns whether the client seems not to use the connection. That holds until it has logged in.
+    /// Returns whether the client has not logged in, or is silent and has no watcher.
     fn is_idle(&self) -> bool {
         let is_silent = self.0.used_millis.load(Relaxed) + IDLE_MILLIS <= self.budget().enforced_millis.load(Relaxed);
-        self.user().is_none() || is_silent && !self.0.is_watcher.load(Relaxed)
+        self.user().is_none() || (is_silent && !self.0.is_watcher.load(Relaxed))
     }
 
     /// Returns whether the connection must close, because memory or connections are short.
@@ -292,12 +298,12 @@ impl Account {
         self.0.is_evicted.load(Acquire)
     }
 
-    /// Returns a number that is higher for each later account.
+    /// Returns the account's ID. IDs increase in the order of arrival.
     pub fn id(&self) -> u64 {
         self.0.id
     }
 
-    /// Resets the connection, so that its client cannot mistake this for the end of a response.
+    /// Closes the connection with a TCP reset. A client could mistake EOF for the end of a response.
     pub fn evict(&self) {
         self.0.socket_buffers.discard();
         self.0.is_evicted.store(true, Release);

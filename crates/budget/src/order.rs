@@ -5,9 +5,9 @@
 //! 2. Large connections whose client transfers less than the minimum rate.
 //! 3. The connections of the user that holds the most memory.
 //!
-//! Within a user, connections whose client is not reading go first, and then large ones by size. Of the
-//! small ones, idle ones go first, and then the newest. So an established watcher is the last.
+//! [`Rank`] orders the connections of one user. An established watcher is evicted last.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -18,7 +18,7 @@ use super::{Account, Budget, SMALL_BYTES_MAX};
 /// Unauthenticated connections keep this much. Otherwise idle users could lock out all new clients.
 pub(super) const LOGIN_RESERVE_BYTES: usize = 1 << 20;
 
-/// Why a connection is the next to go.
+/// Why a connection is evicted next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
     Unauthenticated,
@@ -34,7 +34,7 @@ pub(super) struct Candidates {
 
 #[derive(Default)]
 struct Group {
-    /// The last one goes first.
+    /// Sorted so that the last connection is evicted first.
     connections: Vec<Candidate>,
     bytes: usize,
 }
@@ -45,8 +45,29 @@ struct Candidate {
     is_slow: bool,
 }
 
+/// Orders the connections of one user. The fields are compared from top to bottom, and the
+/// connection with the highest rank is evicted first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_slow: bool,
+    /// The client is not reading its responses.
+    is_write_blocked: bool,
+    /// All small connections count as the same size.
+    bytes: usize,
+    activity: Activity,
+}
+
+/// Idle connections are evicted before active ones. Each variant holds the account's ID.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    /// The newest is evicted first.
+    Active(u64),
+    /// The oldest is evicted first.
+    Idle(Reverse<u64>),
+}
+
 impl Candidates {
-    /// Sorts the connections. `size` returns how much a connection has of the memory that is short.
+    /// Sorts the connections. `size` measures a connection, with or without its socket buffers.
     pub fn new(budget: &Budget, size: fn(&Account) -> usize) -> Self {
         let mut groups = BTreeMap::<_, Group>::new();
         for account in budget.accounts() {
@@ -59,12 +80,7 @@ impl Candidates {
             }
         }
         for group in groups.values_mut() {
-            group.connections.sort_by_cached_key(|Candidate { account, is_slow, .. }| {
-                let is_write_blocked = account.0.is_write_blocked.load(Relaxed);
-                let is_idle = account.is_idle();
-                let arrival = if is_idle { u64::MAX - account.id() } else { account.id() };
-                (*is_slow, is_write_blocked, account.used_bytes().max(SMALL_BYTES_MAX), is_idle, arrival)
-            });
+            group.connections.sort_by_cached_key(Candidate::rank);
         }
         if let Some(unauthenticated) = groups.get_mut(&None) {
             unauthenticated.interleave_addresses();
@@ -91,7 +107,8 @@ impl Candidates {
         self.groups.get(&user.map(str::to_owned)).is_some_and(|group| group.connections.iter().any(is_large))
     }
 
-    /// Evicts connections in order while `should_evict` agrees. It gets the user that is next.
+    /// Evicts connections in order while `should_evict` returns true. Its arguments are the
+    /// remaining connections, and the user and the reason of the next eviction.
     pub fn evict_while(&mut self, should_evict: impl Fn(&Self, Option<&str>, Reason) -> bool) {
         while let Some((user, reason)) = self.first()
             && should_evict(self, user.as_deref(), reason)
@@ -118,6 +135,7 @@ impl Group {
     /// Reorders the connections so that the IP address with the most memory always loses the next one.
     /// Otherwise a flood from one machine would end every handshake on a busy member.
     fn interleave_addresses(&mut self) {
+        // Each connection is ranked by the running total of its address.
         let mut address_bytes = BTreeMap::new();
         let mut ranked = Vec::new();
         for candidate in self.connections.drain(..) {
@@ -136,8 +154,19 @@ impl Group {
 }
 
 impl Candidate {
+    fn rank(&self) -> Rank {
+        let id = self.account.id();
+        Rank {
+            is_slow: self.is_slow,
+            is_write_blocked: self.account.0.is_write_blocked.load(Relaxed),
+            bytes: self.account.used_bytes().max(SMALL_BYTES_MAX),
+            activity: if self.account.is_idle() { Activity::Idle(Reverse(id)) } else { Activity::Active(id) },
+        }
+    }
+
     fn evict(self, reason: Reason) {
-        let (budget, user) = (self.account.budget(), self.account.user());
+        let budget = self.account.budget();
+        let user = self.account.user();
         budget.evicted_users.lock().insert(user.map(str::to_owned));
         budget.evictions.fetch_add(1, Relaxed);
         // An unauthenticated client can cause evictions at any rate.
@@ -147,7 +176,8 @@ impl Candidate {
                 Reason::Slow => "transfers too slowly",
                 Reason::HeaviestUser => "belongs to the user with the most memory",
             };
-            let (bytes, budget_bytes) = (self.bytes, budget.bytes_max);
+            let bytes = self.bytes;
+            let budget_bytes = budget.bytes_max;
             let address = self.account.socket_buffers().peer_address().map(tracing::field::display);
             warn!(user, address, bytes, budget_bytes, "clients use too much memory: closing a connection that {why}");
         }

@@ -1,4 +1,4 @@
-//! Bounds and measures what the kernel holds for a socket. A cgroup counts it toward its limit.
+//! Bounds and measures a socket's kernel buffers, which count toward a cgroup's memory limit.
 //!
 //! The kernel keeps the unsent bytes of a closed socket for minutes, where the process can neither
 //! measure nor discard them. So such a socket stays open until it has delivered them.
@@ -35,7 +35,10 @@ enum State {
 }
 
 impl State {
-    #[expect(unsafe_code, reason = "tokio cannot share a stream's descriptor, and a duplicate would halve the limit")]
+    #[expect(
+        unsafe_code,
+        reason = "tokio cannot share a stream's descriptor, and a duplicate would halve the connection limit"
+    )]
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         match self {
             // SAFETY: The descriptor is open in this state, which cannot change while it is borrowed.
@@ -83,12 +86,14 @@ impl SocketBuffers {
     /// nothing for the write timeout. `on_progress` gets the size of each delivered part.
     pub async fn deliver(&self, on_progress: impl Fn(usize)) {
         let State::Closing { write_timeout, .. } = *self.0.lock() else { return };
-        let (mut left_bytes, mut last_progress) = (self.sizes().send_bytes, Instant::now());
+        let mut left_bytes = self.sizes().send_bytes;
+        let mut last_progress = Instant::now();
         while self.has_unsent() {
             let send_bytes = self.sizes().send_bytes;
             if send_bytes < left_bytes {
                 on_progress(left_bytes - send_bytes);
-                (left_bytes, last_progress) = (send_bytes, Instant::now());
+                left_bytes = send_bytes;
+                last_progress = Instant::now();
             } else if last_progress.elapsed() >= write_timeout {
                 self.discard();
                 break;

@@ -22,7 +22,8 @@ fn log_in(budget: &Arc<Budget>, user: &str) -> Account {
 
 /// Keeps a charge until its connection is evicted.
 fn hold(account: Account, charge: impl FnOnce(&Account) -> Charge) -> Account {
-    let (connection, charge) = (account.clone(), charge(&account));
+    let connection = account.clone();
+    let charge = charge(&account);
     tokio::spawn(async move {
         connection.until_evicted(pin!(pending())).await;
         drop(charge);
@@ -41,7 +42,8 @@ fn not_reading(budget: &Arc<Budget>, user: &str, bytes: usize) -> Account {
 /// Reads a long response at 640 KiB per second.
 fn reading(budget: &Arc<Budget>, user: &str, bytes: usize) -> Account {
     let account = not_reading(budget, user, bytes);
-    let (socket, mut packets) = (account.clone(), interval(SECOND / 10));
+    let socket = account.clone();
+    let mut packets = interval(SECOND / 10);
     tokio::spawn(async move {
         loop {
             packets.tick().await;
@@ -62,7 +64,8 @@ async fn burst_of_small_reservations_evicts_no_client() {
     for (clients, request_bytes, result_bytes) in [(400, 80 << 10, MIB), (2000, 10 << 10, 100 << 10)] {
         let budget = Budget::new(16 * MIB);
         let serve = async |account: Account| {
-            let (mut request, mut results) = (account.charge_request(), account.charge(0));
+            let mut request = account.charge_request();
+            let mut results = account.charge(0);
             request.reserve(request_bytes).await.unwrap();
             results.reserve(result_bytes).await.unwrap();
             tokio::time::sleep(SECOND / 100).await;
@@ -88,7 +91,8 @@ async fn reservations_bypass_a_queue_up_to_a_total() {
 #[tokio::test(start_paused = true)]
 async fn large_request_waits_and_small_one_does_not() {
     let budget = Budget::new(16 * MIB);
-    let (first, _overdraft) = (reserve(budget.open(), 12 * MIB).await, reserve(budget.open(), MIB).await);
+    let first = reserve(budget.open(), 12 * MIB).await;
+    let _overdraft = reserve(budget.open(), MIB).await;
     let mut large = pin!(reserve(log_in(&budget, "app"), MIB));
     assert!(timeout(CHECK_INTERVAL / 2, &mut large).await.is_err());
     assert!(budget.open().charge(0).try_grow(SMALL_BYTES_MAX));
@@ -99,7 +103,8 @@ async fn large_request_waits_and_small_one_does_not() {
 #[tokio::test(start_paused = true)]
 async fn idle_overdraft_delays_only_one_request() {
     for (user, delay) in [("app", OVERDRAFT_TIMEOUT), ("other", OTHER_USER_TIMEOUT)] {
-        let (budget, began) = (Budget::new(16 * MIB), Instant::now());
+        let budget = Budget::new(16 * MIB);
+        let began = Instant::now();
         let _idle = (idle(&budget, "app", 12 * MIB), reserve(log_in(&budget, user), MIB).await);
         for _ in 0..3 {
             drop(reserve(log_in(&budget, "app"), MIB).await);
@@ -228,7 +233,8 @@ async fn uploads_that_take_seconds_all_finish() {
 /// Each holds its body while it waits to decode it, and both while it waits for its response.
 #[tokio::test(start_paused = true)]
 async fn requests_that_need_more_memory_all_finish() {
-    let (budget, began) = (Budget::new(16 * MIB), Instant::now());
+    let budget = Budget::new(16 * MIB);
+    let began = Instant::now();
     let request = async || {
         let mut charge = log_in(&budget, "app").charge_request();
         for bytes in [MIB, 2 * MIB] {
@@ -245,7 +251,8 @@ async fn requests_that_need_more_memory_all_finish() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_client_goes_before_the_heaviest_user() {
-    let (budget, began) = (Budget::new(16 * MIB), Instant::now());
+    let budget = Budget::new(16 * MIB);
+    let began = Instant::now();
     let accounts =
         [reading(&budget, "app", 6 * MIB), idle(&budget, "app", 6 * MIB), not_reading(&budget, "b", 3 * MIB)];
     let _charge = reserve(log_in(&budget, "c"), MIB).await;
@@ -286,7 +293,8 @@ async fn large_request_evicts_few_idle_connections() {
 #[tokio::test(start_paused = true)]
 async fn many_small_charges_evict_their_owner() {
     let budget = Budget::new(16 * MIB);
-    let (innocent, hostile) = (idle(&budget, "", MIB), log_in(&budget, ""));
+    let innocent = idle(&budget, "", MIB);
+    let hostile = log_in(&budget, "");
     let _charges: Vec<_> = std::iter::from_fn(|| (!hostile.is_evicted()).then(|| hostile.charge(1000))).collect();
     assert!(!innocent.is_evicted() && budget.used_bytes() <= 16 * MIB + 1000, "{}", budget.used_bytes());
 }
