@@ -1,5 +1,5 @@
-//! Turns an accepted socket into a connection. On a port with TLS, the first byte tells a handshake
-//! from plain text.
+//! Turns an accepted socket into a connection. On a port with TLS, the first byte distinguishes a
+//! handshake from plain text.
 
 use std::io;
 use std::net::SocketAddr;
@@ -30,14 +30,21 @@ pub struct Acceptor {
 }
 
 /// Counts a plain connection on a port with TLS, until it is dropped.
-pub type Counted = scopeguard::ScopeGuard<Gauge, fn(Gauge)>;
+pub struct Counted(Gauge);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
 
 impl Acceptor {
     pub fn new(tls: Tls, limits: PortLimits) -> Self {
         Acceptor { tls, limits, log_throttle: LogThrottle::default() }
     }
 
-    /// Returns the connection for the protocol, or `None` if it was closed.
+    /// Returns the connection for the protocol, or `None` if it was closed. `is_exempt` means
+    /// that the operator has turned TLS off for the listening address.
     pub async fn accept<P: Protocol>(
         &self,
         socket: Socket,
@@ -58,27 +65,26 @@ impl Acceptor {
         // Boxed, so that the connection's task does not keep the memory of the handshake.
         let negotiated = Box::pin(stopping.run_until_cancelled(negotiated)).await?;
         match negotiated.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
-            Ok(stream @ Secured(_)) => return Some((connection(stream), None)),
-            Ok(plain) if self.tls.allows_plain => return Some((connection(plain), Some(self.count_plain(P::PORT)))),
-            Ok(plain) => {
-                let why = match P::PORT {
-                    Port::Peer => {
-                        "it sent plain text; if it is a member, start it with the secret or its certificates, or \
-                         start this one with --allow-plain"
-                    }
-                    Port::Client | Port::Redis => "it sent plain text, and the port requires TLS",
-                };
-                self.warn(P::PORT, from, why);
-                Box::pin(protocol.clone().reject(connection(plain), ConnectionRejection::NeedsTls)).await;
+            Ok(stream @ Secured(_)) => Some((connection(stream), None)),
+            Ok(stream @ Plain(_)) if self.tls.allows_plain => {
+                Some((connection(stream), Some(self.count_plain(P::PORT))))
             }
-            Err(error) => match raftkv_tls::explain(&error) {
-                Some(why) => self.warn(P::PORT, from, &why),
-                None => debug!(%from, %error, "a TLS handshake did not complete"),
-            },
+            Ok(stream @ Plain(_)) => {
+                self.warn(P::PORT, from, why_plain_is_rejected(P::PORT));
+                Box::pin(protocol.clone().reject(connection(stream), ConnectionRejection::NeedsTls)).await;
+                None
+            }
+            Err(error) => {
+                match raftkv_tls::explain(&error) {
+                    Some(why) => self.warn(P::PORT, from, &why),
+                    None => debug!(%from, %error, "a TLS handshake did not complete"),
+                }
+                None
+            }
         }
-        None
     }
 
+    /// Waits for the client's first byte, and performs the TLS handshake if it begins one.
     async fn negotiate<P: Protocol>(&self, socket: Socket, protocol: &P) -> io::Result<Stream> {
         let mut first = [0];
         if socket.stream.peek(&mut first).await? == 0 {
@@ -99,12 +105,22 @@ impl Acceptor {
         self.tls.plain.accepted.get_or_create(&labels).inc();
         let open = self.tls.plain.open.get_or_create(&labels).clone();
         open.inc();
-        scopeguard::guard(open, |open| _ = open.dec())
+        Counted(open)
     }
 
     fn warn(&self, port: Port, from: SocketAddr, why: &str) {
         if self.log_throttle.is_due() {
             warn!(%from, "rejected a connection to the {} port: {why}", port.name());
         }
+    }
+}
+
+fn why_plain_is_rejected(port: Port) -> &'static str {
+    match port {
+        Port::Peer => {
+            "it sent plain text; if it is a member, start it with the secret or its certificates, or start this one \
+             with --allow-plain"
+        }
+        Port::Client | Port::Redis => "it sent plain text, and the port requires TLS",
     }
 }

@@ -54,7 +54,7 @@ async fn bind_any(addresses: Vec<SocketAddr>) -> io::Result<TcpListener> {
         for address in &addresses {
             match listen(*address) {
                 Ok(listener) => return Ok(listener),
-                // A port conflict matters more than another address that the machine lacks.
+                // Report a port conflict in preference to the error of a later address.
                 Err(_) if failure.kind() == io::ErrorKind::AddrInUse => {}
                 Err(error) => failure = error,
             }
@@ -68,7 +68,7 @@ async fn bind_any(addresses: Vec<SocketAddr>) -> io::Result<TcpListener> {
 
 /// Binds a port on all interfaces.
 pub async fn bind_all(port: u16) -> io::Result<TcpListener> {
-    // An IPv6 socket also accepts IPv4 connections.
+    // An IPv6 socket also accepts IPv4 connections. Fall back to IPv4 if there is no IPv6.
     match bind(&format!("[::]:{port}")).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(&format!("0.0.0.0:{port}")).await,
         bound => bound,
@@ -77,7 +77,12 @@ pub async fn bind_all(port: u16) -> io::Result<TcpListener> {
 
 /// Returns more handles for the same sockets. A port stays bound until all its handles are dropped.
 pub fn duplicate(listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>> {
-    listeners.iter().map(|listener| TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())).collect()
+    let mut duplicates = Vec::new();
+    for listener in listeners {
+        let descriptor = listener.as_fd().try_clone_to_owned()?;
+        duplicates.push(TcpListener::from_std(descriptor.into())?);
+    }
+    Ok(duplicates)
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {

@@ -20,6 +20,7 @@ use super::socket::Socket;
 
 /// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;
+/// The most that [`Connection::poll_closed`] buffers.
 const AHEAD_BYTES_MAX: usize = 64 << 10;
 
 /// How often a connection that the budget has paused checks whether it may read again.
@@ -30,14 +31,16 @@ const PAUSE_INTERVAL: Duration = Duration::from_millis(50);
 /// With TLS, written bytes may stay in a buffer until the connection is flushed.
 pub struct Connection {
     stream: Stream,
-    /// What [`Connection::read_ahead`] has read.
+    /// Bytes that were read ahead. The next read returns them first.
     ahead: Bytes,
+    /// The timer that runs while the memory budget keeps this connection from reading.
     pause: Option<Pin<Box<Sleep>>>,
     linger_timeout: Duration,
     is_exempt: bool,
 }
 
-/// A stream that is either [`Plain`] or [`Secured`].
+/// A stream that is either [`Plain`] or [`Secured`]. These are the two variants of tokio-util's
+/// `Either`, which forwards reads and writes.
 pub(crate) type Stream = Either<Socket, Box<Encrypted>>;
 
 impl Connection {
@@ -142,8 +145,8 @@ impl Connection {
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut chunk = [0; 4 * AHEAD_BYTES];
         let mut chunk = ReadBuf::new(&mut chunk);
-        let is_closed =
-            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)).is_err() || chunk.filled().is_empty();
+        let read = ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk));
+        let is_closed = read.is_err() || chunk.filled().is_empty();
         self.ahead = [&self.ahead, chunk.filled()].concat().into();
         if is_closed || self.ahead.len() > AHEAD_BYTES_MAX {
             return Poll::Ready(());
@@ -164,7 +167,8 @@ impl Connection {
     /// Shuts down the write half, then discards input until EOF or the linger timeout.
     pub async fn linger(&mut self) {
         if let Err(error) = self.shutdown().await {
-            return debug!(%error, "cannot close a connection");
+            debug!(%error, "cannot close a connection");
+            return;
         }
         let mut dropped = vec![0; 16 << 10];
         let linger_timeout = self.linger_timeout;
@@ -178,7 +182,8 @@ impl Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while self.account().is_paused() {
-            ready!(self.pause.get_or_insert_with(|| Box::pin(sleep(PAUSE_INTERVAL))).as_mut().poll(cx));
+            let pause = self.pause.get_or_insert_with(|| Box::pin(sleep(PAUSE_INTERVAL)));
+            ready!(pause.as_mut().poll(cx));
             self.pause = None;
         }
         if !self.ahead.is_empty() {
@@ -216,8 +221,10 @@ impl AsyncWrite for Connection {
     }
 }
 
+/// Opens a TCP connection. Outgoing connections have no memory limit.
 pub(crate) async fn dial(address: SocketAddr) -> io::Result<Socket> {
-    Ok(Socket::new(TcpStream::connect(address).await?, PortLimits::default().write_timeout, Budget::unlimited().open()))
+    let stream = TcpStream::connect(address).await?;
+    Ok(Socket::new(stream, PortLimits::default().write_timeout, Budget::unlimited().open()))
 }
 
 /// Converts an IPv4-mapped address, such as `::ffff:127.0.0.1`, to IPv4.
@@ -243,7 +250,8 @@ mod tests {
         }
         client.write_all(b" /").await.unwrap();
         client.shutdown().await.unwrap();
-        let (mut one, mut rest) = ([0], String::new());
+        let mut one = [0];
+        let mut rest = String::new();
         connection.read_exact(&mut one).await.unwrap();
         connection.read_to_string(&mut rest).await.unwrap();
         assert_eq!((&one, &*rest), (b"G", "ET /"));

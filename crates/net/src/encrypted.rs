@@ -1,7 +1,9 @@
 //! A TLS stream over a socket.
+//!
+//! It adds three things to rustls: a limit on the size of a handshake, larger reads, and revocation.
+//! If a reload removes the CA of the remote party's certificate, the open connection fails.
 
 use std::io::{self, IoSlice};
-use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,7 +13,7 @@ use raftkv_tls::{MemberCredentials, Port, ROOT, Remote, annotate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio_rustls::rustls::ClientConfig;
-use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 use tokio_util::io::poll_read_buf;
@@ -47,7 +49,7 @@ pub struct Encrypted {
 enum Trust {
     /// The remote party has no certificate, or the trusted CAs never change.
     Constant,
-    /// The future completes when the CA is gone.
+    /// The future completes when a reload removes the CA.
     Until(Pin<Box<dyn Future<Output = ()> + Send + Sync>>),
     Lost,
 }
@@ -60,7 +62,8 @@ impl Encrypted {
         config: Arc<ClientConfig>,
     ) -> io::Result<Box<Self>> {
         let handshake = Box::pin(TlsConnector::from(config).connect(name, Records::new(socket, usize::MAX)));
-        Ok(Encrypted::new(handshake.await.map_err(|error| annotate(error, Remote::Member))?.into(), Remote::Member))
+        let stream = handshake.await.map_err(|error| annotate(error, Remote::Member))?;
+        Ok(Encrypted::new(stream.into(), Remote::Member))
     }
 
     /// Performs the server's side of the handshake.
@@ -73,19 +76,23 @@ impl Encrypted {
         let hello = LazyConfigAcceptor::new(Acceptor::default(), Records::new(socket, HANDSHAKE_BYTES_MAX));
         let expected = if port == Port::Peer { Remote::Member } else { Remote::Client };
         let hello = hello.await.map_err(|error| annotate(error, expected))?;
+
+        // The ClientHello selects the configuration, because members also use the client port.
         let accepted = credentials.borrow_and_update().accept(port, &hello.client_hello());
         let (mut config, remote) = accepted.ok_or_else(|| io::Error::other("the port has no TLS"))?;
         if prefers_http1 {
+            // Move HTTP/1.1 to the front of the list.
             Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
         }
         let stream = hello.into_stream(config).await.map_err(|error| annotate(error, remote))?;
+
         let mut encrypted = Encrypted::new(stream.into(), remote);
-        let certificate = encrypted.stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let certificate = encrypted.remote_chain().and_then(|chain| chain.first());
         encrypted.client_name = certificate.map(|certificate| match remote {
             Remote::Client => raftkv_tls::common_name(certificate).unwrap_or_default(),
             Remote::Member => ROOT.to_owned(),
         });
-        encrypted.follow(credentials, remote);
+        encrypted.watch_trust(credentials, remote);
         Ok(encrypted)
     }
 
@@ -94,23 +101,33 @@ impl Encrypted {
             TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX)),
             TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX)),
         }
-        stream.get_mut().0.allowed_bytes = usize::MAX;
+        // The handshake is over, so its size limit ends.
+        let (records, _) = stream.get_mut();
+        records.allowed_bytes = usize::MAX;
         Box::new(Encrypted { stream, client_name: None, trust: Trust::Constant, remote })
     }
 
     /// Makes the connection fail once new `credentials` lack the CA of the remote party.
-    pub fn follow(&mut self, mut credentials: watch::Receiver<Arc<MemberCredentials>>, remote: Remote) {
-        let Some(chain) = self.stream.get_ref().1.peer_certificates().map(<[_]>::to_vec) else { return };
-        let then = UnixTime::now();
+    pub fn watch_trust(&mut self, mut credentials: watch::Receiver<Arc<MemberCredentials>>, remote: Remote) {
+        let Some(chain) = self.remote_chain() else { return };
+        let chain = chain.to_vec();
+        let accepted_at = UnixTime::now();
         self.trust = Trust::Until(Box::pin(async move {
             while credentials.changed().await.is_ok() {
                 let current = credentials.borrow_and_update().clone();
-                if !current.still_trusts(remote, &chain, then) {
+                if !current.still_trusts(remote, &chain, accepted_at) {
                     return;
                 }
             }
+            // The credentials will never change again.
             std::future::pending().await
         }));
+    }
+
+    /// Returns the certificate chain that the remote party has presented.
+    fn remote_chain(&self) -> Option<&[CertificateDer<'static>]> {
+        let (_, session) = self.stream.get_ref();
+        session.peer_certificates()
     }
 
     pub fn socket(&self) -> &Socket {
@@ -121,7 +138,7 @@ impl Encrypted {
         &mut self.stream.get_mut().0.socket
     }
 
-    /// Returns the stream if its CA is still trusted. Wakes the task when that ends.
+    /// Returns the stream if its CA is still trusted. Wakes the task when the CA is removed.
     fn trusted(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<Records>>> {
         if let Trust::Until(lost) = &mut self.trust
             && lost.as_mut().poll(cx).is_ready()
@@ -130,7 +147,7 @@ impl Encrypted {
         }
         match self.trust {
             Trust::Lost => Err(io::Error::other("the CA of the remote certificate is no longer trusted")),
-            _ => Ok(Pin::new(&mut self.stream)),
+            Trust::Constant | Trust::Until(_) => Ok(Pin::new(&mut self.stream)),
         }
     }
 }
@@ -168,10 +185,10 @@ impl AsyncWrite for Encrypted {
     }
 }
 
-/// The socket as rustls sees it.
+/// The socket from which rustls reads TLS records, with a read limit and a read buffer.
 struct Records {
     socket: Socket,
-    /// The bytes that may still be read.
+    /// The bytes that may still be read. Only an incoming handshake has a limit.
     allowed_bytes: usize,
     /// Whether the last read filled its buffer, so that more is probably waiting.
     is_busy: bool,
@@ -188,14 +205,18 @@ impl Records {
 impl AsyncRead for Records {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let space = buffer.remaining();
-        if self.ahead.is_empty() && mem::take(&mut self.is_busy) {
+        if self.ahead.is_empty() && self.is_busy {
+            // If this read has to wait, the next one need not allocate a buffer.
+            self.is_busy = false;
             let mut bulk = BytesMut::with_capacity(BULK_READ_BYTES);
-            self.is_busy = ready!(poll_read_buf(Pin::new(&mut self.socket), cx, &mut bulk))? == BULK_READ_BYTES;
+            let read_bytes = ready!(poll_read_buf(Pin::new(&mut self.socket), cx, &mut bulk))?;
+            self.is_busy = read_bytes == BULK_READ_BYTES;
             self.ahead = bulk.freeze();
         }
         if self.ahead.is_empty() {
             ready!(Pin::new(&mut self.socket).poll_read(cx, buffer))?;
-            self.is_busy = buffer.remaining() == 0 && self.allowed_bytes > HANDSHAKE_BYTES_MAX;
+            let is_limited = self.allowed_bytes <= HANDSHAKE_BYTES_MAX;
+            self.is_busy = buffer.remaining() == 0 && !is_limited;
         } else {
             let len = self.ahead.len().min(space);
             buffer.put_slice(&self.ahead.split_to(len));

@@ -8,13 +8,13 @@ use raftkv_budget::Budget;
 /// Limits on the clients of one port.
 #[derive(Debug, Clone)]
 pub struct PortLimits {
-    /// The maximum number of open connections. A further client replaces an unauthenticated
-    /// connection, or one of the user with the most. If there are no users, it is rejected, so that
-    /// it gets an error instead of waiting in the listen queue.
+    /// The maximum number of open connections. At the limit, a new client replaces an
+    /// unauthenticated connection, or a connection of the user that has the most. Without
+    /// authentication, the new client gets an error instead of waiting in the listen queue.
     pub connections_max: usize,
     /// The memory for all connections. Clones of these limits share it. By default it is unlimited.
     pub budget: Arc<Budget>,
-    /// From a connection's start to the end of its TLS handshake.
+    /// The maximum time from a connection's start to the end of its TLS handshake.
     pub handshake_timeout: Duration,
     /// A client that reads nothing of its response for this long is disconnected.
     pub write_timeout: Duration,

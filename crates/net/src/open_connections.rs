@@ -1,13 +1,14 @@
-//! Tracks the connections of a port, to choose the one that gives way at the connection limit.
+//! Tracks the connections of a port, to choose the one to evict at the connection limit.
 //!
-//! This is the budget's order of eviction, with all connections the same size. It has its own index,
-//! because a flood must not make each accept sort all connections.
+//! As in the memory budget, unauthenticated connections are evicted first, and then those of the user
+//! with the most. This module has its own index, so that an accept during a flood need not sort all
+//! connections.
 
 use std::collections::BTreeMap;
 
 use raftkv_budget::Account;
 
-/// Unauthenticated connections may keep this fraction of a full port. New clients would otherwise
+/// Unauthenticated connections may keep the size of a full port divided by this. New clients would otherwise
 /// replace each other before they can log in.
 const UNAUTHENTICATED_DIVISOR: usize = 16;
 
@@ -28,35 +29,58 @@ impl OpenConnections {
         self.accounts.remove(&id);
     }
 
-    /// Closes a connection for a new client, whose user is not known yet. Returns `false` if all
+    /// Evicts a connection to make room for a new client. Returns `false` if all connections
     /// belong to clients that need no authentication.
-    pub fn close_one(&mut self) -> bool {
+    pub fn evict_one(&mut self) -> bool {
         let oldest = self.oldest_unauthenticated();
-        let mut unauthenticated =
-            self.accounts.range(self.first_unauthenticated..).filter(|(_, account)| account.user().is_none());
-        let are_many = unauthenticated.nth(self.accounts.len() / UNAUTHENTICATED_DIVISOR).is_some();
-        let id = if are_many { oldest } else { self.newest_of_heaviest_user().or(oldest) };
-        id.and_then(|id| self.accounts.remove(&id)).inspect(Account::evict).is_some()
+        let victim = if self.has_many_unauthenticated() { oldest } else { self.newest_of_heaviest_user().or(oldest) };
+        let Some(id) = victim else { return false };
+        let account = self.accounts.remove(&id).expect("the victim is an open connection");
+        account.evict();
+        true
     }
 
+    /// Returns whether the unauthenticated connections exceed their share of the port.
+    fn has_many_unauthenticated(&self) -> bool {
+        let share = self.accounts.len() / UNAUTHENTICATED_DIVISOR;
+        let candidates = self.accounts.range(self.first_unauthenticated..);
+        candidates.filter(|(_, account)| account.user().is_none()).nth(share).is_some()
+    }
+
+    /// Returns the oldest unauthenticated connection, and advances `first_unauthenticated` to it.
     fn oldest_unauthenticated(&mut self) -> Option<u64> {
-        self.accounts.range(self.first_unauthenticated..).find_map(|(id, account)| {
-            self.first_unauthenticated = *id;
-            account.user().is_none().then_some(*id)
-        })
+        for (&id, account) in self.accounts.range(self.first_unauthenticated..) {
+            self.first_unauthenticated = id;
+            if account.user().is_none() {
+                return Some(id);
+            }
+        }
+        None
     }
 
-    /// The newest goes, so that a user with too many clients keeps its established connections.
+    /// Returns the newest connection of the user that has the most, so that its established
+    /// connections survive.
     fn newest_of_heaviest_user(&self) -> Option<u64> {
-        let mut users = BTreeMap::new();
-        for (id, account) in
-            self.accounts.iter().filter(|(_, account)| account.user().is_some_and(|user| !user.is_empty()))
-        {
-            let (count, newest) = users.entry(account.user()).or_insert((0, 0));
-            (*count, *newest) = (*count + 1, *id);
+        let mut users = BTreeMap::<&str, UserConnections>::new();
+        for (&id, account) in &self.accounts {
+            // The empty name stands for clients that need no authentication.
+            if let Some(user) = account.user()
+                && !user.is_empty()
+            {
+                let connections = users.entry(user).or_default();
+                connections.count += 1;
+                connections.newest_id = id;
+            }
         }
-        users.into_values().max().map(|(_, newest)| newest)
+        users.into_values().max().map(|heaviest| heaviest.newest_id)
     }
+}
+
+/// The connections of one user. Users are compared by `count` first.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct UserConnections {
+    count: usize,
+    newest_id: u64,
 }
 
 #[cfg(test)]
@@ -67,7 +91,8 @@ mod tests {
 
     #[test]
     fn unauthenticated_goes_first_then_heaviest_user() {
-        let (budget, mut open) = (Budget::unlimited(), OpenConnections::default());
+        let budget = Budget::unlimited();
+        let mut open = OpenConnections::default();
         let accounts = [Some("a"), None, Some("a"), None, Some("a"), Some("b")].map(|user| {
             let account = budget.open();
             user.inspect(|user| account.set_user(user));
@@ -75,16 +100,17 @@ mod tests {
             account
         });
         for closed in [1, 3, 4, 2] {
-            assert!(!accounts[closed].is_evicted() && open.close_one() && accounts[closed].is_evicted(), "{closed}");
+            assert!(!accounts[closed].is_evicted() && open.evict_one() && accounts[closed].is_evicted(), "{closed}");
         }
     }
 
     #[test]
     fn few_newcomers_do_not_replace_each_other() {
-        let (budget, mut open) = (Budget::unlimited(), OpenConnections::default());
+        let budget = Budget::unlimited();
+        let mut open = OpenConnections::default();
         let accounts = Vec::from_iter((0..100).map(|_| budget.open()));
         accounts[..97].iter().for_each(|account| account.set_user("heavy"));
         accounts.iter().for_each(|account| open.insert(account.clone()));
-        assert!(open.close_one() && accounts[96].is_evicted());
+        assert!(open.evict_one() && accounts[96].is_evicted());
     }
 }

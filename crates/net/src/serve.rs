@@ -44,7 +44,7 @@ impl From<TcpListener> for Listener {
 
 /// Accepts connections until `shutdown`. Then it closes the listeners, lets requests in flight
 /// finish, and returns when the last connection has ended. Dropping the future ends all connections
-/// immediately.
+/// immediately. The gauge `open` counts the connections.
 pub async fn serve<P: Protocol>(
     listeners: Vec<impl Into<Listener>>,
     tls: Tls,
@@ -54,17 +54,23 @@ pub async fn serve<P: Protocol>(
     shutdown: CancellationToken,
 ) {
     let mut listeners: Vec<Listener> = listeners.into_iter().map(Into::into).collect();
-    let PortLimits { connections_max, budget, write_timeout, .. } = limits.clone();
-    let acceptor = Arc::new(Acceptor::new(tls, limits));
-    let (mut connections, mut served) = (JoinSet::new(), OpenConnections::default());
+    let acceptor = Arc::new(Acceptor::new(tls, limits.clone()));
+    let mut connections = Connections {
+        protocol,
+        acceptor,
+        limits,
+        shutdown: shutdown.clone(),
+        tasks: JoinSet::new(),
+        served: OpenConnections::default(),
+    };
     let mut accepting = true;
     loop {
-        open.set(connections.len() as i64);
+        open.set(connections.tasks.len() as i64);
         let accepted = tokio::select! {
             biased;
             () = shutdown.cancelled() => break,
-            Some(ended) = connections.join_next() => {
-                forget(ended, &mut served);
+            Some(ended) = connections.tasks.join_next() => {
+                connections.remove(ended);
                 continue;
             }
             accepted = accept(&listeners) => accepted,
@@ -77,39 +83,9 @@ pub async fn serve<P: Protocol>(
                     info!("accepting connections again");
                     accepting = true;
                 }
-                let is_full = connections.len() >= connections_max;
-                let (is_served, account) = (!is_full || served.close_one(), budget.open());
-                if is_served {
-                    served.insert(account.clone());
-                }
-                if is_served || connections.len() < connections_max + REJECTIONS_MAX {
-                    let (acceptor, protocol, stopping) = (acceptor.clone(), protocol.clone(), shutdown.child_token());
-                    let shutdown = shutdown.clone();
-                    // The buffers already fill while the task waits for its first turn.
-                    let socket = Socket::new(stream, write_timeout, account.clone());
-                    budget.record_unmeasured(account.socket_buffers().sizes().receive_bytes);
-                    connections.spawn(async move {
-                        let run = pin!(async {
-                            let accepted = acceptor.accept(socket, is_exempt, &protocol, &stopping).await;
-                            let Some((connection, _counted)) = accepted else { return };
-                            let _tls = account.charge(connection.tls_bytes());
-                            match is_served {
-                                true => protocol.serve(connection, stopping).await,
-                                // Boxed, so that this rare branch does not enlarge every
-                                // connection.
-                                false => {
-                                    Box::pin(protocol.reject(connection, ConnectionRejection::TooManyConnections)).await
-                                }
-                            }
-                        });
-                        account.until_evicted(run).await;
-                        // A shutdown leaves the delivery to the kernel.
-                        let deliver = pin!(account.socket_buffers().deliver(|bytes| account.record_transfer(bytes)));
-                        shutdown.run_until_cancelled(account.until_evicted(deliver)).await;
-                        account.id()
-                    });
-                }
-                if is_full {
+                let was_full = connections.is_full();
+                connections.add(stream, is_exempt);
+                if was_full {
                     // A closed connection frees its file descriptor only when its task runs.
                     yield_now().await;
                 }
@@ -126,13 +102,83 @@ pub async fn serve<P: Protocol>(
         }
     }
     drop(listeners);
-    while let Some(ended) = connections.join_next().await {
-        forget(ended, &mut served);
-        open.set(connections.len() as i64);
+    while let Some(ended) = connections.tasks.join_next().await {
+        connections.remove(ended);
+        open.set(connections.tasks.len() as i64);
     }
 }
 
-/// Returns a connection from whichever listener has one, and whether that is exempt from TLS.
+/// The connections of one port. Each has its own task.
+struct Connections<P> {
+    protocol: P,
+    acceptor: Arc<Acceptor>,
+    limits: PortLimits,
+    shutdown: CancellationToken,
+    /// Each task returns the ID of its connection's account.
+    tasks: JoinSet<u64>,
+    /// The connections that are being served, as opposed to rejected.
+    served: OpenConnections,
+}
+
+impl<P: Protocol> Connections<P> {
+    fn is_full(&self) -> bool {
+        self.tasks.len() >= self.limits.connections_max
+    }
+
+    /// Serves a new connection. A full port evicts another connection for it, or else rejects it.
+    fn add(&mut self, stream: TcpStream, is_exempt: bool) {
+        let is_served = if self.is_full() { self.served.evict_one() } else { true };
+        let account = self.limits.budget.open();
+        if is_served {
+            self.served.insert(account.clone());
+        } else if self.tasks.len() >= self.limits.connections_max + REJECTIONS_MAX {
+            return;
+        }
+
+        // Count the socket now, because its receive buffer fills even before its task runs.
+        let socket = Socket::new(stream, self.limits.write_timeout, account);
+        self.limits.budget.record_unmeasured(socket.account.socket_buffers().sizes().receive_bytes);
+        self.spawn(socket, is_exempt, is_served);
+    }
+
+    /// Starts the task that performs the handshake, runs the protocol, and drains the send buffer.
+    fn spawn(&mut self, socket: Socket, is_exempt: bool, is_served: bool) {
+        let account = socket.account.clone();
+        let acceptor = self.acceptor.clone();
+        let protocol = self.protocol.clone();
+        let stopping = self.shutdown.child_token();
+        let shutdown = self.shutdown.clone();
+        self.tasks.spawn(async move {
+            let run = pin!(async {
+                let accepted = acceptor.accept(socket, is_exempt, &protocol, &stopping).await;
+                let Some((connection, _counted)) = accepted else { return };
+                let _tls = account.charge(connection.tls_bytes());
+                if is_served {
+                    protocol.serve(connection, stopping).await;
+                } else {
+                    // Boxed, so that this rare branch does not enlarge every connection's future.
+                    Box::pin(protocol.reject(connection, ConnectionRejection::TooManyConnections)).await;
+                }
+            });
+            account.until_evicted(run).await;
+
+            // Unsent bytes count toward the budget until the client has them. A shutdown does not
+            // wait, and leaves their delivery to the kernel.
+            let deliver = pin!(account.socket_buffers().deliver(|bytes| account.record_transfer(bytes)));
+            shutdown.run_until_cancelled(account.until_evicted(deliver)).await;
+            account.id()
+        });
+    }
+
+    fn remove(&mut self, ended: Result<u64, JoinError>) {
+        match ended {
+            Ok(id) => self.served.remove(id),
+            Err(error) => error!(%error, "a connection's task failed"),
+        }
+    }
+}
+
+/// Returns a connection from whichever listener has one, and whether the listener is exempt from TLS.
 async fn accept(listeners: &[Listener]) -> io::Result<(TcpStream, bool)> {
     poll_fn(|cx| {
         for listener in listeners {
@@ -148,13 +194,6 @@ async fn accept(listeners: &[Listener]) -> io::Result<(TcpStream, bool)> {
 fn is_client_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted};
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
-}
-
-fn forget(ended: Result<u64, JoinError>, served: &mut OpenConnections) {
-    match ended {
-        Ok(id) => served.remove(id),
-        Err(error) => error!(%error, "a connection's task failed"),
-    }
 }
 
 #[cfg(test)]
@@ -205,14 +244,15 @@ mod tests {
     #[tokio::test]
     async fn full_port_closes_its_oldest_unauthenticated() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let (secret, source) = (Secret::generate().unwrap(), SecretSource::File(file.path().into()));
+        let secret = Secret::generate().unwrap();
+        let source = SecretSource::File(file.path().into());
         std::fs::write(&file, secret.to_string()).unwrap();
         let keyring = Keyring::load(Sources { secret: Some(source), ..Sources::default() }, Arc::default()).unwrap();
         let credentials = keyring.credentials(&BTreeSet::from(["kv".to_owned()])).unwrap();
         let tls = Tls { credentials: watch::channel(Arc::new(credentials)).1, ..Tls::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, limits) =
-            (listener.local_addr().unwrap(), PortLimits { connections_max: 3, ..PortLimits::default() });
+        let address = listener.local_addr().unwrap();
+        let limits = PortLimits { connections_max: 3, ..PortLimits::default() };
         tokio::spawn(serve(vec![listener], tls, Echo, limits, Gauge::default(), CancellationToken::new()));
 
         let config = Arc::new(ClientSettings { secrets: Some(secret.into()), ..Default::default() }.config().unwrap());

@@ -1,4 +1,7 @@
-//! A TCP socket with a write timeout. It lies below TLS, where it sees whether bytes really leave.
+//! A TCP socket with a write timeout.
+//!
+//! The timeout is implemented below TLS, because a write to TLS may only fill a buffer. The socket
+//! also reports its traffic to the memory budget, which evicts slow clients.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -15,14 +18,14 @@ use tokio::time::{Sleep, sleep};
 use tracing::debug;
 
 /// Writes block while the kernel holds this many unsent bytes. Unlike the size of the send buffer,
-/// this does not limit the bytes in flight, so a long link stays full.
+/// this does not limit the bytes in flight, so a link with high latency keeps its throughput.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
 const COALESCED_BYTES_MAX: usize = 1 << 10;
 
-/// A socket reports its writes to the budget in steps of this size, because all threads share that count.
+/// A socket reports its writes to the budget in steps of this size, to limit contention on the shared counter.
 const REPORTED_BYTES_MIN: usize = 8 << 10;
 
 /// A socket whose writes time out if the peer stops reading.
@@ -32,7 +35,7 @@ pub struct Socket {
     pub write_timeout: Duration,
     /// Measures the peer's transfer rate.
     pub account: Account,
-    /// Runs while a write is blocked.
+    /// The timer of the write timeout. It exists only while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
     unreported_bytes: usize,
 }
@@ -107,7 +110,9 @@ impl AsyncWrite for Socket {
         } else if len <= COALESCED_BYTES_MAX {
             let mut buffer = [0; COALESCED_BYTES_MAX];
             let mut unfilled = &mut buffer[..];
-            slices.iter().for_each(|slice| unfilled.put_slice(slice));
+            for slice in slices {
+                unfilled.put_slice(slice);
+            }
             stream.poll_write(cx, &buffer[..len])
         } else {
             stream.poll_write_vectored(cx, slices)

@@ -55,7 +55,8 @@ impl Unread {
         socket.set_recv_buffer_size(4096).unwrap();
         let client = socket.connect(listener.local_addr().unwrap()).await.unwrap();
         let limits = PortLimits { budget: budget.clone(), write_timeout, ..PortLimits::default() };
-        let (open, shutdown) = (Gauge::default(), CancellationToken::new());
+        let open = Gauge::default();
+        let shutdown = CancellationToken::new();
         tokio::spawn(serve(vec![listener], Tls::default(), Respond(bytes), limits, open.clone(), shutdown.clone()));
         client.readable().await.unwrap();
         Unread { client, budget, open, shutdown }
@@ -120,8 +121,10 @@ async fn shutdown_leaves_the_delivery_to_the_kernel() {
 #[tokio::test]
 async fn client_that_waits_for_the_server_is_not_slow() {
     for (is_upload, is_frozen) in [(true, true), (true, false), (false, true), (false, false)] {
-        let (budget, listener) = (Budget::unlimited(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-        let (light, heavy) = (budget.open(), budget.open());
+        let budget = Budget::unlimited();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let light = budget.open();
+        let heavy = budget.open();
         light.set_user("light");
         heavy.set_user("heavy");
         let _charges = (light.charge_unsent(1 << 20), heavy.charge(8 << 20));
@@ -151,7 +154,8 @@ async fn client_that_waits_for_the_server_is_not_slow() {
 #[tokio::test]
 async fn sockets_that_fill_in_a_burst_are_evicted() {
     for (request_bytes, response_bytes) in [(SHORT_BYTES, 1), (0, SHORT_BYTES)] {
-        let (budget, listener) = (Budget::new(128 << 10), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let budget = Budget::new(128 << 10);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut clients = Vec::new();
         for _ in 0..30 {
             let socket = TcpSocket::new_v4().unwrap();
@@ -161,7 +165,8 @@ async fn sockets_that_fill_in_a_burst_are_evicted() {
             clients.push(client);
         }
         let limits = PortLimits { budget: budget.clone(), ..PortLimits::default() };
-        let (open, shutdown) = (Gauge::default(), CancellationToken::new());
+        let open = Gauge::default();
+        let shutdown = CancellationToken::new();
         tokio::spawn(serve(vec![listener], Tls::default(), Respond(response_bytes), limits, open, shutdown));
         for client in &clients {
             client.readable().await.unwrap();

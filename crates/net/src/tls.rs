@@ -1,4 +1,4 @@
-//! The TLS of a member: its current credentials, and whether it tolerates plain connections.
+//! The TLS settings of a member: its current credentials, and whether it tolerates plain connections.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,8 +14,8 @@ use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Port, Remote, Sources};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_rustls::rustls::ContentType;
 
+use super::acceptor::TLS_FIRST_BYTE;
 use super::connection::{Connection, Plain, Secured, dial};
 use super::encrypted::Encrypted;
 use super::socket::Socket;
@@ -26,7 +26,7 @@ const MEMBER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How a member secures its connections. The default is plain text on all ports.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    /// New connections use the latest value. Open ones end if it lacks their CA.
+    /// New connections use the latest value. An open connection fails if its CA is removed.
     pub credentials: watch::Receiver<Arc<MemberCredentials>>,
     /// Whether ports with TLS also accept plain text, and members without TLS are dialed.
     pub allows_plain: bool,
@@ -90,7 +90,7 @@ impl Tls {
             let handshake = Encrypted::connect(connect().await?, address.ip().into(), config);
             match within(MEMBER_HANDSHAKE_TIMEOUT, handshake).await {
                 Ok(mut encrypted) => {
-                    encrypted.follow(credentials, Remote::Member);
+                    encrypted.watch_trust(credentials, Remote::Member);
                     return Ok(Connection::dialed(Secured(encrypted)));
                 }
                 Err(error) if !raftkv_tls::is_plain_server(&error) => return Err(DialError::Handshake(error)),
@@ -109,19 +109,21 @@ impl Tls {
     /// Unlike [`serve`](crate::serve()), it returns the error of a failed handshake.
     pub async fn accept_member(&self, stream: TcpStream) -> io::Result<Connection> {
         let mut first = [0];
-        let is_tls = stream.peek(&mut first).await.is_ok() && first == [u8::from(ContentType::Handshake)];
+        let is_tls = stream.peek(&mut first).await.is_ok() && first == [TLS_FIRST_BYTE];
         let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT, Budget::unlimited().open());
-        Ok(Connection::dialed(match is_tls {
-            true => Secured(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), false).await?),
-            false => Plain(socket),
-        }))
+        let stream = if is_tls {
+            Secured(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), false).await?)
+        } else {
+            Plain(socket)
+        };
+        Ok(Connection::dialed(stream))
     }
 }
 
 /// Why there is no connection to another member.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// Nothing has accepted the connection.
+    /// The TCP connection failed.
     #[error(transparent)]
     Connect(io::Error),
     /// A process listens at the address, but has not proved to be a member.
