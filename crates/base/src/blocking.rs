@@ -1,4 +1,7 @@
 //! Runs blocking work, such as disk I/O, outside of the async tasks.
+//!
+//! The simulation must be deterministic, so it runs such work *in place*: on its only thread, with
+//! simulated delays. Only a build with the feature `testing` has that mode.
 
 use std::cell::Cell;
 use std::future::pending;
@@ -10,7 +13,7 @@ use tokio::task::{JoinError, block_in_place, spawn_blocking, yield_now};
 use tokio::time::sleep;
 
 thread_local! {
-    /// Set if work runs on this thread. Returns the delay before or after one piece of it.
+    /// Set if work runs in place. The function returns the simulated delay before and after it.
     static IN_PLACE: Cell<Option<fn() -> Duration>> = const { Cell::new(None) };
 }
 
@@ -22,7 +25,7 @@ thread_local! {
 ///
 /// Panics if `work` does, or outside of a Tokio runtime.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    if let Some(delay) = IN_PLACE.get() {
+    if let Some(delay) = in_place_delay() {
         // Boxed, so that the timers do not enlarge the futures of the server.
         Box::pin(pause(delay())).await;
         let output = work();
@@ -49,7 +52,7 @@ pub fn offload<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
 }
 
 /// Slows background work down to a tenth of its speed, so that requests rarely wait for the CPU or
-/// the disk. As a writer, it discards its input.
+/// the disk. As an [`io::Write`], it discards its input and pauses at each write.
 #[derive(Debug, Default)]
 pub struct Throttle {
     resumed_at: Option<Instant>,
@@ -58,13 +61,13 @@ pub struct Throttle {
 impl Throttle {
     /// Work runs for at least this long between two pauses.
     const SLICE: Duration = Duration::from_micros(200);
-    /// A slice may have been long because the thread did not run.
+    /// The longest pause. A slice may only seem long, because the thread was preempted.
     const PAUSE_MAX: Duration = Duration::from_millis(20);
 
     /// Blocks for nine times as long as the caller has worked since the last pause.
     pub fn pause(&mut self) {
         let worked = self.resumed_at.get_or_insert_with(Instant::now).elapsed();
-        if worked >= Self::SLICE && IN_PLACE.get().is_none() {
+        if worked >= Self::SLICE && !is_in_place() {
             thread::sleep((9 * worked).min(Self::PAUSE_MAX));
             self.resumed_at = Some(Instant::now());
         }
@@ -120,8 +123,14 @@ pub fn outcome<T>(ended: Result<T, JoinError>) -> Option<T> {
 }
 
 /// Whether this thread runs a simulation, which must use no other threads and no real randomness.
+#[inline]
 pub fn is_in_place() -> bool {
-    IN_PLACE.get().is_some()
+    in_place_delay().is_some()
+}
+
+#[inline]
+fn in_place_delay() -> Option<fn() -> Duration> {
+    if cfg!(any(test, feature = "testing")) { IN_PLACE.get() } else { None }
 }
 
 /// Makes [`run`] do its work on the current thread from now on.

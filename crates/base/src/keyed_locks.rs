@@ -20,6 +20,7 @@ impl<K: Hash + Eq> KeyedLocks<K> {
     /// Returns the lock of `key`. It exists while a task refers to it.
     pub fn of(&self, key: K) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.0.lock();
+        // Remove unused locks only when the map is full, which takes amortized constant time.
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);
             let len = locks.len();
