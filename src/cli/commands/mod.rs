@@ -49,31 +49,9 @@ use super::client::{Group, Remote, Request};
 use super::error::{CommandError, Result};
 use super::printer::{Output, Printer};
 
-/// Defines `Command` from a list of variants whose arguments have a method `run`.
-macro_rules! commands {
-    ($($name:ident($arguments:ty),)*) => {
-        #[derive(Debug, Subcommand)]
-        pub enum Command {
-            $($name($arguments),)*
-            Completions(completions::Completions),
-            Man(man::Man),
-        }
-
-        impl Command {
-            /// Runs the command. `definition` describes the whole command line, for completions and
-            /// man pages.
-            pub fn run(self, definition: fn() -> clap::Command) -> Result<()> {
-                match self {
-                    $(Command::$name(arguments) => arguments.run(),)*
-                    Command::Completions(completions) => completions.run(definition()),
-                    Command::Man(man) => man.run(definition()),
-                }
-            }
-        }
-    };
-}
-
-commands! {
+// `raftkv --help` lists the commands in this order. `Remote` adds the flags for a connection.
+#[derive(Debug, Subcommand)]
+pub enum Command {
     Demo(demo::Demo),
     Config(Box<config::ShowConfig>),
     Put(Remote<put::Put>),
@@ -109,4 +87,52 @@ commands! {
     Recover(recover::Recover),
     Unmark(unmark::Unmark),
     Bench(bench::Bench),
+    Completions(completions::Completions),
+    Man(man::Man),
+}
+
+impl Command {
+    /// Runs the command. `definition` describes the whole command line, for completions and man
+    /// pages.
+    pub fn run(self, definition: fn() -> clap::Command) -> Result<()> {
+        match self {
+            Command::Demo(command) => command.run(),
+            Command::Config(command) => command.run(),
+            Command::Put(command) => command.run(),
+            Command::Get(command) => command.run(),
+            Command::Del(command) => command.run(),
+            Command::List(command) => command.run(),
+            Command::Watch(command) => command.run(),
+            Command::History(command) => command.run(),
+            Command::Undo(command) => command.run(),
+            Command::Revert(command) => command.run(),
+            Command::Txn(command) => command.run(),
+            Command::Incr(command) => command.run(),
+            Command::Ttl(command) => command.run(),
+            Command::Lease(command) => command.run(),
+            Command::Lock(command) => command.run(),
+            Command::Compact(command) => command.run(),
+            Command::Member(command) => command.run(),
+            Command::Leader(command) => command.run(),
+            Command::Status(command) => command.run(),
+            Command::Health(command) => command.run(),
+            Command::Verify(command) => command.run(),
+            Command::Secret(command) => command.run(),
+            Command::Cert(command) => command.run(),
+            Command::User(command) => command.run(),
+            Command::Role(command) => command.run(),
+            Command::Auth(command) => command.run(),
+            Command::Backup(command) => command.run(),
+            Command::ListBackups(command) => command.run(),
+            Command::Restore(command) => command.run(),
+            Command::Export(command) => command.run(),
+            Command::Import(command) => command.run(),
+            Command::Inspect(command) => command.run(),
+            Command::Recover(command) => command.run(),
+            Command::Unmark(command) => command.run(),
+            Command::Bench(command) => command.run(),
+            Command::Completions(command) => command.run(definition()),
+            Command::Man(command) => command.run(definition()),
+        }
+    }
 }
