@@ -60,11 +60,6 @@ pub fn escape_line(bytes: &[u8]) -> String {
     line
 }
 
-/// Returns "1 key" or "2 keys".
-pub fn count_keys(count: usize) -> String {
-    if count == 1 { "1 key".to_owned() } else { format!("{count} keys") }
-}
-
 impl Printer {
     pub fn new(output: Output) -> Self {
         Printer { output, is_terminal: io::stdout().is_terminal(), out: Box::new(io::stdout().lock()), table: None }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use raftkv_base::counted;
 use raftkv_kv::backup::{State, Store, read_corrupt};
 use raftkv_log::offline::{self, Contents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
@@ -78,11 +79,12 @@ fn directory(path: &Path) -> Result<Findings, Error> {
 /// Describes the log and the snapshots of a data directory. Returns whether they are intact.
 fn check_files(path: &Path, lines: &mut Vec<String>) -> Result<bool, Error> {
     let Contents { entries, segments, corruption, snapshots, .. } = offline::contents(path)?;
+    let files = counted(segments, "file");
     lines.push(match entries {
         Some((first, LogPosition { term, index })) => {
-            format!("log: entries {first} to {index}, term {term}, in {segments} files")
+            format!("log: entries {first} to {index}, term {term}, in {files}")
         }
-        None => format!("log: no entries, in {segments} files"),
+        None => format!("log: no entries, in {files}"),
     });
     let mut is_intact = true;
     if let Some(corruption) = corruption {
@@ -112,11 +114,9 @@ fn file(path: &Path) -> Result<Findings, Error> {
     let (state, corruption) = read_corrupt(data);
     let mut lines = vec![format!("backup or snapshot{}", of_cluster(cluster_id))];
     if let Some(corruption) = &corruption {
-        let keys = state.len();
+        let keys = counted(state.len(), "key");
         lines.push(corruption.to_string());
-        lines.push(format!(
-            "raftkv restore rejects it; raftkv inspect --keys prints the {keys} keys before the corruption"
-        ));
+        lines.push(format!("raftkv restore rejects it; raftkv inspect --keys prints the {keys} before the corruption"));
     } else {
         lines.push(format!("intact: {}", describe(position, &state)));
     }

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use raftkv_base::counted;
 use raftkv_kv::backup::{BUMPED_REVISION_MAX, InvalidSnapshot, State, Store, read_revision, read_snapshot};
 use raftkv_kv::moment::Time;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
@@ -96,14 +97,18 @@ impl Error {
 
 /// Describes the content of a store for the operator.
 pub fn summarize(state: &State) -> String {
-    format!("{} keys and {} leases at revision {}", state.len(), state.leases().len(), state.revision())
+    let keys = counted(state.len(), "key");
+    let leases = counted(state.leases().len(), "lease");
+    format!("{keys} and {leases} at revision {}", state.revision())
 }
 
 /// Describes the users and roles of a store for the operator.
 pub fn summarize_auth(state: &State) -> String {
     let auth = state.auth();
     let status = if auth.is_enabled() { "on" } else { "off" };
-    format!("with {} users, {} roles and authentication {status}", auth.users().count(), auth.roles().count())
+    let users = counted(auth.users().count(), "user");
+    let roles = counted(auth.roles().count(), "role");
+    format!("with {users}, {roles} and authentication {status}")
 }
 
 /// Describes the moment that a replay has reached.

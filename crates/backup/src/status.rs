@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use raftkv_base::counted;
 use raftkv_kv::moment::Time;
 use serde::{Deserialize, Serialize};
 
@@ -221,7 +222,7 @@ impl Record {
         let new = damaged.iter().filter(|found| self.damaged.iter().all(|known| known.name != found.name));
         let mut losses = Vec::from_iter(new.map(ToString::to_string));
         if losses.is_empty() && files > self.damaged_files {
-            losses.push(format!("{files} files are missing or corrupt"));
+            losses.push(format!("found {}", counted(files, "missing or corrupt file")));
         }
         self.damaged = damaged;
         self.damaged_files = files;

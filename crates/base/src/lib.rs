@@ -1,6 +1,7 @@
 //! Building blocks that the other raftkv crates share. This crate depends on none of them.
 //!
 //! - [`Backoff`] computes the delays between retries.
+//! - [`counted()`] writes a count with its noun, for messages.
 //! - [`KeyedLocks`] serializes the tasks that have the same key.
 //! - [`LogThrottle`] limits the rate of a log message.
 //! - [`hex()`] encodes bytes as text.
@@ -9,12 +10,14 @@
 
 mod backoff;
 pub mod blocking;
+mod counted;
 mod hex;
 mod keyed_locks;
 mod log_throttle;
 pub mod rare_paths;
 
 pub use self::backoff::Backoff;
+pub use self::counted::counted;
 pub use self::hex::hex;
 pub use self::keyed_locks::KeyedLocks;
 pub use self::log_throttle::LogThrottle;

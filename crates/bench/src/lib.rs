@@ -27,6 +27,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use raftkv_base::counted;
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
@@ -106,7 +107,7 @@ pub enum Consistency {
 pub enum Error {
     #[error("{endpoint}: cannot connect: {why}")]
     Unreachable { endpoint: String, why: String },
-    #[error("--preload: {written} of {keys} keys written; {failures}")]
+    #[error("--preload: {written} of {} written; {failures}", counted(keys, "key"))]
     Preload { written: u64, keys: u64, failures: String },
     #[error("start a thread: {0}")]
     Start(#[from] io::Error),

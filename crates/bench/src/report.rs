@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use hdrhistogram::Histogram;
+use raftkv_base::counted;
 use serde::{Serialize, Serializer};
 
 use super::{FinishedLoad, Settings};
@@ -207,14 +208,14 @@ impl fmt::Display for Report {
     /// Writes the table.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let load = &self.load;
-        let plural = |count: usize| if count == 1 { "" } else { "s" };
-        write!(f, "{} connection{}", load.connections, plural(load.connections))?;
+        write!(f, "{}", counted(load.connections, "connection"))?;
         write!(f, " to {} with {} in flight on each, ", load.endpoints.join(", "), load.pipeline)?;
         match load.rate {
             Some(rate) => write!(f, "open loop of {rate}/s ({})", name(load.arrivals))?,
             None => write!(f, "closed loop")?,
         }
-        write!(f, "; {} keys ({}), values of {} bytes", load.keys, name(load.distribution), load.value_bytes)?;
+        write!(f, "; {} ({})", counted(load.keys, "key"), name(load.distribution))?;
+        write!(f, ", values of {}", counted(load.value_bytes, "byte"))?;
         writeln!(f, ", {} % reads ({})", load.reads_percent, name(load.consistency))?;
         writeln!(f)?;
         writeln!(
@@ -236,7 +237,7 @@ impl fmt::Display for Report {
         writeln!(f)?;
         writeln!(f, "{:.2} s, {}", self.seconds, failures_line(&self.failures))?;
         if self.missing > 0 {
-            writeln!(f, "{} reads found no key (--preload writes every key first)", self.missing)?;
+            writeln!(f, "{} found no key (--preload writes every key first)", counted(self.missing, "read"))?;
         }
         if self.load.rate.is_none() {
             writeln!(

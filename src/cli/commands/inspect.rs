@@ -12,6 +12,7 @@ use raftkv_backup::fetch::Verification;
 use raftkv_backup::inspect::{Findings, inspect};
 use raftkv_backup::restore::summarize;
 use raftkv_backup::{Coverage, Damage, LocalBackup, Location, Name};
+use raftkv_base::counted;
 
 use crate::cli::client::block_on;
 use crate::cli::error::{CommandError, FAILED, Result, printed};
@@ -102,7 +103,7 @@ fn replay(backup: &LocalBackup) -> Result<Findings> {
             findings.lines.push(error.to_string());
             findings.is_corrupt = true;
         } else if files > 0 {
-            findings.lines.push(format!("intact after {files} archive files: {}", summarize(state)));
+            findings.lines.push(format!("intact after {}: {}", counted(files, "archive file"), summarize(state)));
         }
     }
     Ok(findings)

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use raftkv_backup::Record;
+use raftkv_base::counted;
 use raftkv_client::{Client, Error};
 use raftkv_kv::MemoryStatus;
 use raftkv_kv::moment::Time;
@@ -109,7 +110,7 @@ fn summarize(status: &Value) -> String {
         other => other.to_string(),
     };
     let [id, role, term, revision, keys] = ["id", "role", "term", "revision", "keys"].map(field);
-    format!("member {id}\t{role}\tterm {term}\trevision {revision}\t{keys} keys")
+    format!("member {id}\t{role}\tterm {term}\trevision {revision}\t{}", counted(keys, "key"))
 }
 
 /// Prints how each member's memory divides to stderr, and adds a shortage to `problems`.
@@ -217,7 +218,8 @@ fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
     }
     record.damaged.iter().for_each(warn);
     if record.damaged_files > record.damaged.iter().map(|damaged| damaged.files).sum() {
-        warn(format_args!("{} backup files are damaged; `raftkv inspect` lists all", record.damaged_files));
+        let files = counted(record.damaged_files, "damaged file");
+        warn(format_args!("the backups have {files}; `raftkv inspect` lists all"));
     }
     if let Some(checked) = record.checked {
         let verified = record.verified.map(|time| format!(", and their contents by {time}")).unwrap_or_default();

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use raftkv_base::counted;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Error, HistoryPage, Range};
 use serde_json::{Value, json};
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 use self::difference::{Difference, compare};
 use super::confirm::Confirmation;
 use super::error::{CommandError, Result, warn};
-use super::printer::{Printer, count_keys, escape_line};
+use super::printer::{Printer, escape_line};
 use super::source::{Contents, TRUNCATED};
 
 /// The server's limits on a transaction. A single value may exceed the size.
@@ -74,7 +75,8 @@ impl Options {
 
     /// Asks the user to confirm these writes.
     fn confirm(&self, Counts { created, updated, deleted }: Counts) -> Result<()> {
-        self.confirmation.ask(&format!("creating {created}, updating {updated} and deleting {}", count_keys(deleted)))
+        self.confirmation
+            .ask(&format!("creating {created}, updating {updated} and deleting {}", counted(deleted, "key")))
     }
 }
 
@@ -149,8 +151,9 @@ impl<'a> Reconcile<'a> {
         let leased = plan.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
             warn(format_args!(
-                "warning: {leased} of these keys have a lease or a TTL. If one is a lock, two clients may hold it. \
-                 Those without a lease in the cluster will never expire"
+                "warning: this changes {} with a lease or a TTL. If one is a lock, two clients may hold it. \
+                 Those without a lease in the cluster will never expire",
+                counted(leased, "key")
             ));
         }
         if is_dry_run {
@@ -293,7 +296,7 @@ impl Counts {
     pub fn interrupted(self, error: Error) -> CommandError {
         match self.total() {
             0 => error.into(),
-            keys => CommandError::Partial { done: format!("the command wrote {}", count_keys(keys)), error },
+            keys => CommandError::Partial { done: format!("the command wrote {}", counted(keys, "key")), error },
         }
     }
 }
@@ -328,7 +331,7 @@ fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Differen
 }
 
 fn check_equal(differing: usize, advice: &str) -> Result<()> {
-    let why = format!("the cluster and the source still differ in {}; {advice}", count_keys(differing));
+    let why = format!("the cluster and the source still differ in {}; {advice}", counted(differing, "key"));
     if differing == 0 { Ok(()) } else { Err(CommandError::Failed(why)) }
 }
 

@@ -1,5 +1,6 @@
 //! Prints differences.
 
+use raftkv_base::counted;
 use raftkv_client::Entry;
 use serde_json::json;
 
@@ -43,9 +44,15 @@ pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<
     Ok(())
 }
 
+/// Returns the start of a text value, or the size of a binary one.
 fn preview(Entry { value, .. }: &Entry) -> String {
-    let text = str::from_utf8(value).ok().filter(|text| !text.contains('\0'));
-    let Some(text) = text else { return format!("({} bytes)", value.len()) };
-    let Some((end, _)) = text.char_indices().nth(PREVIEW_CHARS_MAX) else { return format!("{text:?}") };
-    format!("{:?}… ({} bytes)", &text[..end], text.len())
+    let size = counted(value.len(), "byte");
+    let text = match str::from_utf8(value) {
+        Ok(text) if !text.contains('\0') => text,
+        Ok(_) | Err(_) => return format!("({size})"),
+    };
+    match text.char_indices().nth(PREVIEW_CHARS_MAX) {
+        Some((end, _)) => format!("{:?}… ({size})", &text[..end]),
+        None => format!("{text:?}"),
+    }
 }

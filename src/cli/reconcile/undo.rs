@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
 use clap::Args;
+use raftkv_base::counted;
 use raftkv_client::{Client, Entry, Error};
 use serde_json::{Value, json};
 
@@ -21,7 +22,7 @@ use super::{
     Counts, Options, TOO_LARGE, batches, read_limits, report, summarize, warn_if_source_is_displaced, write_progress,
 };
 use crate::cli::error::{CommandError, Result, warn};
-use crate::cli::printer::{Printer, count_keys};
+use crate::cli::printer::Printer;
 use crate::cli::source::revision::{ChangedKey, Revision};
 
 const CHANGED_AGAIN: &str = "it has changed again since that revision";
@@ -164,7 +165,7 @@ impl<'r> Plan<'r> {
         }
         let mut why = "nothing was written; --exclude the keys that cannot be undone".to_owned();
         for (reason, differences) in &self.blocked {
-            why += &format!("\n  {}: {reason}", count_keys(differences.len()));
+            why += &format!("\n  {}: {reason}", counted(differences.len(), "key"));
         }
         Err(CommandError::Failed(why))
     }
@@ -186,7 +187,7 @@ impl<'r> Plan<'r> {
                 return Err(CommandError::Failed(format!(
                     "the undo stopped after {}, because another client has changed a key; to see which, run it \
                      again with --resume",
-                    count_keys(counts.total())
+                    counted(counts.total(), "key")
                 )));
             }
             revision = response["revision"].as_u64().unwrap_or(revision);

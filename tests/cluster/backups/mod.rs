@@ -77,7 +77,8 @@ fn elections_add_no_backup_and_no_gap() {
     wait_archived(&cluster.nodes[0]);
     let backups = files(target.path()).into_iter().filter(|name| name.ends_with(".backup"));
     assert_eq!((backups.count(), &cluster.nodes[0].status().unwrap()["backup"]["gap"]), (1, &Value::Null));
-    assert!(must_run(&["inspect", text(target.path())]).contains("archive files: 3 keys"));
+    let report = must_run(&["inspect", text(target.path())]);
+    assert!(report.contains("archive files: 3 keys") || report.contains(" 1 archive file: 3 keys"), "{report}");
 }
 
 #[test]
@@ -318,7 +319,7 @@ fn corrupt_newest_backup_names_the_one_before() {
     fs::write(&newer, &fs::read(&newer).unwrap()[..100]).unwrap();
     let (code, _, why) = run(&["restore", text(&target), "--data-dir", text(&restored)]);
     assert!(code == Some(1) && why.contains(&format!("{newer} is corrupt")) && why.contains(&older), "{why}");
-    assert!(must_run(&["restore", &older, "--data-dir", text(&restored)]).starts_with("1 keys"));
+    assert!(must_run(&["restore", &older, "--data-dir", text(&restored)]).starts_with("1 key and"));
 }
 
 #[test]
@@ -330,7 +331,7 @@ fn backup_with_the_name_of_another_is_rejected() {
     let name = Name::parse(files(&target).first().unwrap()).unwrap();
     let original = target.join(name.to_string());
     let report = must_run(&["inspect", text(&original)]);
-    assert!(report.contains("intact: 0 keys") && !report.contains("archive files"), "{report}");
+    assert!(report.contains("intact: 0 keys") && !report.contains("archive file"), "{report}");
 
     let renamed = target.join(Name { revision: name.revision + 1, ..name }.to_string());
     fs::rename(original, &renamed).unwrap();

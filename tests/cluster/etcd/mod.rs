@@ -529,7 +529,7 @@ fn snapshot_for_etcdctl_is_a_backup() {
     let (file, dir) = (cluster.root.path().join("snapshot"), cluster.root.path().join("restored"));
     std::fs::write(&file, snapshot).unwrap();
     let printed = must_run(&["restore", file.to_str().unwrap(), "--data-dir", dir.to_str().unwrap()]);
-    assert!(printed.starts_with("1 keys and 0 leases"), "{printed}");
+    assert!(printed.starts_with("1 key and 0 leases"), "{printed}");
 }
 
 /// Without a leader, `serializable` keeps Kubernetes from killing a healthy member.

@@ -267,7 +267,7 @@ fn export_names_what_etcd_cannot_represent() {
     let hash = hash_password(&"p".repeat(72)).unwrap();
     let (mut back, warnings) = Etcd::export(&state(true), Some(&hash));
     assert_eq!(warnings.len(), 3, "{warnings:?}");
-    for (warning, part) in warnings.iter().zip(["1 leases are rounded", "1 leases have negative", "user \"app\""]) {
+    for (warning, part) in warnings.iter().zip(["1 lease is rounded", "1 lease with a negative", "user \"app\""]) {
         assert!(warning.contains(part), "{warning}");
     }
     let app = User::decode(&back.0[USERS][&b"app"[..]][..]).unwrap();

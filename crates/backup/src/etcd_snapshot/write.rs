@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use prost::Message;
+use raftkv_base::counted;
 use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::mvccpb::KeyValue;
@@ -118,13 +119,15 @@ fn write_leases(state: &State, out: &mut Writer<'_>, warnings: &mut Vec<String>)
         negative += u64::from(id.cast_signed() < 0);
     }
     if of_keys > 0 {
-        warnings.push(format!("etcd has no TTLs of keys, so {of_keys} keys each get a lease for their remaining time"));
+        let keys = counted(of_keys, "key");
+        warnings.push(format!("etcd has no TTLs of keys, so {keys} will get a separate lease for the remaining time"));
     }
     if rounded > 0 {
-        warnings.push(format!("etcd counts whole seconds, so the TTLs of {rounded} leases are rounded up"));
+        warnings.push(format!("etcd counts whole seconds, so the TTL of {} is rounded up", counted(rounded, "lease")));
     }
     if negative > 0 {
-        warnings.push(format!("{negative} leases have negative IDs, which etcd 3.4 drops; use a current version"));
+        let leases = counted(negative, "lease");
+        warnings.push(format!("etcd 3.4 would drop {leases} with a negative ID; use a current version"));
     }
     out.end_bucket(LEASES)
 }
