@@ -32,6 +32,17 @@ const ETCD_BUMP_MIN: u64 = 1_000_000_000;
 /// The command format of version 0.1, whose restores jumped to the Unix time in microseconds.
 const FORMAT_OF_0_1: u32 = 11;
 
+/// How a new cluster chooses its first revision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FirstRevision {
+    /// Jumps to a revision that the old cluster cannot have reached by now. This is the default.
+    FromClock,
+    /// Increases the revision by this number: `--bump-revision`.
+    BumpBy(u64),
+    /// Continues without a jump, so that watchers can resume: `--keep-revision`.
+    Keep,
+}
+
 /// Why a restore, a recovery or an inspection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -163,17 +174,17 @@ pub fn read_backup(path: &Path) -> Result<State, Error> {
 }
 
 /// Creates the data directory of a new cluster from a backup. `own` becomes the only member.
-/// `replay` applies the archived changes, and `bump` is `--bump-revision`. Returns a summary.
+/// `replay` applies the archived changes. Returns a summary.
 pub fn restore(
     backup: &Path,
     replay: impl FnOnce(&mut State) -> Result<(), super::Error>,
     data_dir: &Path,
     own: Member,
-    bump: Option<u64>,
+    first: FirstRevision,
 ) -> Result<String, Error> {
     let prepare = |store: &mut Store| {
         replay(&mut store.state)?;
-        begin_new_cluster(store, bump)
+        begin_new_cluster(store, first)
     };
     match offline::restore(backup, data_dir, own, prepare) {
         Ok(state) => Ok(summarize(&state)),
@@ -186,18 +197,21 @@ pub fn restore(
     }
 }
 
-/// Like [`restore`], for the state from a snapshot of etcd. A `bump` of 0 keeps its revision and its
-/// history.
-pub fn restore_etcd(state: State, data_dir: &Path, own: Member, bump: Option<u64>) -> Result<String, Error> {
+/// Like [`restore`], for the state from a snapshot of etcd. [`FirstRevision::Keep`] also keeps the
+/// snapshot's history.
+pub fn restore_etcd(state: State, data_dir: &Path, own: Member, first: FirstRevision) -> Result<String, Error> {
     let mut store = Store::from(state);
-    let bump = match bump {
-        Some(bump) => bump,
-        None => default_bump(&store, Duration::ZERO)?.max(ETCD_BUMP_MIN),
-    };
-    if bump > 0 {
-        begin_new_cluster(&mut store, Some(bump))?;
-    } else if store.revision() > BUMPED_REVISION_MAX {
-        return Err(Error::RevisionTooHigh(store.revision()));
+    match first {
+        FirstRevision::FromClock => {
+            let bump = default_bump(&store, Duration::ZERO)?.max(ETCD_BUMP_MIN);
+            begin_new_cluster(&mut store, FirstRevision::BumpBy(bump))?;
+        }
+        FirstRevision::BumpBy(_) => begin_new_cluster(&mut store, first)?,
+        FirstRevision::Keep => {
+            if store.revision() > BUMPED_REVISION_MAX {
+                return Err(Error::RevisionTooHigh(store.revision()));
+            }
+        }
     }
     offline::create(&store, data_dir, own)?;
     Ok(summarize(&store))
@@ -211,21 +225,26 @@ pub fn bump_for_etcd(state: &State) -> Result<u64, Error> {
 /// Returns the increase of the revision for a cluster that may still write for `margin`.
 fn default_bump(state: &State, margin: Duration) -> Result<u64, Error> {
     let switched = UNIX_EPOCH.elapsed().unwrap_or_default() + margin;
-    Ok(first_revision(state, None, switched)? - state.revision())
+    Ok(first_revision(state, FirstRevision::FromClock, switched)? - state.revision())
 }
 
-fn begin_new_cluster(Store { state, .. }: &mut Store, bump: Option<u64>) -> Result<(), Error> {
+fn begin_new_cluster(Store { state, .. }: &mut Store, first: FirstRevision) -> Result<(), Error> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    let revision = first_revision(state, bump, now)?;
+    let revision = first_revision(state, first, now)?;
     state.begin_new_cluster(revision, now.as_millis() as u64);
     Ok(())
 }
 
 /// Returns the first revision of a new cluster.
-fn first_revision(state: &State, bump: Option<u64>, now: Duration) -> Result<u64, Error> {
+fn first_revision(state: &State, first: FirstRevision, now: Duration) -> Result<u64, Error> {
     let last = state.revision();
     let written = Duration::from_millis(state.time().unix_millis.max(state.unix_millis_of(last)));
-    let revision = bump.map_or_else(|| revision_from_clock(last, written, now), |bump| last.saturating_add(bump));
+    let revision = match first {
+        FirstRevision::FromClock => revision_from_clock(last, written, now),
+        FirstRevision::BumpBy(bump) => last.saturating_add(bump),
+        // A watcher may start at the first revision, and a backup lacks the events of `last`.
+        FirstRevision::Keep => last.saturating_add(1),
+    };
     if revision <= last {
         return Err(Error::ClockBehind(last));
     }
@@ -339,8 +358,8 @@ impl Survivor {
     }
 
     /// Bootstraps a new cluster in the directory. Returns a summary and the path of the old files.
-    pub fn recover(mut self, bump: Option<u64>) -> Result<(String, PathBuf), Error> {
-        begin_new_cluster(&mut self.salvaged.state, bump)?;
+    pub fn recover(mut self, first: FirstRevision) -> Result<(String, PathBuf), Error> {
+        begin_new_cluster(&mut self.salvaged.state, first)?;
         let old = self.directory.recover(&self.salvaged)?;
         Ok((summarize(&self.salvaged.state), old))
     }
@@ -363,7 +382,7 @@ mod tests {
     }
 
     fn restored(last: u64, written: u64, now: u64) -> u64 {
-        first_revision(&state(last, time(written)), None, time(now)).unwrap()
+        first_revision(&state(last, time(written)), FirstRevision::FromClock, time(now)).unwrap()
     }
 
     #[test]
@@ -393,17 +412,17 @@ mod tests {
     fn wrong_clock_needs_explicit_bump() {
         let wrong = [(7, Duration::from_secs(60)), (1 << 47, CLOCK_MIN / 2), (900_000, time(8)), (7, 3 * CLOCK_MIN)];
         for (last, now) in wrong {
-            assert!(first_revision(&state(last, time(9)), None, now).is_err(), "{last} at {now:?}");
-            assert_eq!(first_revision(&state(last, time(9)), Some(5), now).unwrap(), last + 5);
+            assert!(first_revision(&state(last, time(9)), FirstRevision::FromClock, now).is_err(), "{last} at {now:?}");
+            assert_eq!(first_revision(&state(last, time(9)), FirstRevision::BumpBy(5), now).unwrap(), last + 5);
         }
-        assert!(first_revision(&state(7, time(9)), Some(u64::MAX), time(10)).is_err());
+        assert!(first_revision(&state(7, time(9)), FirstRevision::BumpBy(u64::MAX), time(10)).is_err());
     }
 
     #[test]
     fn copied_etcd_snapshot_still_raises_the_revision() {
         let copied = state(9 * 10_u64.pow(13), UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(1));
         let (dir, own) = (tempfile::tempdir().unwrap(), Member { id: 1, urls: vec![PeerUrl::default()] });
-        let summary = restore_etcd(copied, dir.path(), own, None).unwrap();
+        let summary = restore_etcd(copied, dir.path(), own, FirstRevision::FromClock).unwrap();
         assert!(summary.ends_with("revision 90001000000000"), "{summary}");
     }
 

@@ -97,7 +97,7 @@ impl Recover {
         survivor.check_quorum_is_lost(&tls).map_err(CommandError::failed)?;
         explain(&survivor).map_err(|error| CommandError::Failed(format!("print what may be lost: {error}")))?;
         self.confirmation.ask("recovery")?;
-        let (summary, old) = survivor.recover(self.new_cluster.bump_revision).map_err(CommandError::failed)?;
+        let (summary, old) = survivor.recover(self.new_cluster.first_revision()).map_err(CommandError::failed)?;
         succeed(format_args!("{summary} recovered; {NEXT_STEPS}\nThe old files are in {}.", old.display()))
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_backup::etcd_snapshot::{self, Loaded};
-use raftkv_backup::restore::{self, BackupHeader};
+use raftkv_backup::restore::{self, BackupHeader, FirstRevision};
 use raftkv_backup::{LocalBackup, Location};
 use raftkv_kv::backup::State;
 use raftkv_kv::moment::Time;
@@ -82,7 +82,16 @@ pub struct NewCluster {
     /// The new revision must exceed every revision that clients have seen. The default assumes a
     /// correct clock, and an average of less than 100,000 revisions per second.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub bump_revision: Option<u64>,
+    bump_revision: Option<u64>,
+}
+
+impl NewCluster {
+    pub fn first_revision(&self) -> FirstRevision {
+        match self.bump_revision {
+            Some(bump) => FirstRevision::BumpBy(bump),
+            None => FirstRevision::FromClock,
+        }
+    }
 }
 
 impl Restore {
@@ -111,13 +120,24 @@ impl Restore {
         succeed(format_args!("{summary}; {NEXT_STEPS}"))
     }
 
+    fn first_revision(&self) -> FirstRevision {
+        if self.keep_revision { FirstRevision::Keep } else { self.new_cluster.first_revision() }
+    }
+
+    /// Restores a backup of raftkv with its archive files, and returns a summary.
     fn restore_backup(&self, source: &LocalBackup, own: Member) -> Result<String> {
         let failed = |error: restore::Error| CommandError::Failed(source.explain(&error));
-        // A watcher may start at the first revision, and the backup lacks the events of its last one.
-        let bump = if self.keep_revision { Some(1) } else { self.new_cluster.bump_revision };
-        let replay = |state: &mut State| source.replay(state).map(|()| warn(restore::describe_reached(state)));
-        let summary = restore::restore(source.path(), replay, &self.data_dir, own, bump).map_err(failed)?;
-        if bump.is_none() && BackupHeader::read(source.path()).map_err(failed)?.may_precede_restore_by_0_1() {
+        let replay = |state: &mut State| {
+            source.replay(state)?;
+            warn(restore::describe_reached(state));
+            Ok(())
+        };
+        let first = self.first_revision();
+        let summary = restore::restore(source.path(), replay, &self.data_dir, own, first).map_err(failed)?;
+
+        if first == FirstRevision::FromClock
+            && BackupHeader::read(source.path()).map_err(failed)?.may_precede_restore_by_0_1()
+        {
             warn(format_args!(
                 "this backup is from version 0.1. If that version has restored or recovered the cluster since, clients \
                  have seen revisions of 16 digits; in that case, restore into a new directory with --bump-revision {}",
@@ -127,6 +147,7 @@ impl Restore {
         Ok(format!("{summary} restored"))
     }
 
+    /// Restores a snapshot of etcd, and returns a summary.
     fn restore_etcd(&self, source: &LocalBackup, own: Member) -> Result<String> {
         let Loaded { state, warnings } = etcd_snapshot::load(source.path())
             .map_err(|why| CommandError::Failed(format!("cannot restore {}: {why}", source.url())))?;
@@ -135,8 +156,8 @@ impl Restore {
         }
         self.check_newest(source.path(), state.revision())?;
         let auth = restore::summarize_auth(&state);
-        let bump = if self.keep_revision { Some(0) } else { self.new_cluster.bump_revision };
-        let summary = restore::restore_etcd(state, &self.data_dir, own, bump).map_err(CommandError::failed)?;
+        let first = self.first_revision();
+        let summary = restore::restore_etcd(state, &self.data_dir, own, first).map_err(CommandError::failed)?;
         Ok(format!("{summary} restored, {auth}"))
     }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use raftkv_backup::restore::{Survivor, restore};
+use raftkv_backup::restore::{FirstRevision, Survivor, restore};
 use raftkv_log::{Member, PeerUrl};
 
 use crate::harness::{Cluster, Node, must_run, run, wait_for, wait_for_or};
@@ -165,7 +165,7 @@ fn volume_mounted_during_a_restore_stays_intact() {
         Ok(())
     };
     let own = Member { id: 1, urls: vec![PeerUrl::parse(&node.url()).unwrap()] };
-    let restored = restore(&backup, replay, &node.dir, own, None);
+    let restored = restore(&backup, replay, &node.dir, own, FirstRevision::FromClock);
     assert_eq!(checksums(&volume), before);
     assert!(restored.unwrap_err().to_string().contains("is no longer the directory"));
 }
@@ -182,7 +182,7 @@ fn volume_mounted_during_a_recovery_stays_intact() {
     let survivor = Survivor::open(&node.dir).unwrap();
     fs::rename(&node.dir, node.dir.with_file_name("underlying")).unwrap();
     mount(&volume, &node.dir);
-    let recovered = survivor.recover(None);
+    let recovered = survivor.recover(FirstRevision::FromClock);
     assert_eq!(checksums(&volume), before);
     assert!(recovered.unwrap_err().to_string().contains("is no longer the directory"));
 }
