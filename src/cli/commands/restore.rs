@@ -97,23 +97,36 @@ impl NewCluster {
 impl Restore {
     pub fn run(self) -> Result<()> {
         let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
-        if let Location::Path(path) = &location
-            && let Some(member) =
-                etcd_directory::find(path).filter(|member| member == path || member.parent() == Some(path))
-        {
-            let [path, database] = [path, &member.join("snap/db")].map(|path| path.display().to_string());
-            return Err(CommandError::Usage(format!(
-                "{path} is a directory of etcd; restore a snapshot, or {database}"
-            )));
+        let mut is_local_etcd_snapshot = false;
+        if let Location::Path(path) = &location {
+            reject_etcd_directory(path)?;
+            is_local_etcd_snapshot = etcd_snapshot::is_snapshot(path);
         }
-        if !matches!(&location, Location::Path(path) if etcd_snapshot::is_snapshot(path)) {
+
+        // After a failed restore, a member must not bootstrap an empty cluster in the directory. So
+        // the mark of an unfinished restore is set before the source is read, with two exceptions
+        // for a migration from etcd, which may have to keep using the directory:
+        // - The directory holds etcd's data, beside which no member starts without a store.
+        // - The source is a local snapshot of etcd, which is checked before anything is written.
+        let has_etcd_data = etcd_directory::find(&self.data_dir).is_some();
+        if !has_etcd_data && !is_local_etcd_snapshot {
             raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
         }
+
         let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
         let source = source.map_err(CommandError::failed)?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
-        let is_etcd = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
-        let summary = if is_etcd { self.restore_etcd(&source, own)? } else { self.restore_backup(&source, own)? };
+        let is_etcd_snapshot = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
+        let summary = if is_etcd_snapshot {
+            self.restore_etcd(&source, own)?
+        } else {
+            if has_etcd_data {
+                // `restore_backup` sets the mark even if the file is missing or is not a backup.
+                BackupHeader::read(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
+            }
+            self.restore_backup(&source, own)?
+        };
+
         if self.access.identity.is_some() {
             warn("the new cluster writes plaintext backups unless its members have --backup-recipients");
         }
@@ -161,7 +174,8 @@ impl Restore {
         Ok(format!("{summary} restored, {auth}"))
     }
 
-    /// Compares a snapshot with etcd's own database, if the data directory has one.
+    /// Warns if etcd's own database in the data directory has later writes than the snapshot. With
+    /// `--keep-revision`, that is an error.
     fn check_newest(&self, snapshot: &Path, revision: u64) -> Result<()> {
         let database = self.data_dir.join("member/snap/db");
         if database == snapshot || !database.exists() {
@@ -181,4 +195,17 @@ impl Restore {
         }
         Ok(())
     }
+}
+
+/// Fails if the source is etcd's data directory or its `member` directory, instead of a file.
+fn reject_etcd_directory(source: &Path) -> Result<()> {
+    let Some(member) = etcd_directory::find(source) else { return Ok(()) };
+    if member == source || member.parent() == Some(source) {
+        return Err(CommandError::Usage(format!(
+            "{} is a directory of etcd; restore a snapshot, or {}",
+            source.display(),
+            member.join("snap/db").display()
+        )));
+    }
+    Ok(())
 }

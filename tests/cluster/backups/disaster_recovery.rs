@@ -432,3 +432,19 @@ fn single_node_keeps_snapshot_beyond_its_log() {
     let copy = fs::read_dir(start_and_find_kept(node)).unwrap().next().unwrap().unwrap().path();
     assert_eq!(restore(&copy, "restored", &[]).must_get("precious"), b"data");
 }
+
+#[test]
+fn failed_restore_leaves_etcd_directory_unchanged() {
+    let root = tempfile::tempdir().unwrap();
+    let [data_dir, missing, garbage] = ["etcd", "missing.db", "garbage.db"].map(|name| root.path().join(name));
+    fs::create_dir_all(data_dir.join("member/snap")).unwrap();
+    fs::write(&garbage, "not a snapshot").unwrap();
+    for source in [missing, garbage] {
+        let (code, _, why) = run(&["restore", text(&source), "--data-dir", text(&data_dir)]);
+        assert!(code == Some(1) && why.contains(text(&source)), "{why}");
+        assert_eq!(data_dir.read_dir().unwrap().count(), 1);
+    }
+
+    let (code, _, why) = run(&["--data-dir", text(&data_dir)]);
+    assert!(code == Some(2) && why.contains("has data of etcd"), "{why}");
+}
