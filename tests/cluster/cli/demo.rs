@@ -7,7 +7,7 @@ use std::process::{ChildStdout, Stdio};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::harness::{KillOnDrop, raftkv, stdout_of, wait_for};
+use crate::harness::{KillOnDrop, agent, raftkv, stdout_of, wait_for};
 use crate::http::console::{require_browser, run_in_browser};
 
 /// Each demo prefers the same ports, and would take those of a member that another demo has killed.
@@ -113,5 +113,19 @@ fn console_shows_a_log_diverge_and_be_replaced() {
     let sentence = demo.after("Open ");
     let (console, _) = sentence.split_once("/ ").unwrap();
     run_in_browser("demo", console, |command| demo.enter(command));
+    demo.quit();
+}
+
+#[test]
+fn positions_for_a_foreign_page_are_rejected() {
+    let mut demo = Demo::start();
+    let sentence = demo.after("Open ");
+    let (console, _) = sentence.split_once("/ ").unwrap();
+    for (header, value, status) in
+        [("Origin", console, 200), ("Host", "attacker.example", 421), ("Origin", "http://attacker.example", 403)]
+    {
+        let response = agent().get(format!("{console}/v1/positions")).header(header, value).call().unwrap();
+        assert_eq!(response.status(), status, "{header}: {value}");
+    }
     demo.quit();
 }

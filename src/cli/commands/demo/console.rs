@@ -8,6 +8,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use raftkv_http::origin::OriginPolicy;
 use serde_json::json;
 use tokio::net::TcpStream;
 
@@ -30,8 +31,11 @@ pub async fn serve(network: Arc<Network>, socket: TcpStream) {
 }
 
 async fn respond(network: &Network, id: usize, request: Request<Incoming>) -> Result<Response<Body>, Error> {
-    // A member would report only the positions on its own side of a partition.
-    if request.uri().path() == "/v1/positions" {
+    // A request with a foreign `Host` or `Origin` goes to the member, which rejects it.
+    let check_host = true;
+    let is_own_page = OriginPolicy::default().check(request.headers(), request.uri(), check_host).is_ok();
+    // The demo collects the positions, because a member sees only its own side of a partition.
+    if is_own_page && request.uri().path() == "/v1/positions" {
         let positions = network.positions().await;
         // The members tell the demo nothing once the user has turned on authentication.
         if positions.contains_key(&id) {
