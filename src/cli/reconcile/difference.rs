@@ -106,12 +106,17 @@ impl Difference<'_> {
         json!({ "key_base64": BASE64_STANDARD.encode(self.key()), "mod_revision": self.found_revision() })
     }
 
+    /// Returns the operation that deletes the key, for `/v1/txn`.
+    pub fn deletion(&self) -> Value {
+        json!({ "delete": { "key_base64": BASE64_STANDARD.encode(self.key()) } })
+    }
+
     /// Returns the operation that removes the difference, for `/v1/txn`. A put attaches the key to
     /// `lease`, if there is one.
     pub fn operation(&self, lease: Option<u64>) -> Value {
+        let Some(wanted) = self.wanted else { return self.deletion() };
+        // JSON escapes can make a value six times longer. In base64, it always fits into a request.
         let mut fields = json!({ "key_base64": BASE64_STANDARD.encode(self.key()) });
-        let Some(wanted) = self.wanted else { return json!({ "delete": fields }) };
-        // Unlike escapes, base64 always fits into a request.
         fields["value_base64"] = BASE64_STANDARD.encode(&wanted.value).into();
         match lease {
             Some(lease) => fields["lease"] = lease.into(),

@@ -33,6 +33,7 @@ const NEEDS_DELETE: &str = "the source lacks it; add --delete";
 const UNPROVEN: &str = "the source lacks it, but may be incomplete or have only other prefixes; see --assume-complete";
 const CHANGED: &str = "another client has changed it meanwhile";
 const TOO_LARGE: &str = "the cluster rejects the size of the key or the value; see --max-value-bytes";
+const FORBIDDEN: &str = "the user lacks the permission to write it";
 const ABORTED: &str = "another key of the same transaction has changed";
 
 #[derive(Debug, Args)]
@@ -124,6 +125,7 @@ impl<'a> Reconcile<'a> {
     pub async fn run(&self, out: &mut Printer) -> Result<()> {
         let Some(plan) = self.plan(out).await? else { return Ok(()) };
         if !plan.writes.is_empty() {
+            self.check_permissions(out, &plan).await?;
             self.confirm(&plan)?;
             warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision));
         }
@@ -194,6 +196,24 @@ impl<'a> Reconcile<'a> {
         }
         let advice = "only a complete export of a range deletes keys in it, unless you add --assume-complete";
         check_equal(plan.unproven.len(), advice)
+    }
+
+    /// Fails at the first batch with keys that the user may not write, and prints those keys.
+    async fn check_permissions(&self, out: &mut Printer, plan: &Plan<'_>) -> Result<()> {
+        for batch in batches(&plan.writes) {
+            // A deletion needs the same permission as a put, and does not send the value.
+            let forbidden = find_forbidden(self.client, batch, Difference::deletion).await?;
+            if !forbidden.is_empty() {
+                report::print(out, &forbidden, Some(FORBIDDEN), false)?;
+                let keys = counted(forbidden.len(), "key");
+                let why = format!(
+                    "nothing was written; the user lacks the permission to write at least {keys}. Select fewer keys, \
+                     or use --exclude"
+                );
+                return Err(Error::Forbidden(why).into());
+            }
+        }
+        Ok(())
     }
 
     /// Asks the user to confirm the writes of a plan.
@@ -299,6 +319,30 @@ impl Counts {
             keys => CommandError::Partial { done: format!("the command wrote {}", counted(keys, "key")), error },
         }
     }
+}
+
+/// Returns the writes of a batch whose `operation` the user may not run. This changes no key.
+///
+/// The operations go into the `else` branch of a transaction without conditions. That branch never
+/// runs, but the server still checks its permissions and its limits.
+async fn find_forbidden<'s>(
+    client: &Client,
+    batch: &[Difference<'s>],
+    operation: impl Fn(&Difference<'s>) -> Value,
+) -> Result<Vec<Difference<'s>>, Error> {
+    let mut forbidden = Vec::new();
+    let mut unchecked = VecDeque::from([batch]);
+    while let Some(writes) = unchecked.pop_front() {
+        let operations = Value::from_iter(writes.iter().map(&operation));
+        match client.txn(&json!({ "else": operations })).await {
+            Ok(_) => {}
+            // Check each key on its own.
+            Err(Error::Forbidden(_)) if writes.len() > 1 => unchecked.extend(writes.chunks(1)),
+            Err(Error::Forbidden(_)) => forbidden.extend_from_slice(writes),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(forbidden)
 }
 
 /// Returns a page with the cluster's limits, including the history's room after a revision.

@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 
 use super::difference::Difference;
 use super::{
-    Counts, Options, TOO_LARGE, batches, read_limits, report, summarize, warn_if_source_is_displaced, write_progress,
+    Counts, FORBIDDEN, Options, TOO_LARGE, batches, find_forbidden, read_limits, report, summarize,
+    warn_if_source_is_displaced, write_progress,
 };
 use crate::cli::error::{CommandError, Result, warn};
 use crate::cli::printer::Printer;
@@ -28,7 +29,6 @@ use crate::cli::source::revision::{ChangedKey, Revision};
 const CHANGED_AGAIN: &str = "it has changed again since that revision";
 const RESTORED: &str = "it has changed again, to its earlier state; if an interrupted undo did that, add --resume";
 const UNKNOWN: &str = "it may have changed again in revisions that the archive lacks; see `raftkv revert`";
-const FORBIDDEN: &str = "the user lacks the permission to write it";
 const HAS_LEASE: &str = "it has a lease or a TTL; add --include-leased or --exclude-leased";
 const LEASE_ENDED: &str = "its earlier lease or TTL has ended; see --exclude-leased, and `revert --include-leased`";
 
@@ -139,17 +139,12 @@ impl<'r> Plan<'r> {
         Ok(plan)
     }
 
-    /// Blocks the keys that the user may not write. The server checks the permissions and the
-    /// limits even for a branch that never runs.
+    /// Blocks the keys that the user may not write.
     async fn block_forbidden(&mut self, client: &Client) -> Result<(), Error> {
         let writes = writes_of(&self.pending);
-        let mut batches = batches(&writes);
-        while let Some(batch) = batches.pop_front() {
-            match client.txn(&json!({ "else": operations(batch) })).await {
-                Ok(_) => {}
-                Err(Error::Forbidden(_)) if batch.len() > 1 => batches.extend(batch.chunks(1)),
-                Err(Error::Forbidden(_)) => self.blocked.entry(FORBIDDEN).or_default().extend_from_slice(batch),
-                Err(error) => return Err(error),
+        for batch in batches(&writes) {
+            for write in find_forbidden(client, batch, operation).await? {
+                self.blocked.entry(FORBIDDEN).or_default().push(write);
             }
         }
         Ok(())
@@ -181,7 +176,8 @@ impl<'r> Plan<'r> {
         for batch in batches {
             let writes = writes_of(batch);
             let conditions = Value::from_iter(batch.iter().map(Difference::condition));
-            let txn = json!({ "if": conditions, "then": operations(&writes) });
+            let operations = Value::from_iter(writes.iter().map(operation));
+            let txn = json!({ "if": conditions, "then": operations });
             let response = client.txn(&txn).await.map_err(|error| counts.interrupted(error))?;
             if response["succeeded"] != true {
                 return Err(CommandError::Failed(format!(
@@ -280,8 +276,9 @@ async fn ended_leases(client: &Client, differences: &[Difference<'_>]) -> Result
     Ok(ended)
 }
 
-fn operations(writes: &[Difference<'_>]) -> Value {
-    writes.iter().map(|write| write.operation(lease_to_attach(write))).collect()
+/// Returns the operation that restores a key with its earlier lease, for `/v1/txn`.
+fn operation(write: &Difference<'_>) -> Value {
+    write.operation(lease_to_attach(write))
 }
 
 #[cfg(test)]

@@ -267,6 +267,26 @@ fn large_undo_checks_permissions_before_it_writes() {
 }
 
 #[test]
+fn large_revert_checks_permissions_before_it_asks() {
+    let cluster = Cluster::start_secured(1, &[]);
+    let root = Shell::root(&cluster);
+    root.add_user("ann", "k/a");
+    root.must_run("role grant ann read k/ --prefix");
+    let names = (0..200).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
+    root.write("keys", &String::from_iter(names.map(|key| format!("{}\n", json!({ "key": key, "value": "" })))));
+    root.must_run("import keys");
+
+    let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
+    let revert = "revert k/ --prefix --to 1";
+    for line in [&format!("{revert} --yes"), revert] {
+        let (code, printed, why) = ann.run(line);
+        assert!(code == Some(3) && printed.contains("skip\tk/b\t") && why.contains("nothing was written"), "{why}");
+        assert_eq!(root.must_run("list --count"), "201\n");
+    }
+    assert!(ann.must_run(&format!("{revert} --yes --exclude k/b")).ends_with("200 deleted\n"));
+}
+
+#[test]
 fn revert_skips_oversized_keys_and_exits_1() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
