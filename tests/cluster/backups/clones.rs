@@ -67,6 +67,10 @@ fn clone_is_reported_and_keeps_to_its_own_files() {
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag}")), owner);
             assert_eq!(shell.must_run(&format!("get owner --from backups {flag} --at 2")), "both");
         }
+
+        shell.must_fail("revert owner --from backups --yes", 3, &["2 histories", &flags[1]]);
+        shell.must_run(&format!("revert owner --from backups --yes {}", flags[1]));
+        assert_eq!(original.must_get("owner"), b"clone");
     }
 }
 
