@@ -6,6 +6,13 @@ use std::sync::Arc;
 
 use raftkv_log::{Conflict, Mark, Marked, StartError, Stopped, WalError};
 
+/// The exit code of a removed member. A service manager must not restart it.
+const REMOVED: u8 = 0;
+/// The exit code after a fault.
+const FAULT: u8 = 1;
+/// The exit code for settings that the operator must correct.
+const USAGE: u8 = 2;
+
 /// Why a server failed to start or to keep running.
 ///
 /// The messages name flags. Each is the field of [`Config`](crate::Config) with the same name.
@@ -72,7 +79,17 @@ fn hint(error: &StartError) -> String {
                 ". If the directory is current and intact after all, see `raftkv unmark --help`".to_owned()
             }
         },
-        _ => String::new(),
+        StartError::InvalidOptions(_)
+        | StartError::NotEmpty { .. }
+        | StartError::Copy { .. }
+        | StartError::NothingToResume { .. }
+        | StartError::OwnUrls(_)
+        | StartError::Separated(_)
+        | StartError::JoinRejected { .. }
+        | StartError::Bind { .. }
+        | StartError::Wal(_)
+        | StartError::Replay(_)
+        | StartError::Apply(_) => String::new(),
     }
 }
 
@@ -80,22 +97,40 @@ impl Error {
     /// Returns 2 for a usage error, 0 for a removed member, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Error::Start(StartError::Wal(WalError::Marked(Marked { mark: Mark::Removed, .. }))) => 0,
-            Error::Start(
-                StartError::NotTheOwner { .. }
-                | StartError::AnotherCluster { .. }
-                | StartError::InvalidOptions(_)
-                | StartError::AmbiguousEntry
-                | StartError::NotListed { .. }
-                | StartError::Separated(_)
-                | StartError::OtherMachine { .. }
-                | StartError::JoinRejected { .. }
-                | StartError::DurableCluster { .. }
-                | StartError::TooSmall(_)
-                | StartError::OwnUrls(_),
-            ) => 2,
-            Error::Usage(_) | Error::Tls(_) => 2,
-            _ => 1,
+            Error::Start(error) => start_exit_code(error),
+            Error::Usage(_) | Error::Tls(_) => USAGE,
+            Error::Bind { .. }
+            | Error::Secured { .. }
+            | Error::Stopped(_)
+            | Error::Runtime(_)
+            | Error::CreateTemporary { .. }
+            | Error::DeleteTemporary { .. }
+            | Error::Output(_)
+            | Error::NotRunning => FAULT,
         }
+    }
+}
+
+fn start_exit_code(error: &StartError) -> u8 {
+    match error {
+        StartError::Wal(WalError::Marked(Marked { mark: Mark::Removed, .. })) => REMOVED,
+        StartError::NotTheOwner { .. }
+        | StartError::AnotherCluster { .. }
+        | StartError::InvalidOptions(_)
+        | StartError::AmbiguousEntry
+        | StartError::NotListed { .. }
+        | StartError::Separated(_)
+        | StartError::OtherMachine { .. }
+        | StartError::JoinRejected { .. }
+        | StartError::DurableCluster { .. }
+        | StartError::TooSmall(_)
+        | StartError::OwnUrls(_) => USAGE,
+        StartError::NotEmpty { .. }
+        | StartError::Copy { .. }
+        | StartError::NothingToResume { .. }
+        | StartError::Bind { .. }
+        | StartError::Wal(_)
+        | StartError::Replay(_)
+        | StartError::Apply(_) => FAULT,
     }
 }

@@ -176,7 +176,6 @@ impl Options {
 
 /// Why a member cannot start, or its data directory cannot be restored.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum StartError {
     #[error("invalid options: {0}")]
