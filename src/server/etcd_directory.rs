@@ -1,6 +1,6 @@
 //! Keeps a member from creating an empty store beside the data of etcd, which also has `--data-dir`.
 //!
-//! Clients would take that store for the truth. Kubernetes, for example, would stop all pods.
+//! Clients would conclude that all keys were deleted. Kubernetes, for example, would stop all pods.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,23 +9,39 @@ use tracing::warn;
 
 use super::error::Error;
 
-/// Returns etcd's directory `member`, if `data_dir` has it, is it, or is one level too high.
+/// Returns the directory `member`, in which etcd keeps its data, if `data_dir` leads to one.
+///
+/// The operator may be off by one level. So `/etcd/default/member` is found from `/etcd/default`,
+/// which is etcd's data directory, but also from `/etcd` and from `/etcd/default/member`.
 pub fn find(data_dir: &Path) -> Option<PathBuf> {
-    // etcd's files are often readable only by its own user.
-    let may_have = |member: &Path, name| match member.join(name).try_exists() {
-        Ok(exists) => exists,
-        Err(_) => member.is_dir(),
-    };
-    if data_dir.join("snap/db").is_file() {
+    if has_database(data_dir) {
         return Some(data_dir.to_owned());
     }
-    let mut members = parents(data_dir).map(|parent| parent.join("member"));
-    members.find(|member| may_have(member, "snap") || may_have(member, "wal"))
+    let mut members = candidates(data_dir).map(|dir| dir.join("member"));
+    members.find(|member| may_contain(member, "snap") || may_contain(member, "wal"))
+}
+
+/// Returns etcd's directory `member` if the operator has renamed it, for example to `member.etcd`.
+fn find_renamed(data_dir: &Path) -> Option<PathBuf> {
+    let mut paths = candidates(data_dir).flat_map(|dir| children(&dir));
+    paths.find(|path| path.ends_with("member.etcd") || has_database(path))
 }
 
 /// Returns the directories that may have been etcd's data directory.
-fn parents(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn candidates(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     [data_dir.to_owned()].into_iter().chain(children(data_dir))
+}
+
+fn has_database(member: &Path) -> bool {
+    member.join("snap/db").is_file()
+}
+
+fn may_contain(dir: &Path, name: &str) -> bool {
+    match dir.join(name).try_exists() {
+        Ok(exists) => exists,
+        // etcd's files are often readable only by its own user.
+        Err(_) => dir.is_dir(),
+    }
 }
 
 /// Returns whether a directory has files of etcd's WAL.
@@ -33,7 +49,7 @@ pub fn has_wal(dir: &Path) -> bool {
     children(dir).any(|path| path.extension().is_some_and(|extension| extension == "wal"))
 }
 
-/// The start explains a directory that cannot be listed.
+/// Lists a directory, and ignores errors. The log reports an unreadable data directory later.
 fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
@@ -41,6 +57,7 @@ fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// How a member may start in a directory.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Permit {
+    /// The member may resume, bootstrap or join.
     Any,
     /// The operator has moved etcd's data aside, so that this member joins a restored one.
     JoinOnly,
@@ -49,9 +66,10 @@ pub(super) enum Permit {
 /// Fails if the directory has etcd's data, and no store of raftkv.
 pub(super) fn check(data_dir: &Path, has_store: bool) -> Result<Permit, Error> {
     let Some(member) = find(data_dir) else {
-        let is_moved = |path: &PathBuf| path.ends_with("member.etcd") || path.join("snap/db").is_file();
-        let moved = parents(data_dir).flat_map(|parent| children(&parent)).find(is_moved);
-        let Some(moved) = moved.filter(|_| !has_store) else { return Ok(Permit::Any) };
+        if has_store {
+            return Ok(Permit::Any);
+        }
+        let Some(moved) = find_renamed(data_dir) else { return Ok(Permit::Any) };
         warn!(
             "{} has data of etcd, so this member only joins a cluster; run `raftkv restore` on one member",
             moved.display()

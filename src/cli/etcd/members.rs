@@ -22,7 +22,8 @@ pub struct Membership {
 }
 
 impl Membership {
-    pub fn new(values: &Values, name: &str, has_store: bool) -> Result<Self, String> {
+    /// Reads the settings of the member `name`. They may be inconsistent only if it `has_store`.
+    pub fn new(values: &Values, name: &str, has_store: impl Fn() -> bool) -> Result<Self, String> {
         let may_bootstrap = match values.get("initial-cluster-state") {
             None => true,
             Some(state) if state.text == "new" => true,
@@ -30,7 +31,7 @@ impl Membership {
             Some(state) => return Err(state.invalid("use new or existing")),
         };
         let members = initial_cluster(values)?;
-        if !has_store && !may_bootstrap && members.len() < 2 {
+        if !may_bootstrap && members.len() < 2 && !has_store() {
             return Err("--initial-cluster-state is existing, but the data directory has no store, and \
                         --initial-cluster names no other member; check --data-dir, list the other members, or run \
                         `raftkv restore`"
@@ -41,19 +42,19 @@ impl Membership {
         advertised.sort();
         let own_urls = match members.get(name) {
             Some(listed) if advertised.is_empty() || are_equivalent(listed, &advertised) => listed.clone(),
-            Some(listed) if !has_store => {
+            Some(listed) if !has_store() => {
                 let [listed, advertised] = [listed, &advertised].map(|urls| join(urls, ","));
                 return Err(format!(
                     "--initial-cluster lists {name:?} at {listed}, but --initial-advertise-peer-urls is {advertised}; \
                      correct one of them, or --name"
                 ));
             }
-            None if !has_store && !members.is_empty() => {
+            None if !members.is_empty() && !has_store() => {
                 let names = join(members.keys(), ", ");
                 return Err(format!("--name is {name:?}, but --initial-cluster has only {names}; correct one of them"));
             }
             _ if !advertised.is_empty() => advertised,
-            _ if has_store && values.get("listen-peer-urls").is_some() => Vec::new(),
+            _ if values.get("listen-peer-urls").is_some() && has_store() => Vec::new(),
             _ => vec![Url::localhost(PEER_PORT)],
         };
         Ok(Membership { members, own_urls, may_bootstrap })

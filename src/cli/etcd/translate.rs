@@ -1,9 +1,10 @@
 //! Turns etcd's settings into the flags of `raftkv serve`.
 
+use std::cell::LazyCell;
 use std::ffi::OsString;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -66,10 +67,12 @@ impl Translation<'_> {
             (None, Some(path)) if !default_dir.exists() => PathBuf::from(path),
             (None, _) => default_dir,
         };
-        // The start explains an unreadable directory, and one that etcd has written.
-        let has_store = !matches!(raftkv_log::owner(&data_dir), Ok(None)) || etcd_directory::find(&data_dir).is_some();
-        if let Some(wal) =
-            self.values.get("wal-dir").filter(|wal| !has_store && etcd_directory::has_wal(wal.text.as_ref()))
+
+        // Only unusual settings depend on this, so most starts do not read the directory here.
+        let has_store = LazyCell::new(|| may_have_store(&data_dir));
+        if let Some(wal) = self.values.get("wal-dir")
+            && etcd_directory::has_wal(wal.text.as_ref())
+            && !*has_store
         {
             return Err(wal.invalid(format!(
                 "it has etcd's WAL, but {} has no store; mount that directory, or run `raftkv restore`. If another \
@@ -77,7 +80,7 @@ impl Translation<'_> {
                 data_dir.display()
             )));
         }
-        let Membership { members, own_urls, may_bootstrap } = Membership::new(self.values, name, has_store)?;
+        let Membership { members, own_urls, may_bootstrap } = Membership::new(self.values, name, || *has_store)?;
         self.set("name", name);
         self.set("data-dir", data_dir.display());
         self.set("cluster", join(members.values().map(|urls| join(urls, "+")), ","));
@@ -239,6 +242,14 @@ impl Translation<'_> {
     }
 }
 
+/// Returns whether a directory has a store of raftkv or of etcd, or is unreadable. The server reports
+/// the last two cases when it starts, with a better message than the translation could give.
+fn may_have_store(data_dir: &Path) -> bool {
+    let is_unused = matches!(raftkv_log::owner(data_dir), Ok(None));
+    !is_unused || etcd_directory::find(data_dir).is_some()
+}
+
+/// Fails if the setting `name` is enabled without the setting `needed`.
 fn require(values: &Values, name: &str, needed: &str) -> Result<(), String> {
     match (values.enabled(name), values.get(needed)) {
         (Some(value), None) => Err(format!("{} needs --{needed}; add that setting", value.place)),
