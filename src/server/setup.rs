@@ -22,7 +22,7 @@ use super::certificates::Reloader;
 use super::error::Error;
 use super::etcd_directory::{self, Permit};
 use super::listen::{Clients, Ports, StartingPorts};
-use super::memory::{self, Shares};
+use super::memory::{self, Meter, Shares};
 use super::parts::StopBackups;
 use super::protections::{self, Protections};
 use super::{Member, resources, temporary};
@@ -34,6 +34,8 @@ pub struct Setup {
     config: Config,
     started: Instant,
     shares: Shares,
+    /// `None` for a member that is embedded in another program, whose memory would count, too.
+    meter: Option<Arc<Meter>>,
     metrics: Arc<Metrics>,
     backup_metrics: Arc<backup::Metrics>,
     certificates: Reloader,
@@ -45,20 +47,24 @@ impl Setup {
     /// Divides the memory, and loads the secret and the certificates.
     pub async fn new(config: Config, raft_runtime: runtime::Handle) -> Result<Self, Error> {
         let started = Instant::now();
-        let shares = Shares::new(&config);
+        let meter = Meter::new(config.memory_bytes);
+        let shares = Shares::divide(&config, meter.limit_bytes());
+        let meter = if config.owns_process { Some(Arc::new(meter)) } else { None };
+
         let (metrics, backup_metrics) = register_metrics(&config);
         metrics.memory_limit_bytes.set(shares.memory_bytes.try_into().unwrap_or(i64::MAX));
         let (certificates, tls) = Reloader::load(&config, metrics.clone()).await?;
         if tls.secures(Port::Client) || tls.secures(Port::Peer) {
             tokio::spawn(certificates.clone().keep_current());
         }
-        Ok(Setup { config, started, shares, metrics, backup_metrics, certificates, tls, raft_runtime })
+        Ok(Setup { config, started, shares, meter, metrics, backup_metrics, certificates, tls, raft_runtime })
     }
 
     /// Opens the data directory, and binds all ports. An empty member waits here for its cluster.
     pub async fn open(&self) -> Result<(Prepared<Store>, Ports, Advertised), Error> {
         let Setup { config, tls, .. } = self;
-        let mut options = Options { memory_probe: memory::probe(config), ..self.log_options() };
+        let mut options = self.log_options();
+        options.memory_probe = self.meter.clone().map(memory::probe);
         if config.temporary {
             temporary::bind_peer_port(&mut options)?;
         }
@@ -78,7 +84,7 @@ impl Setup {
         }
         let protections = ports.during(reading, Protections::check(config, tls)).await??;
 
-        let _warning = memory::warn_during_start(config);
+        let _warning_task = self.meter.clone().map(memory::warn_during_start);
         // The log keeps the runtime on which it was opened for raft and the peer connections.
         let opening = self.raft_runtime.spawn(Prepared::new(options, self.metrics.log.clone()));
         let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;
@@ -133,7 +139,7 @@ impl Setup {
             .map_err(Error::Runtime)?;
 
         let limits = self.limits(ports.count());
-        memory::start(&self.config, &store, &limits.net.budget, &self.metrics).map_err(Error::Runtime)?;
+        memory::start(self.meter, &store, &limits.net.budget, &self.metrics).map_err(Error::Runtime)?;
         let api = Api::new(store.clone(), Availability::track(store), self.metrics, limits);
         let origins = OriginPolicy::new(self.config.allow_origin.clone().unwrap_or_default(), advertised.host_names());
         let backup_status = Box::new(move || serde_json::json!(self.backup_metrics.status()));

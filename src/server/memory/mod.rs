@@ -31,27 +31,26 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-pub use self::measurement::HEADROOM_DIVISOR;
-use self::measurement::{Measurement, Meter, Usage};
+pub use self::measurement::{HEADROOM_DIVISOR, Meter};
+use self::measurement::{Measurement, Usage};
 pub use self::shares::Shares;
-use crate::config::Config;
 
 /// The next measurement is due before the process could reach the headroom or the limit at this rate.
 const GROWTH_BYTES_PER_MILLI: u64 = 2 << 20;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the probe for the replay of the log, which fragments the memory as the original writes did.
-pub fn probe(config: &Config) -> Option<MemoryProbe> {
-    let meter = config.owns_process.then(|| Meter::new(config.memory_bytes))?;
+/// Returns a probe that tells the replay of the log when to defragment the store. A replay fragments
+/// the memory as the original writes did.
+pub fn probe(meter: Arc<Meter>) -> MemoryProbe {
     let no_clients = Budget::unlimited();
-    Some(MemoryProbe(Arc::new(move || defragment::is_urgent(&meter.measure(&no_clients)))))
+    MemoryProbe(Arc::new(move || defragment::is_urgent(&meter.measure(&no_clients))))
 }
 
-/// Returns a task that warns if the data outgrows the memory while it loads. The kernel gives no reason.
-pub fn warn_during_start(config: &Config) -> Option<AbortOnDropHandle<()>> {
-    let meter = config.owns_process.then(|| Meter::new(config.memory_bytes))?;
-    Some(AbortOnDropHandle::new(tokio::spawn(async move {
+/// Returns a task that warns if the data outgrows the memory while it loads. Otherwise the kernel's
+/// OOM killer would end the process without a line in its log.
+pub fn warn_during_start(meter: Arc<Meter>) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(async move {
         let no_clients = Budget::unlimited();
         let mut measurement = meter.measure(&no_clients);
         while !measurement.tightest().is_nearly_exhausted() {
@@ -60,14 +59,18 @@ pub fn warn_during_start(config: &Config) -> Option<AbortOnDropHandle<()>> {
         }
         let Usage { limit_bytes, own_bytes: used_bytes, others_bytes } = measurement.tightest();
         warn!(limit_bytes, used_bytes, others_bytes, "memory is nearly exhausted at startup: give this member more");
-    })))
+    }))
 }
 
-/// Starts the memory control. An embedded member cannot tell its memory from its host's, so it only
-/// enforces the client budget and the capacities of the other voters.
-pub fn start(config: &Config, service: &Service, budget: &Arc<Budget>, metrics: &Arc<Metrics>) -> io::Result<()> {
-    if config.owns_process {
-        let meter = Meter::new(config.memory_bytes);
+/// Starts the memory control. Without a meter, it only enforces the client budget and the capacities
+/// of the other voters.
+pub fn start(
+    meter: Option<Arc<Meter>>,
+    service: &Service,
+    budget: &Arc<Budget>,
+    metrics: &Arc<Metrics>,
+) -> io::Result<()> {
+    if let Some(meter) = meter {
         let (sender, measurements) = watch::channel(meter.measure(budget));
         tokio::spawn(store::report(service.clone(), measurements.clone(), metrics.clone()));
         tokio::spawn(defragment::run(service.clone(), measurements, metrics.clone()));

@@ -26,17 +26,22 @@ pub struct Shares {
 }
 
 impl Shares {
-    /// Divides the memory limit. Flags override single shares.
+    /// Looks up the memory limit of this process, and divides it.
     pub fn new(config: &Config) -> Self {
-        let memory_bytes = Meter::new(config.memory_bytes).limit_bytes();
+        Shares::divide(config, Meter::new(config.memory_bytes).limit_bytes())
+    }
+
+    /// Divides a memory limit. Flags override single shares.
+    pub fn divide(config: &Config, memory_bytes: u64) -> Self {
         let quota_bytes = config.quota_bytes.unwrap_or(safe_quota_bytes(memory_bytes));
+        let default_history_bytes = HISTORY_BYTES_DEFAULT.min(quota_bytes / 4);
+        let default_client_bytes =
+            (memory_bytes.saturating_sub(2 * FIXED_BYTES) / 4).clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX);
         Shares {
             memory_bytes,
             quota_bytes,
-            history_bytes: config.history_bytes.unwrap_or(HISTORY_BYTES_DEFAULT.min(quota_bytes / 4)),
-            client_bytes: config.client_memory_bytes.unwrap_or(
-                (memory_bytes.saturating_sub(2 * FIXED_BYTES) / 4).clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX),
-            ),
+            history_bytes: config.history_bytes.unwrap_or(default_history_bytes),
+            client_bytes: config.client_memory_bytes.unwrap_or(default_client_bytes),
             log_bytes: (memory_bytes.max(MEMORY_BYTES_MIN) + 4 * FIXED_BYTES) / 16,
         }
     }
