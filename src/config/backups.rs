@@ -68,8 +68,10 @@ pub struct BackupFlags {
 impl BackupFlags {
     /// Returns the schedule, or `None` without `--backup-to`. The error says what to change.
     pub fn schedule(&self) -> Result<Option<Schedule>, String> {
-        let recipients = self.backup_recipients.as_deref().map(Recipients::parse).transpose();
-        let recipients = recipients.map_err(|why| format!("--backup-recipients: {why}"))?.unwrap_or_default();
+        let recipients = match &self.backup_recipients {
+            Some(keys) => Recipients::parse(keys).map_err(|why| format!("--backup-recipients: {why}"))?,
+            None => Recipients::default(),
+        };
         let Some(url) = &self.backup_to else { return Ok(None) };
         if url.parse::<bool>().is_ok() {
             return Err(format!("--backup-to takes a directory or a URL, not {url}; to take no backups, remove it"));

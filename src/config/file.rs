@@ -38,6 +38,7 @@ pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
         let line = line_at(error.span().map_or(0, |span| span.start));
         format!("{line}: invalid TOML: {}; write a setting like tick = \"100ms\"", error.message())
     })?;
+
     let flags = || server.get_arguments().filter(|arg| arg.get_long() != Some(FLAG));
     let mut keys = Vec::from_iter(table.get_ref());
     keys.sort_by_key(|(key, _)| key.span().start);
@@ -56,6 +57,7 @@ pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
     Ok(settings)
 }
 
+/// Converts a TOML value to the text that the flag takes. `None` leaves the flag unset.
 fn to_text(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>, String> {
     if !flag.get_action().takes_values() {
         return Err(command_line_only(name));
@@ -84,6 +86,7 @@ pub fn command_line_only(name: &str) -> String {
     format!("only the flag --{name} has this effect; remove this setting")
 }
 
+/// Returns advice for an unknown key: the most similar flag, or where to find all of them.
 fn suggestion<'a>(key: &str, flags: impl Iterator<Item = &'a str>) -> String {
     let key = key.to_lowercase().replace('_', "-");
     let closest = flags.map(|flag| (strsim::jaro(&key, flag), flag)).max_by(|a, b| a.0.total_cmp(&b.0));

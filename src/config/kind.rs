@@ -1,4 +1,6 @@
-//! Lets a flag declare what it is, beyond what clap knows: `#[arg(long, protective(), list(","))]`.
+//! Attributes of a flag that clap lacks, as in `#[arg(long, protective(), list(","))]`.
+//!
+//! `sources` and `file` read them, to check and convert environment variables and TOML values.
 
 use std::ffi::OsStr;
 

@@ -355,7 +355,9 @@ impl Config {
         self.check_names()?;
         self.backups.schedule()?;
         self.etcd.version()?;
-        if let Some(data_dir) = self.data_dir.as_ref().filter(|_| self.temporary) {
+        if let Some(data_dir) = &self.data_dir
+            && self.temporary
+        {
             return Err(format!(
                 "--temporary deletes its data, so it cannot use --data-dir {}; remove one of them. TMPDIR selects \
                  the place of the temporary directory",
@@ -368,7 +370,7 @@ impl Config {
         self.tls.check(self.flag_with_https())
     }
 
-    /// Checks the texts and lists that clap has not parsed, if a program has set them.
+    /// Checks the name and the addresses. A program that embeds a member sets them without clap.
     fn check_names(&self) -> Result<(), String> {
         let check = |flag: &str, text: &Option<String>, parse: fn(&str) -> Result<String, String>| match text {
             Some(text) => parse(text).map(drop).map_err(|why| format!("--{flag} {text:?}: {why}")),
@@ -387,12 +389,12 @@ impl Config {
         }
         check("listen-redis", &self.listen_redis, host_port)?;
         check("advertise-redis", &self.advertise_redis, advertised_address)?;
-        match &self.advertise_client {
-            Some(urls) if !(1..=URLS_MAX).contains(&urls.len()) => {
-                Err(format!("--advertise-client has {} URLs; use 1 to {URLS_MAX}", urls.len()))
-            }
-            _ => Ok(()),
+        if let Some(urls) = &self.advertise_client
+            && !(1..=URLS_MAX).contains(&urls.len())
+        {
+            return Err(format!("--advertise-client has {} URLs; use 1 to {URLS_MAX}", urls.len()));
         }
+        Ok(())
     }
 
     /// Returns the first flag that has an `https://` peer URL.

@@ -81,22 +81,28 @@ pub fn parse(
 
     let invalid = |message| clap::Error::raw(ErrorKind::InvalidValue, format!("{message}\n"));
     sources.read_file().map_err(invalid)?;
-    let mut found = Vec::new();
+
+    // Insert each value from a variable or from the file as an argument, after the command.
+    let mut flags = Vec::new();
+    let mut settings = Vec::new();
     for flag in sources.command.get_arguments() {
         let Some(name) = flag.get_long() else { continue };
         let (source, value) = sources.find(flag, name).map_err(invalid)?;
-        if let Some(value) = value.filter(|_| source != Source::Flag) {
+        if let Some(value) = value
+            && source != Source::Flag
+        {
             let mut argument = OsString::from(format!("--{name}="));
             argument.push(value);
             args.insert(2, argument);
         }
         if ![file::FLAG, TEMPORARY].contains(&name) {
             let is_boolean = Kind::of(flag).is_boolean;
-            found.push((flag, Setting { name: name.to_owned(), value: None, is_boolean, source }));
+            flags.push(flag);
+            settings.push(Setting { name: name.to_owned(), value: None, is_boolean, source });
         }
     }
-    let (flags, mut settings): (Vec<_>, Vec<_>) = found.into_iter().unzip();
 
+    // Now clap checks all values, and fills in the defaults.
     let matches = definition.try_get_matches_from(args).map_err(|error| name_source(error, &settings))?;
     let (_, parsed) = matches.subcommand().expect("the command was found above");
     for (flag, setting) in flags.into_iter().zip(&mut settings) {
@@ -117,12 +123,13 @@ struct Sources<'a> {
 impl<'a> Sources<'a> {
     /// Returns `None` if the arguments ask for help, which must work despite an invalid variable.
     fn new(command: &'a Command, args: &[OsString], variables: &'a Variables) -> Option<Self> {
-        // The flags may be incomplete without the other sources, so errors wait for the second pass.
+        // The flags may be incomplete without the other sources, so `parse` reports errors later.
         let lenient = without_variables(command.clone()).ignore_errors(true).args_override_self(true).mut_args(|arg| {
             if arg.get_action().takes_values() { arg.value_parser(value_parser!(OsString)) } else { arg }
         });
         let command_line = lenient.try_get_matches_from(&args[1..]).ok()?;
-        let variables = (!is_server(command) || reads_variables(args)).then_some(variables);
+        let ignores_variables = is_server(command) && !reads_variables(args);
+        let variables = if ignores_variables { None } else { Some(variables) };
         Some(Sources { command, command_line, variables, file: Vec::new() })
     }
 
@@ -166,7 +173,8 @@ impl<'a> Sources<'a> {
     fn variable(&self, flag: &Arg, name: &str) -> Option<(String, &OsStr)> {
         let variable = if is_server(self.command) { variable_for(name) } else { flag.get_env()?.to_str()?.to_owned() };
         let value = self.variables?.get(OsStr::new(&variable))?;
-        // As in etcd. A container has no other way to unset a variable of its image.
+        // An empty variable counts as unset, as in etcd. A container has no other way to unset a
+        // variable of its image.
         let is_unset = value.is_empty() && !Kind::of(flag).is_protective;
         if is_unset || is_service_link(&variable, value) { None } else { Some((variable, value)) }
     }

@@ -87,20 +87,21 @@ pub struct TlsFlags {
 impl TlsFlags {
     /// Returns where the secrets and certificates come from.
     pub fn sources(&self) -> Sources {
-        let files = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
-            Some(KeyFiles { certificate: certificate.clone()?, key: key.clone()? })
+        let secret = if self.reads_secret_variable {
+            SecretSource::find(self.secret_file.as_deref())
+        } else {
+            self.secret_file.clone().map(SecretSource::File)
         };
-        let peer = files(&self.peer_tls_cert, &self.peer_tls_key).zip(self.peer_tls_ca.clone());
-        let secret = match self.reads_secret_variable {
-            true => SecretSource::find(self.secret_file.as_deref()),
-            false => self.secret_file.clone().map(SecretSource::File),
-        };
-        Sources {
-            secret,
-            server: files(&self.tls_cert, &self.tls_key),
-            client_ca: self.tls_client_ca.clone(),
-            peer: peer.map(|(own, ca)| PeerFiles { own, ca }),
-        }
+        Sources { secret, server: self.server_files(), client_ca: self.tls_client_ca.clone(), peer: self.peer_files() }
+    }
+
+    fn server_files(&self) -> Option<KeyFiles> {
+        Some(KeyFiles { certificate: self.tls_cert.clone()?, key: self.tls_key.clone()? })
+    }
+
+    fn peer_files(&self) -> Option<PeerFiles> {
+        let own = KeyFiles { certificate: self.peer_tls_cert.clone()?, key: self.peer_tls_key.clone()? };
+        Some(PeerFiles { own, ca: self.peer_tls_ca.clone()? })
     }
 
     /// Returns what the client ports demand of a handshake.
@@ -114,7 +115,8 @@ impl TlsFlags {
     /// Checks that the flags fit together.
     /// `https` is a flag with an `https://` peer URL, if there is one.
     pub(super) fn check(&self, https: Option<&str>) -> Result<(), String> {
-        // clap has checked these for a command line. In a program, half a pair must not turn TLS off.
+        // A program that embeds a member bypasses clap's checks. A certificate without its key must
+        // not silently turn TLS off.
         if self.tls_cert.is_some() != self.tls_key.is_some() {
             return Err("--tls-cert and --tls-key need each other".to_owned());
         }
@@ -122,8 +124,15 @@ impl TlsFlags {
         if peer_files.iter().any(|file| file.is_some() != self.peer_tls_cert.is_some()) {
             return Err("--peer-tls-cert, --peer-tls-key and --peer-tls-ca need each other".to_owned());
         }
-        let Sources { secret: None, server, client_ca, peer } = self.sources() else { return Ok(()) };
-        let problem = if let (Some(flag), None) = (https, peer) {
+
+        let Sources { secret, server, client_ca, peer } = self.sources();
+        // A secret provides every certificate and CA that the other flags need.
+        if secret.is_some() {
+            return Ok(());
+        }
+        let problem = if let Some(flag) = https
+            && peer.is_none()
+        {
             format!("{flag} has an https:// URL; add --secret-file or --peer-tls-cert, or use an http:// peer URL")
         } else if client_ca.is_some() && server.is_none() {
             "--tls-client-ca needs a certificate for the server; add --tls-cert and --tls-key, or --secret-file".into()

@@ -21,7 +21,10 @@ pub fn value<T>(
 where
     T: Clone + Send + Sync + 'static,
 {
-    OsStringValueParser::new().try_map(move |raw| parse(raw.to_str().ok_or_else(|| "not valid UTF-8".to_owned())?))
+    OsStringValueParser::new().try_map(move |raw| match raw.to_str() {
+        Some(text) => parse(text),
+        None => Err("not valid UTF-8".to_owned()),
+    })
 }
 
 /// Accepts an integer within a range.
@@ -29,10 +32,9 @@ pub fn number<T>(range: RangeInclusive<T>) -> impl TypedValueParser<Value = T>
 where
     T: Clone + Display + FromStr + PartialOrd + Send + Sync + 'static,
 {
-    value(move |text| {
-        digits(text)
-            .filter(|number| range.contains(number))
-            .ok_or_else(|| format!("use an integer from {} to {}", range.start(), range.end()))
+    value(move |text| match digits(text) {
+        Some(number) if range.contains(&number) => Ok(number),
+        _ => Err(format!("use an integer from {} to {}", range.start(), range.end())),
     })
 }
 
@@ -102,8 +104,10 @@ pub fn own_urls(text: &str) -> Result<Vec<PeerUrl>, String> {
 
 /// Parses a member's client URLs.
 pub fn client_urls(text: &str) -> Result<Vec<ClientUrl>, String> {
-    let urls: Vec<_> =
-        text.split(',').map(ClientUrl::parse).collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+    let mut urls = Vec::new();
+    for url in text.split(',') {
+        urls.push(ClientUrl::parse(url).map_err(|error| error.to_string())?);
+    }
     if urls.len() > URLS_MAX { Err(format!("use at most {URLS_MAX} URLs")) } else { Ok(urls) }
 }
 
@@ -142,8 +146,10 @@ pub fn cipher_suites(text: &str) -> Result<Vec<Tls12Suite>, String> {
 }
 
 pub fn id(text: &str) -> Result<u64, String> {
-    let id = digits::<u64>(text).filter(|id| *id != 0);
-    id.ok_or_else(|| "use an integer from 1, this member's position in --cluster".to_owned())
+    match digits(text) {
+        Some(0) | None => Err("use an integer from 1, this member's position in --cluster".to_owned()),
+        Some(id) => Ok(id),
+    }
 }
 
 pub fn host_port(text: &str) -> Result<String, String> {
