@@ -43,7 +43,8 @@ pub enum LogFormat {
 
 /// Starts logging. Must be called at most once.
 pub fn init(format: LogFormat, level: Level) -> Result<(), String> {
-    let registry = tracing_subscriber::registry().with(filter(level)?.with_target("audit", LevelFilter::INFO));
+    let targets = filter(level)?.with_target("audit", LevelFilter::INFO);
+    let registry = tracing_subscriber::registry().with(targets);
     let (queue, worker) = Queue::new(Stderr { reported_drops: 0 });
     *WORKER.lock() = Some(worker);
     let lines = tracing_subscriber::fmt::layer().with_writer(move || queue.clone());
@@ -57,7 +58,7 @@ pub fn init(format: LogFormat, level: Level) -> Result<(), String> {
 
 /// Stops logging: flushes the queue, then writes `last`, which may be empty. Blocks for up to 1 s.
 pub fn finish(last: &str) {
-    // The guard can block, too: it prints to stdout if the queue is full.
+    // Dropping the guard needs the timeout, too: it prints to stdout if the queue is full.
     write_after(|| *WORKER.lock() = None, last);
 }
 
@@ -128,7 +129,8 @@ impl Write for Stderr {
         io::stderr().write(line)
     }
 
-    /// The thread calls this whenever it has drained the queue, so the warning fits.
+    /// Logs how many lines were dropped. The background thread calls this whenever it has drained
+    /// the queue, so the queue has room for the warning.
     fn flush(&mut self) -> io::Result<()> {
         let dropped = DROPPED.get() - self.reported_drops;
         if dropped > 0 {
@@ -139,6 +141,7 @@ impl Write for Stderr {
     }
 }
 
+/// Returns the filter in `RUST_LOG`, or else one for `level`.
 fn filter(level: Level) -> Result<Targets, String> {
     let advice = "use a level (error, warn, info, debug, trace) or a list like info,raftkv_log=debug";
     let invalid = |text: &str, why: &str| format!("RUST_LOG {text:?}: {why}; {advice}");

@@ -1,11 +1,14 @@
 //! Cleans up after this process if it is killed.
+//!
+//! A temporary member uses a watchdog to delete its directory. `raftkv lock` and `raftkv demo` use
+//! one to kill their child processes.
 
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// A shell that waits for the end of its stdin, which comes even if this process gets SIGKILL.
-/// Dropping this value kills the shell first, so that it does nothing.
+/// A shell whose script waits for EOF on stdin, and then cleans up. The kernel closes that pipe even
+/// if this process gets SIGKILL. Dropping this value kills the shell, and so cancels the cleanup.
 pub struct Watchdog(Child);
 
 impl Watchdog {
@@ -15,7 +18,7 @@ impl Watchdog {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", script, "watchdog"]).args(arguments);
         shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        // In a group of its own, it survives a signal to the group of this process.
+        // In its own process group, the shell survives a signal to the group of this process.
         shell.process_group(0).spawn().ok().map(Watchdog)
     }
 

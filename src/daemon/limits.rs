@@ -9,7 +9,12 @@ const MACOS_OPEN_MAX: u64 = 10_240;
 /// Raises the soft limit on open files to the hard limit.
 pub fn raise_open_files_limit() {
     let limit = getrlimit(Resource::Nofile);
-    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_OPEN_MAX)));
+    let raised = match (limit.current, limit.maximum) {
+        (_, Some(hard)) => Some(hard),
+        (Some(soft), None) => Some(soft.max(MACOS_OPEN_MAX)),
+        // The soft limit is already unlimited.
+        (None, None) => None,
+    };
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
         warn!(%error, "cannot raise the open file limit");
     }

@@ -30,35 +30,7 @@ pub enum Notice {
 /// Runs a member until it receives SIGTERM or SIGINT, or fails. A second signal exits the process
 /// immediately.
 pub fn run(config: Config, notices: Vec<Notice>) -> ExitCode {
-    let outcome = own_process(&config, async |stop| {
-        for notice in notices {
-            match notice {
-                Notice::Info(text) => info!("{text}"),
-                Notice::Warning(text) => warn!("{text}"),
-            }
-        }
-        let mut hangups = signal(SignalKind::hangup()).map_err(Error::Runtime)?;
-        // The settings of the file are already in the other fields.
-        let member = Config { owns_process: true, file: None, ..config.clone() };
-        let server = tokio::select! {
-            server = Server::start(member) => server?,
-            never = systemd::report_slow_start() => match never {},
-            // A member may wait indefinitely for its cluster, or for a hung disk.
-            () = stop.cancelled() => {
-                info!("stopped during startup");
-                return Ok(());
-            }
-        };
-        tokio::spawn(systemd::report_running(server.id(), server.watch_leadership()));
-        tokio::select! {
-            () = stop.cancelled() => systemd::report_stopping(),
-            () = server.stopped() => {}
-            never = signals::reload_at_each(&mut hangups, &server) => match never {},
-            Err(error) = print_addresses(&server), if config.temporary => return Err(error),
-        }
-        server.shutdown().await
-    });
-    match outcome {
+    match set_up_and_serve(config, notices) {
         Ok(()) => {
             logging::finish("");
             ExitCode::SUCCESS
@@ -70,25 +42,58 @@ pub fn run(config: Config, notices: Vec<Notice>) -> ExitCode {
     }
 }
 
-/// Sets up the logging, the limits and the signals of this process, and runs `serve`. Its argument is
-/// cancelled when the member should stop.
-fn own_process(config: &Config, serve: impl AsyncFnOnce(CancellationToken) -> Result<(), Error>) -> Result<(), Error> {
+/// Sets up the logging, the limits and the allocator of this process, and runs the member.
+fn set_up_and_serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
     logging::init(config.log_format, config.log_level).map_err(Error::Usage)?;
     if let Some(file) = &config.file {
         info!(file = %file.display(), "read the configuration");
     }
     raise_open_files_limit();
-    allocator::tune(Shares::new(config).memory_bytes);
+    allocator::tune(Shares::new(&config).memory_bytes);
+
     // Signals have their own thread, so that they work whatever the member waits for.
     let runtime = Builder::new_multi_thread().worker_threads(1).thread_name("signals").enable_all().build();
-    runtime.map_err(Error::Runtime)?.block_on(async {
-        let stop = CancellationToken::new();
-        tokio::spawn(signals::stop_then_exit(Signals::listen().map_err(Error::Runtime)?, stop.clone()));
-        if config.temporary {
-            tokio::spawn(signals::stop_with_parent(stop.clone()));
+    runtime.map_err(Error::Runtime)?.block_on(serve(config, notices))
+}
+
+/// Starts the member, and shuts it down at a signal.
+async fn serve(config: Config, notices: Vec<Notice>) -> Result<(), Error> {
+    let is_temporary = config.temporary;
+    let stop = CancellationToken::new();
+    let stop_signals = Signals::listen().map_err(Error::Runtime)?;
+    tokio::spawn(signals::stop_then_exit(stop_signals, stop.clone()));
+    if is_temporary {
+        tokio::spawn(signals::stop_with_parent(stop.clone()));
+    }
+    let mut hangups = signal(SignalKind::hangup()).map_err(Error::Runtime)?;
+
+    for notice in notices {
+        match notice {
+            Notice::Info(text) => info!("{text}"),
+            Notice::Warning(text) => warn!("{text}"),
         }
-        serve(stop).await
-    })
+    }
+
+    // The settings of the file are already in the other fields.
+    let config = Config { owns_process: true, file: None, ..config };
+    let server = tokio::select! {
+        server = Server::start(config) => server?,
+        never = systemd::report_slow_start() => match never {},
+        // A member may wait indefinitely for its cluster, or for a hung disk.
+        () = stop.cancelled() => {
+            info!("stopped during startup");
+            return Ok(());
+        }
+    };
+
+    tokio::spawn(systemd::report_running(server.id(), server.watch_leadership()));
+    tokio::select! {
+        () = stop.cancelled() => systemd::report_stopping(),
+        () = server.stopped() => {}
+        never = signals::reload_on_hangup(&mut hangups, &server) => match never {},
+        Err(error) = print_addresses(&server), if is_temporary => return Err(error),
+    }
+    server.shutdown().await
 }
 
 /// Prints one line of JSON once the member is ready.

@@ -23,6 +23,7 @@ impl Signals {
         Signals(Vec::new()).and(SignalKind::terminate())?.and(SignalKind::interrupt())
     }
 
+    /// Also receives the signal `kind`.
     pub fn and(mut self, kind: SignalKind) -> io::Result<Self> {
         self.0.push((kind, signal(kind)?));
         Ok(self)
@@ -30,9 +31,10 @@ impl Signals {
 
     /// Waits for the next signal and returns its number.
     pub async fn next(&mut self) -> i32 {
-        let first = select_all(self.0.iter_mut().map(|(_, signal)| Box::pin(signal.recv())));
-        let index = first.await.1;
-        self.0[index].0.as_raw_value()
+        let receives = self.0.iter_mut().map(|(_, signal)| Box::pin(signal.recv()));
+        let (_, index, _) = select_all(receives).await;
+        let (kind, _) = self.0[index];
+        kind.as_raw_value()
     }
 }
 
@@ -47,7 +49,7 @@ pub async fn stop_then_exit(mut signals: Signals, stop: CancellationToken) {
 }
 
 /// Reloads the secret and the certificates at each SIGHUP.
-pub async fn reload_at_each(hangups: &mut Signal, server: &Server) -> Infallible {
+pub async fn reload_on_hangup(hangups: &mut Signal, server: &Server) -> Infallible {
     loop {
         hangups.recv().await;
         info!("received SIGHUP: checking the secret and the certificates");
@@ -70,12 +72,17 @@ pub fn stop_with_parent(stop: CancellationToken) -> impl Future<Output = ()> {
     }
 }
 
-/// Returns whether `parent` has taken the place of a parent that exited before it could be watched.
-/// A process stays in the session of its real parent, unless it leads a new one.
+/// Returns whether the original parent has already exited, so that `parent` is init or a subreaper.
+///
+/// A process stays in the session of its original parent, unless it leads a new session.
 #[expect(unsafe_code, reason = "rustix cannot return the session 0, which is outside of a PID namespace")]
 fn has_adopted_this_process(parent: Pid) -> bool {
     // SAFETY: the call takes and returns only integers.
     let session_of = |process: Pid| unsafe { libc::getsid(process.as_raw_pid()) };
     let own = getpid();
-    session_of(own) != own.as_raw_pid() && ![-1, session_of(own)].contains(&session_of(parent))
+    let own_session = session_of(own);
+    let parent_session = session_of(parent);
+    let leads_session = own_session == own.as_raw_pid();
+    let is_parent_session_known = parent_session != -1;
+    !leads_session && is_parent_session_known && parent_session != own_session
 }

@@ -16,7 +16,7 @@ use tracing::warn;
 /// `systemctl start`.
 const READY_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// Reports readiness if the start takes long. The caller drops the future once it has started.
+/// Reports readiness if the start takes long. Drop the future once the member has started.
 pub async fn report_slow_start() -> Infallible {
     tokio::time::sleep(READY_DELAY_MAX).await;
     notify(&[NotifyState::Ready, NotifyState::Status("starting or waiting for other members; see the log")]);

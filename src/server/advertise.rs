@@ -40,8 +40,8 @@ impl Advertised {
         let addresses = ports.http_addresses()?;
         let reachable = addresses.iter().find(|address| !address.ip().is_loopback());
         let client_url = client_url(*reachable.unwrap_or(&addresses[0]), own_urls);
-        let redis_address = ports.redis_address()?.map(|local| redis_address(local, own_urls));
-        let redis_address = config.advertise_redis.clone().or(redis_address);
+        let default_redis_address = ports.redis_address()?.map(|local| redis_address(local, own_urls));
+        let redis_address = config.advertise_redis.clone().or(default_redis_address);
 
         let mut hosts = hosts(config);
         hosts.extend(own_urls.iter().map(|url| url.host().to_owned()));
@@ -58,7 +58,7 @@ impl Advertised {
         })
     }
 
-    /// Puts the name and the addresses into the member list, once the log has started.
+    /// Passes the name and the addresses to the log, which publishes them in the member list.
     pub fn describe(&self, log: &mut Prepared<Store>) {
         log.describe(self.name.clone(), self.client_urls.clone());
         if let Some(address) = &self.redis_address {

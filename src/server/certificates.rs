@@ -17,7 +17,7 @@ use super::error::Error;
 use crate::config::Config;
 
 /// How often the files are read. Polling also works on network file systems and with symlinks. A
-/// change takes two polls.
+/// changed file takes effect at the second poll.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -51,7 +51,9 @@ impl Reloader {
         let mut publisher = Publisher { keyring, hosts, sender, metrics, published_at: UNIX_EPOCH };
         publisher.publish()?;
         publisher.warn_about_expiry();
-        Ok((Reloader(Arc::new(Mutex::new(publisher))), Tls { credentials, allows_plain, peer_names, plain }))
+
+        let reloader = Reloader(Arc::new(Mutex::new(publisher)));
+        Ok((reloader, Tls { credentials, allows_plain, peer_names, plain }))
     }
 
     /// Adds hosts to the derived certificate. A member knows its own URLs only after startup.
@@ -97,13 +99,17 @@ struct Publisher {
 }
 
 impl Publisher {
+    /// Reads the files again. Publishes new credentials if one has changed, or if the renewal is due.
     fn refresh(&mut self, trigger: Trigger) {
         let reload = self.keyring.reload(trigger);
         for error in reload.new_errors {
             warn!("{error}; the previous content stays in use");
         }
-        // Certificates follow the wall clock, which may be corrected in either direction.
-        let is_due = !self.published_at.elapsed().is_ok_and(|age| age < RENEWAL_INTERVAL);
+        let is_due = match self.published_at.elapsed() {
+            Ok(age) => age >= RENEWAL_INTERVAL,
+            // The wall clock was set back, so the derived certificates may not be valid yet.
+            Err(_) => true,
+        };
         if !reload.has_changed && !is_due {
             return;
         }

@@ -28,8 +28,10 @@ pub struct StartingPorts<'a> {
     tls: &'a Tls,
     /// Whether the settings put this member on loopback. Its log may have other URLs.
     expects_local: bool,
+    /// When the start counts as slow.
     slow_at: Instant,
     bound: Option<Ports>,
+    /// Keeps the task alive that rejects clients during a slow start.
     rejecting: Option<DropGuard>,
 }
 
@@ -58,20 +60,24 @@ impl<'a> StartingPorts<'a> {
             }
             info!("still {doing} after {:?}; clients are rejected until the start", self.config.request_timeout);
             let tls = self.tls.clone();
-            self.rejecting = Some(self.bind().await?.reject(tls).map_err(Error::Runtime)?);
+            let ports = self.bind().await?;
+            self.rejecting = Some(ports.reject(tls).map_err(Error::Runtime)?);
         }
         Ok(step.await)
     }
 
     /// Returns the ports for a member with these peer URLs. It binds them again if the URLs call for
     /// other interfaces than expected.
-    pub async fn finish(self, own_urls: &[PeerUrl]) -> Result<Ports, Error> {
+    pub async fn finish(mut self, own_urls: &[PeerUrl]) -> Result<Ports, Error> {
         drop(self.rejecting);
         let is_local = is_local(own_urls);
-        match self.bound.filter(|_| is_local == self.expects_local) {
-            Some(ports) => Ok(ports),
-            None => Ports::bind(self.config, is_local).await,
+        // Ports on the wrong interfaces are closed here, before the new ones are bound.
+        if let Some(ports) = self.bound.take()
+            && is_local == self.expects_local
+        {
+            return Ok(ports);
         }
+        Ports::bind(self.config, is_local).await
     }
 }
 
@@ -109,6 +115,7 @@ impl Ports {
         Ok(stop.drop_guard())
     }
 
+    /// Returns the number of ports with a connection limit of their own: HTTP, and perhaps Redis.
     pub fn count(&self) -> usize {
         1 + usize::from(self.redis.is_some())
     }
@@ -130,6 +137,7 @@ impl Ports {
         self.http.iter().chain(&self.redis).map(TcpListener::local_addr).collect()
     }
 
+    /// Starts the front ends in one task.
     pub fn serve(
         self,
         api: Arc<Api>,
@@ -138,11 +146,16 @@ impl Ports {
         advertised_redis: Option<String>,
     ) -> Clients {
         let stop = CancellationToken::new();
-        let redis = self.redis.zip(advertised_redis);
-        let redis = redis
-            .map(|(listener, address)| raftkv_redis::serve(api.clone(), listener, address, tls.clone(), stop.clone()));
-        let metrics =
-            (!self.metrics.is_empty()).then(|| raftkv_http::serve_metrics(api.clone(), self.metrics, stop.clone()));
+        let mut redis = None;
+        if let Some(listener) = self.redis
+            && let Some(address) = advertised_redis
+        {
+            redis = Some(raftkv_redis::serve(api.clone(), listener, address, tls.clone(), stop.clone()));
+        }
+        let mut metrics = None;
+        if !self.metrics.is_empty() {
+            metrics = Some(raftkv_http::serve_metrics(api.clone(), self.metrics, stop.clone()));
+        }
         let http = raftkv_http::serve(api, options, listeners(self.http, self.plain), tls, stop.clone());
         let task = tokio::spawn(async {
             tokio::join!(http, OptionFuture::from(redis), OptionFuture::from(metrics));
@@ -151,6 +164,7 @@ impl Ports {
     }
 }
 
+/// Combines the sockets of the HTTP port. The `plain` ones are exempt from TLS.
 fn listeners(ordinary: Vec<TcpListener>, plain: Vec<TcpListener>) -> Vec<Listener> {
     let plain = plain.into_iter().map(|socket| Listener { socket, is_exempt: true });
     ordinary.into_iter().map(Listener::from).chain(plain).collect()

@@ -51,7 +51,7 @@ pub struct Server {
     member: Member,
 }
 
-/// The side of a member that its host can see.
+/// The parts of a running member that the methods of [`Server`] use.
 struct Member {
     api: Arc<Api>,
     addresses: Addresses,
@@ -112,7 +112,10 @@ impl Server {
 
     /// Returns the ID of the leader that this member follows or is, or `None` during an election.
     pub fn leader(&self) -> Option<u64> {
-        Some(self.member.api.service.leadership().leader).filter(|id| *id != 0)
+        match self.member.api.service.leadership().leader {
+            0 => None,
+            id => Some(id),
+        }
     }
 
     pub(crate) fn watch_leadership(&self) -> watch::Receiver<Leadership> {
@@ -162,8 +165,8 @@ impl Server {
     /// Propagates a panic of the log or the store.
     pub async fn shutdown(mut self) -> Result<(), Error> {
         let outcome = self.supervisor.stop().await;
-        // Freeing a large store takes seconds, which must delay neither the caller nor an exit. Without
-        // a thread, it is freed here.
+        // Freeing a large store takes seconds, which must delay neither the caller nor an exit. If the
+        // thread cannot start, the store is freed here.
         thread::Builder::new().spawn(move || drop(self.member)).ok();
         outcome
     }

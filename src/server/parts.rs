@@ -40,7 +40,7 @@ impl Parts {
                 self.clients.close(GRACE).await;
             }
             Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::CorruptState { .. })) => {
-                // So does the client whose verification has found the fault.
+                // The client whose verification has found the fault still gets its response.
                 self.clients.close(GRACE).await;
                 return Err(stopped.into());
             }

@@ -26,7 +26,9 @@ const AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The protections of this start, and those that the data directory records.
 pub struct Protections {
+    /// The content of the file: one line for each protection.
     recorded: String,
+    /// The content that this start writes.
     next: String,
 }
 
@@ -36,7 +38,7 @@ impl Protections {
         let path = config.data_dir().join(FILE);
         let file = path.clone();
         let recorded = match blocking::run(move || fs::read_to_string(file)).await {
-            // Startup explains what is wrong with the directory.
+            // Nothing is recorded. If the path is not a directory, the log reports that later.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 String::new()
             }
@@ -56,7 +58,7 @@ impl Protections {
                     config.data_dir().display()
                 )));
             }
-            // A member that allows plain text is not secured yet, so it may go back.
+            // With --allow-plain, a new protection is not recorded yet, so it can be rolled back.
             if is_on && (was_on || !tls.allows_plain) {
                 next += &format!("{token}\n");
             }

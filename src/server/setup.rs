@@ -70,19 +70,7 @@ impl Setup {
         }
         let mut ports = StartingPorts::new(config, tls, &options.startup);
 
-        let reading = "reading the data directory";
-        let data_dir = options.data_dir.clone();
-        let owner = ports.during(reading, blocking::run(move || raftkv_log::owner(&data_dir))).await?;
-        let (data_dir, has_store) = (options.data_dir.clone(), !matches!(owner, Ok(None)));
-        let checked = blocking::run(move || etcd_directory::check(&data_dir, has_store));
-        options.startup.has_seen_cluster = ports.during(reading, checked).await?? == Permit::JoinOnly;
-        // A first start binds before it writes anything, so that a port conflict leaves no files
-        // behind. If the directory is unreadable, the log reports that below.
-        if !has_store {
-            options.startup.check_id()?;
-            ports.bind().await?;
-        }
-        let protections = ports.during(reading, Protections::check(config, tls)).await??;
+        let protections = self.check_data_dir(&mut options, &mut ports).await?;
 
         let _warning_task = self.meter.clone().map(memory::warn_during_start);
         // The log keeps the runtime on which it was opened for raft and the peer connections.
@@ -97,12 +85,34 @@ impl Setup {
         Ok((log, ports, advertised))
     }
 
+    /// Checks that this member may use its data directory, before the log writes to it.
+    async fn check_data_dir(&self, options: &mut Options, ports: &mut StartingPorts<'_>) -> Result<Protections, Error> {
+        let reading = "reading the data directory";
+        let data_dir = options.data_dir.clone();
+        let owner = ports.during(reading, blocking::run(move || raftkv_log::owner(&data_dir))).await?;
+        // An unreadable directory counts as a store. The log reports the error when it opens.
+        let has_store = !matches!(owner, Ok(None));
+
+        let data_dir = options.data_dir.clone();
+        let checking = blocking::run(move || etcd_directory::check(&data_dir, has_store));
+        let permit = ports.during(reading, checking).await??;
+        options.startup.has_seen_cluster = permit == Permit::JoinOnly;
+
+        // A first start binds before it writes anything, so that a port conflict leaves no files.
+        if !has_store {
+            options.startup.check_id()?;
+            ports.bind().await?;
+        }
+        ports.during(reading, Protections::check(&self.config, &self.tls)).await?
+    }
+
     /// Starts the store's service with its background work, such as expiring leases.
     pub fn start_store(&self, proposals: Handle<Store>) -> Service {
         let Setup { config, shares, .. } = self;
         tokio::spawn(settings::log_changes(proposals.watch_settings()));
         let service = Service::new(proposals.id(), proposals, config.max_value_bytes as usize)
-            // A hash takes its memory faster than closing connections can free it.
+            // Password hashes must fit into the headroom. They allocate memory faster than closing
+            // connections can free it.
             .password_hashing(shares.memory_bytes / memory::HEADROOM_DIVISOR)
             // With --allow-plain, the operator is securing a running cluster, and enables authentication later.
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());

@@ -30,8 +30,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a drop waits for the supervisor, which may itself hang on a temporary directory.
 const DROP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The sockets that a thread takes from the kernel at once. With hundreds, committed writes wait
-/// behind new requests, and their connections leave the CPU cache.
+/// The most I/O events that a thread takes from one poll of the kernel. With hundreds, committed
+/// writes wait behind new requests, and their connections leave the CPU cache.
 const READY_SOCKETS_MAX: usize = 32;
 
 /// The handle to a supervisor thread. Dropping it aborts the member, and waits for the thread.
@@ -42,14 +42,15 @@ pub struct Supervisor {
     stop: CancellationToken,
     /// Drops all tasks, wherever they are.
     abort: CancellationToken,
+    /// Cancelled when the thread ends.
     ended: CancellationToken,
     /// Like `ended`, for a caller that cannot await. The thread drops the sender.
     disconnected: Mutex<mpsc::Receiver<Infallible>>,
 }
 
 impl Supervisor {
-    /// Runs `start` on new threads, and then its parts until they stop. Returns the other result of
-    /// `start`.
+    /// Runs `start` on new threads. The supervisor keeps the [`Parts`] that `start` returns, and runs
+    /// them until they stop. The caller gets the `T`.
     pub async fn start<T, F>(
         config: Config,
         start: impl FnOnce(Setup) -> F + Send + 'static,
@@ -63,14 +64,16 @@ impl Supervisor {
             let file = file.display();
             return Err(Error::Usage(format!("only the raftkv program reads {file}; set the other fields instead")));
         }
-        let (started_in, started) = oneshot::channel();
+
+        let (started_sender, started) = oneshot::channel();
         let stop = CancellationToken::new();
         let stopping = stop.clone();
         let member = move |config: Config, raft: Handle| async move {
             let request_timeout = config.request_timeout;
-            let (parts, result) = start(Setup::new(config, raft).await?).await?;
+            let setup = Setup::new(config, raft).await?;
+            let (parts, result) = start(setup).await?;
             // If the caller has given up, this task is about to be aborted.
-            started_in.send(result).ok();
+            started_sender.send(result).ok();
             parts.run_until(stopping, request_timeout).await
         };
 
@@ -78,9 +81,11 @@ impl Supervisor {
         let aborted = abort.clone();
         let ended = CancellationToken::new();
         let (connected, disconnected) = mpsc::channel();
-        let running = (ended.clone().drop_guard(), connected);
+        let ended_guard = ended.clone().drop_guard();
         let thread = thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
-            let _running = running;
+            // Dropping these two reports the end of the thread, even after a panic.
+            let _connected = connected;
+            let _ended_guard = ended_guard;
             supervise(config, member, &aborted)
         });
         let thread = Some(thread.map_err(Error::Runtime)?);
@@ -127,9 +132,11 @@ fn supervise<F>(
 where
     F: Future<Output = Result<(), Error>> + Send + 'static,
 {
-    let temporary_dir = config.temporary.then(TemporaryDir::create).transpose()?;
-    if let Some(dir) = &temporary_dir {
+    let mut temporary_dir = None;
+    if config.temporary {
+        let dir = TemporaryDir::create()?;
         config.data_dir = Some(dir.path().to_owned());
+        temporary_dir = Some(dir);
     }
     let clients = runtime("worker", config.worker_threads.unwrap_or_else(resources::worker_threads))?;
     // In a cluster, raft has its own thread, so that client load cannot delay heartbeats.
@@ -141,9 +148,15 @@ where
     // Raft goes first. Its node has timers of the other runtime, which panic after its shutdown.
     raft.shutdown_timeout(SHUTDOWN_TIMEOUT);
     clients.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    let deleted = temporary_dir.map_or(Ok(()), TemporaryDir::delete);
-    let outcome = ended.and_then(raftkv_base::blocking::outcome).unwrap_or(Ok(()));
-    outcome.and(deleted)
+    let deleted = match temporary_dir {
+        Some(dir) => dir.delete(),
+        None => Ok(()),
+    };
+    match ended.and_then(raftkv_base::blocking::outcome) {
+        Some(Err(error)) => Err(error),
+        // The member has stopped cleanly, or was aborted.
+        Some(Ok(())) | None => deleted,
+    }
 }
 
 fn runtime(name: &str, threads: usize) -> Result<Runtime, Error> {

@@ -14,6 +14,7 @@ use tracing::info;
 use super::error::Error;
 use crate::watchdog::Watchdog;
 
+/// The watchdog's script: waits for EOF on stdin, and deletes the directory.
 const DELETE_AT_EXIT: &str = r#"read _; command -p rm -rf -- "$1""#;
 
 /// A new directory in `$TMPDIR`. It is deleted even if this process is killed, or exits without
@@ -25,8 +26,11 @@ pub struct TemporaryDir {
 
 impl TemporaryDir {
     pub fn create() -> Result<Self, Error> {
+        let mut parent = env::temp_dir();
         // An empty `TMPDIR` would stand for the working directory.
-        let parent = Some(env::temp_dir()).filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| "/tmp".into());
+        if parent.as_os_str().is_empty() {
+            parent = "/tmp".into();
+        }
         let dir =
             tempfile::Builder::new().prefix("raftkv-").permissions(Permissions::from_mode(0o700)).tempdir_in(&parent);
         let dir = dir.map_err(|source| Error::CreateTemporary { parent, source })?;

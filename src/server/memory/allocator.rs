@@ -9,8 +9,10 @@ use raftkv_base::blocking;
 const PURGE_DELAY: mi_option_t = 15;
 const PAGE_MAX_RECLAIM: mi_option_t = 41;
 
-/// A thread that frees a block takes its page, and other threads then cannot release that page. Without
-/// a limit per size class, the thread that has replayed the log would keep its sparse pages forever.
+/// How many abandoned pages of each size class a thread may reclaim.
+///
+/// A thread that frees a block in such a page becomes its owner, and only the owner can release a
+/// page. Without a limit, the thread that has replayed the log would keep its sparse pages forever.
 const RECLAIMED_PAGES_MAX: libc::c_long = 4;
 
 /// Up to this memory limit, the allocator must not keep freed memory. By default it waits for a
@@ -29,11 +31,12 @@ pub fn tune(memory_bytes: u64) {
     }
 }
 
-/// Where transparent huge pages are always on, the kernel would fill the gaps between the pages in use
-/// again, 2 MiB at a time.
+/// Turns transparent huge pages off. With them, the kernel would make the released gaps between the
+/// pages in use resident again, 2 MiB at a time.
 #[cfg(target_os = "linux")]
 fn disable_huge_pages() {
-    let [disabled, unused]: [libc::c_ulong; 2] = [1, 0];
+    let disabled: libc::c_ulong = 1;
+    let unused: libc::c_ulong = 0;
     // SAFETY: the call takes no pointers, and only sets a flag of this process.
     if unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disabled, unused, unused, unused) } != 0 {
         tracing::debug!(error = %std::io::Error::last_os_error(), "cannot disable transparent huge pages");
@@ -44,7 +47,8 @@ fn disable_huge_pages() {
 pub(super) async fn release_empty_pages() {
     // SAFETY: any thread may collect at any time, and only free blocks are affected.
     let collect = |purges| unsafe { mi_collect(purges) };
-    // Only this thread can give up its own pages. Purging gigabytes would delay its clients.
+    // Only this thread can give up its own pages. Another thread then purges them, because
+    // purging gigabytes would delay the clients of this one.
     collect(false);
     blocking::run(move || collect(true)).await;
 }

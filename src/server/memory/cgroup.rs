@@ -36,8 +36,10 @@ impl Cgroup {
         Cgroup::find(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").unwrap_or_default())
     }
 
-    /// systemd sets `MemoryMax=` on the service or on a slice above it. A container sees its own cgroup
-    /// at the root, whatever the path says.
+    /// Parses `/proc/self/cgroup`, whose lines are `ID:CONTROLLERS:PATH`.
+    ///
+    /// The result includes the ancestors, because systemd may set `MemoryMax=` on a slice. It always
+    /// includes the root, because a container sees its own cgroup there, whatever the path says.
     fn find(root: &Path, own_cgroups: &str) -> Vec<Cgroup> {
         let mut found = Vec::new();
         for line in own_cgroups.lines().chain(["0::/", "1:memory:/"]) {
@@ -60,7 +62,7 @@ impl Cgroup {
 
     /// Returns the cgroup with the lowest limit, and that limit. An operator can change it at any time.
     pub fn lowest_limit(cgroups: &[Cgroup]) -> Option<(&Cgroup, u64)> {
-        // Of two with the same limit, the ancestor reaches it first.
+        // At equal limits, prefer the ancestor: it contains more, so it reaches the limit first.
         let limited = cgroups.iter().rev().filter_map(|cgroup| Some((cgroup, cgroup.limit_bytes()?)));
         limited.min_by_key(|(_, limit_bytes)| *limit_bytes)
     }
@@ -78,8 +80,11 @@ impl Cgroup {
     /// between which the member may have deleted a large file.
     pub fn counters(&self) -> Option<Counters> {
         let text = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
-        let get =
-            |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<u64>().ok());
+        let get = |name: &str| {
+            let mut statistics = text.lines().filter_map(|line| line.split_once(' '));
+            let (_, value) = statistics.find(|(key, _)| *key == name)?;
+            value.parse::<u64>().ok()
+        };
         let sum = |names: &[&str]| names.iter().filter_map(|name| get(name)).sum::<u64>();
         Some(match self.version {
             Version::V1 => {

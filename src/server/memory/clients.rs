@@ -1,4 +1,7 @@
-//! Closes connections while memory is nearly exhausted, unless that would be in vain.
+//! Closes client connections while memory is nearly exhausted, if that can free enough of it.
+//!
+//! The measuring thread calls [`enforce`] after each measurement. The *headroom* is the tenth of the
+//! memory limit that should stay free.
 
 use raftkv_base::LogThrottle;
 use raftkv_budget::Budget;
@@ -29,9 +32,15 @@ fn allowed_bytes(usage: Usage) -> Option<u64> {
     if !usage.is_nearly_exhausted() {
         return None;
     }
-    // If other processes hold the memory, closing clients that hold less than the headroom would not
-    // restore it. Otherwise the clients may hold much more than they are charged for.
-    let allowed_bytes = if usage.others_bytes > headroom_bytes { headroom_bytes } else { usage.free_bytes() };
+    let allowed_bytes = if usage.others_bytes > headroom_bytes {
+        // Other processes cause the shortage. Closing connections can end it only if the clients
+        // hold more than the headroom.
+        headroom_bytes
+    } else {
+        // The clients may hold much more than the budget has charged them. So the less memory is
+        // free, the less they may keep.
+        usage.free_bytes()
+    };
     Some(allowed_bytes.max(KEPT_BYTES_MIN))
 }
 

@@ -2,12 +2,17 @@
 //!
 //! The *fragmentation ratio* is the measured memory divided by the estimated memory. A pass starts
 //! when it has risen by a quarter. The estimate may also be too low, so while the ratio only stays
-//! high, passes become ever rarer.
+//! high, passes back off exponentially.
+//!
+//! A *pass* moves the store's data into new allocations, so that sparse pages become empty. A *copy*
+//! is a copy-on-write view of the store, held by a snapshot or a long read. A pass cannot move the
+//! data that a copy shares.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_api::metrics::Metrics;
+use raftkv_base::Backoff;
 use raftkv_kv::store::Defragmentation;
 use raftkv_kv::{DataMemory, Service};
 use tokio::sync::watch;
@@ -24,9 +29,9 @@ const BASE_BYTES: u64 = 16 << 20;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(3600);
 
-/// A pass leaves its thread to the clients until the timer's next millisecond.
+/// The pause between two slices of a pass. Tokio's timer rounds it up to the next millisecond.
 const PAUSE: Duration = Duration::from_micros(100);
-/// It takes the thread for at most this long.
+/// The longest time for which a pass keeps its thread from the clients.
 const SLICE_MAX: Duration = Duration::from_millis(5);
 
 /// How eagerly a member defragments.
@@ -68,26 +73,32 @@ pub fn is_urgent(measurement: &Measurement) -> bool {
 struct Schedule {
     /// The lowest ratio since the last pass began.
     lowest_ratio: f64,
+    /// The time from the last pass to the next, if the ratio stays high without rising.
     retry_delay: Duration,
+    backoff: Backoff,
     /// Whether the last pass had to skip values. It then says nothing about the lowest possible ratio.
     is_incomplete: bool,
 }
 
 impl Schedule {
     fn new() -> Self {
-        Schedule { lowest_ratio: 1.0, retry_delay: RETRY_DELAY_MIN, is_incomplete: false }
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        Schedule { lowest_ratio: 1.0, retry_delay: backoff.next_delay(), backoff, is_incomplete: false }
     }
 
     /// Records a ratio, `idle` after the last pass. Returns whether a pass begins now.
     fn record(&mut self, ratio: f64, idle: Duration, effort: Effort) -> bool {
         self.lowest_ratio = if self.is_incomplete { 1.0 } else { self.lowest_ratio.min(ratio).max(1.0) };
-        self.retry_delay = if ratio > self.lowest_ratio * effort.threshold && idle >= effort.interval {
-            RETRY_DELAY_MIN
-        } else if ratio > effort.threshold && idle >= self.retry_delay {
-            (2 * self.retry_delay).min(RETRY_DELAY_MAX)
-        } else {
+        let has_risen = ratio > self.lowest_ratio * effort.threshold && idle >= effort.interval;
+        let is_retry_due = ratio > effort.threshold && idle >= self.retry_delay;
+        if !has_risen && !is_retry_due {
             return false;
-        };
+        }
+
+        if has_risen {
+            self.backoff.reset();
+        }
+        self.retry_delay = self.backoff.next_delay();
         self.lowest_ratio = ratio;
         true
     }
@@ -97,29 +108,58 @@ impl Schedule {
 pub async fn run(service: Service, mut measurements: watch::Receiver<Measurement>, metrics: Arc<Metrics>) {
     let mut schedule = Schedule::new();
     let mut idle_since = Instant::now();
-    // Since when the store has had copies without a break.
-    let mut copied_since = None;
+    let mut copies = Copies::default();
     while measurements.changed().await.is_ok() {
-        let (measurement, data) = (*measurements.borrow_and_update(), service.data_memory());
-        let (ratio, effort) = (ratio(&measurement, &data), Effort::new(&measurement));
+        let measurement = *measurements.borrow_and_update();
+        let data = service.data_memory();
+        let ratio = ratio(&measurement, &data);
+        let effort = Effort::new(&measurement);
+        // Long reads that follow each other could keep every pass incomplete.
         service.delay_long_reads(effort == URGENT && ratio > NORMAL.threshold && schedule.is_incomplete);
-        // A snapshot raises the ratio while it lasts, which is no reason for a pass.
-        if !waits_for_copy(&data, effort, &mut copied_since) && schedule.record(ratio, idle_since.elapsed(), effort) {
-            let started = Instant::now();
-            schedule.is_incomplete = !run_pass(&service, &measurements, copied_since.take()).await;
-            allocator::release_empty_pages().await;
-            debug!(ratio, schedule.is_incomplete, "defragmented the store in {:.1?}", started.elapsed());
-            metrics.defragmentations.inc();
-            idle_since = Instant::now();
-            measurements.mark_unchanged();
+
+        // A copy raises the ratio while it lasts, which is no reason for a pass.
+        copies.observe(&data);
+        if copies.are_worth_waiting_for(effort) {
+            continue;
         }
+        let is_due = schedule.record(ratio, idle_since.elapsed(), effort);
+        if !is_due {
+            continue;
+        }
+
+        let started = Instant::now();
+        let is_complete = run_pass(&service, &measurements, copies).await;
+        schedule.is_incomplete = !is_complete;
+        allocator::release_empty_pages().await;
+        debug!(ratio, schedule.is_incomplete, "defragmented the store in {:.1?}", started.elapsed());
+        metrics.defragmentations.inc();
+
+        copies = Copies::default();
+        idle_since = Instant::now();
+        measurements.mark_unchanged();
     }
 }
 
-/// Tracks since when the store has had copies, and returns whether they may still end in time.
-fn waits_for_copy(data: &DataMemory, effort: Effort, copied_since: &mut Option<Instant>) -> bool {
-    *copied_since = data.has_copies.then(|| copied_since.unwrap_or_else(Instant::now));
-    copied_since.is_some_and(|since| since.elapsed() < effort.copy_timeout)
+/// Tracks how long the store has had copies without a break.
+#[derive(Default)]
+struct Copies {
+    /// `None` while the store has no copy.
+    since: Option<Instant>,
+}
+
+impl Copies {
+    fn observe(&mut self, data: &DataMemory) {
+        if !data.has_copies {
+            self.since = None;
+        } else if self.since.is_none() {
+            self.since = Some(Instant::now());
+        }
+    }
+
+    /// Returns whether there are copies that may still end within the timeout.
+    fn are_worth_waiting_for(&self, effort: Effort) -> bool {
+        self.since.is_some_and(|since| since.elapsed() < effort.copy_timeout)
+    }
 }
 
 fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
@@ -132,11 +172,7 @@ fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
 ///
 /// It works in slices that are proportional to the pauses. A busy member makes the pauses longer, and
 /// the pass must still keep up with its clients.
-async fn run_pass(
-    service: &Service,
-    measurements: &watch::Receiver<Measurement>,
-    mut copied_since: Option<Instant>,
-) -> bool {
+async fn run_pass(service: &Service, measurements: &watch::Receiver<Measurement>, mut copies: Copies) -> bool {
     let mut pass = Defragmentation::default();
     let mut is_complete = true;
     loop {
@@ -144,9 +180,17 @@ async fn run_pass(
         sleep(PAUSE).await;
         let effort = Effort::new(&measurements.borrow());
         let end = Instant::now() + paused.elapsed().mul_f64(effort.work_share).min(SLICE_MAX);
-        while Instant::now() < end && !waits_for_copy(&service.data_memory(), effort, &mut copied_since) {
-            is_complete &= copied_since.is_none();
-            if service.defragment(&mut pass) {
+        while Instant::now() < end {
+            let data = service.data_memory();
+            copies.observe(&data);
+            if copies.are_worth_waiting_for(effort) {
+                break;
+            }
+            if data.has_copies {
+                is_complete = false;
+            }
+            let has_ended = service.defragment(&mut pass);
+            if has_ended {
                 return is_complete;
             }
         }

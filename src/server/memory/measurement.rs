@@ -1,4 +1,7 @@
 //! Measures the memory that the kernel counts toward this member's limits.
+//!
+//! There are up to two limits: one for the process, and one for its cgroup, which other processes
+//! may share. The *headroom* is the part of a limit that should stay free.
 
 use raftkv_api::metrics::{ProcessMemory, process_memory};
 use raftkv_budget::Budget;
@@ -10,7 +13,7 @@ use super::cgroup::{Cgroup, Counters};
 /// The limit if the memory size is unknown, for example in a sandbox without `/proc`.
 const FALLBACK_BYTES: u64 = 4 << 30;
 
-/// Memory is nearly exhausted once less than the limit divided by this is free.
+/// The headroom is a tenth of the limit. With less than that free, memory is *nearly exhausted*.
 pub const HEADROOM_DIVISOR: u64 = 10;
 
 /// The budget measures only the clients' sockets. Of the cgroup's other sockets, this much counts as
@@ -33,7 +36,7 @@ pub struct Measurement {
     pub cgroup: Option<Usage>,
     /// The resident size without the program's file.
     pub heap_bytes: u64,
-    /// The clients' part of that, by their charges.
+    /// The part of `heap_bytes` that the budget has charged to clients.
     pub clients_bytes: u64,
     /// The buffers of the clients' sockets.
     pub socket_bytes: u64,
@@ -56,7 +59,10 @@ impl Meter {
 
     /// Returns the lowest of all limits.
     pub fn limit_bytes(&self) -> u64 {
-        self.process_bytes_max.min(Cgroup::lowest_limit(&self.cgroups).map_or(u64::MAX, |(_, bytes)| bytes))
+        match Cgroup::lowest_limit(&self.cgroups) {
+            Some((_, cgroup_bytes)) => self.process_bytes_max.min(cgroup_bytes),
+            None => self.process_bytes_max,
+        }
     }
 
     pub fn measure(&self, budget: &Budget) -> Measurement {
@@ -77,12 +83,18 @@ impl Meter {
 impl Measurement {
     /// Returns the usage of the limit that leaves the least memory free.
     pub fn tightest(&self) -> Usage {
-        self.cgroup.filter(|cgroup| cgroup.free_bytes() <= self.process.free_bytes()).unwrap_or(self.process)
+        match self.cgroup {
+            Some(cgroup) if cgroup.free_bytes() <= self.process.free_bytes() => cgroup,
+            _ => self.process,
+        }
     }
 
     /// Returns the usage of the lowest limit. Other processes do not affect this choice.
     pub fn lowest(&self) -> Usage {
-        self.cgroup.filter(|cgroup| cgroup.limit_bytes <= self.process.limit_bytes).unwrap_or(self.process)
+        match self.cgroup {
+            Some(cgroup) if cgroup.limit_bytes <= self.process.limit_bytes => cgroup,
+            _ => self.process,
+        }
     }
 }
 
@@ -94,7 +106,7 @@ impl Usage {
         let socket_bytes = cgroup.socket_bytes.clamp(socket_bytes, socket_bytes + UNMEASURED_SOCKET_BYTES_MAX);
         Usage {
             limit_bytes,
-            // The kernel does not report the rest of its memory by process.
+            // Kernel memory is not reported by process, so all of it counts as this member's.
             own_bytes: process.anonymous_bytes + socket_bytes + cgroup.kernel_bytes,
             others_bytes: cgroup.user_bytes.saturating_sub(process.anonymous_bytes)
                 + cgroup.socket_bytes.saturating_sub(socket_bytes),

@@ -2,13 +2,13 @@
 //!
 //! One thread measures the memory, and each remedy acts on its measurements:
 //!
-//! ```text
-//! shares.rs       divides the limit at startup
-//! measurement.rs  what the kernel counts          cgroup.rs     its files
-//! clients.rs      closes connections, if clients hold the memory
-//! defragment.rs   frees pages, if the allocator holds it       allocator.rs  its settings
-//! store.rs        lowers the quota, if the store holds it
-//! ```
+//! | Module | Job |
+//! |---|---|
+//! | `shares` | Divides the limit at startup |
+//! | `measurement`, `cgroup` | Measure the memory that the kernel counts |
+//! | `clients` | Closes connections, if clients hold the memory |
+//! | `defragment`, `allocator` | Free pages, if the allocator holds the memory |
+//! | `store` | Lowers the quota, if the store holds the memory |
 
 pub mod allocator;
 mod cgroup;
@@ -35,7 +35,7 @@ pub use self::measurement::{HEADROOM_DIVISOR, Meter};
 use self::measurement::{Measurement, Usage};
 pub use self::shares::Shares;
 
-/// The next measurement is due before the process could reach the headroom or the limit at this rate.
+/// The assumed peak growth of the process. With 200 MiB of room, the next measurement is due in 100 ms.
 const GROWTH_BYTES_PER_MILLI: u64 = 2 << 20;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -75,7 +75,7 @@ pub fn start(
         tokio::spawn(store::report(service.clone(), measurements.clone(), metrics.clone()));
         tokio::spawn(defragment::run(service.clone(), measurements, metrics.clone()));
         let budget = Arc::downgrade(budget);
-        // A task would not do, because a flood delays all tasks.
+        // The measurements need their own thread, because a flood of requests delays all tasks.
         thread::Builder::new().name("memory".to_owned()).spawn(move || measure(&meter, &budget, &sender))?;
     } else {
         let budget = budget.clone();
@@ -105,6 +105,8 @@ fn measure(meter: &Meter, budget: &Weak<Budget>, measurements: &watch::Sender<Me
 /// Returns when the next measurement is due.
 fn interval(measurement: &Measurement) -> Duration {
     let usage = measurement.tightest();
-    let room_bytes = usage.free_bytes().checked_sub(usage.headroom_bytes()).unwrap_or(usage.free_bytes());
+    // The room ends at the headroom, or at the limit once the process is within the headroom.
+    let room_bytes =
+        if usage.is_nearly_exhausted() { usage.free_bytes() } else { usage.free_bytes() - usage.headroom_bytes() };
     Duration::from_millis(room_bytes / GROWTH_BYTES_PER_MILLI).clamp(INTERVAL_MIN, INTERVAL_MAX)
 }

@@ -46,11 +46,12 @@ impl Shares {
         }
     }
 
-    /// Returns this member's quota and history for the other voters, with what its memory allows.
+    /// Returns the quota and the history limit that this member reports to the other voters. Each has
+    /// a cap: the largest value that this member's memory allows.
     pub fn shared_settings(&self, config: &Config) -> MemberSettings {
         let quota = Setting {
             value: self.quota_bytes,
-            // The operator may overcommit this member's memory, but only with this member's flag.
+            // Only this member's own --quota-bytes can overcommit its memory.
             cap: Some(safe_quota_bytes(self.memory_bytes).max(self.quota_bytes)),
             is_derived: config.quota_bytes.is_none(),
         };
@@ -84,7 +85,8 @@ impl Shares {
     }
 }
 
-/// A member holds the store twice while it installs a snapshot.
+/// Returns the default quota, a third of the memory above [`FIXED_BYTES`]. A member holds the store
+/// twice while it installs a snapshot.
 pub(super) fn safe_quota_bytes(memory_bytes: u64) -> u64 {
     (memory_bytes.max(MEMORY_BYTES_MIN) - FIXED_BYTES) / 3
 }

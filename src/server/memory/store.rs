@@ -2,6 +2,8 @@
 //!
 //! The lowest capacity among the voters caps the quota. With the default shares, it stays above the
 //! quota. It matters if an operator raises `--quota-bytes`, or lowers the limit of a running member.
+//!
+//! *Overhead* is measured memory that no estimate explains, such as fragmentation.
 
 use std::sync::Arc;
 
@@ -12,14 +14,14 @@ use tokio::sync::watch;
 
 use super::measurement::Measurement;
 
-/// The store, its history and their overhead leave the limit divided by this to the log, the clients
-/// and the headroom.
+/// A quarter of the limit is the *reserve*, for the log, the clients and the headroom. The store, its
+/// history and their overhead may take the rest.
 const RESERVE_DIVISOR: u64 = 4;
 
-/// While all keys are deleted, the reserve shrinks to the limit divided by this.
+/// While all keys are deleted, the reserve may shrink to an eighth of the limit.
 const DELETION_RESERVE_DIVISOR: u64 = 8;
 
-/// The overhead that the store can cause: this much, plus its size divided by the divisor.
+/// The overhead that counts against the store is at most 16 MiB plus a quarter of the data.
 /// Defragmentation removes anything above that, unless it belongs to clients.
 const OVERHEAD_BYTES_MAX: u64 = 16 << 20;
 const OVERHEAD_DIVISOR: u64 = 4;
@@ -29,7 +31,8 @@ pub async fn report(service: Service, mut measurements: watch::Receiver<Measurem
     let mut overhead_bytes = 0;
     measurements.mark_changed();
     while measurements.changed().await.is_ok() {
-        let (measurement, data) = (*measurements.borrow_and_update(), service.data_memory());
+        let measurement = *measurements.borrow_and_update();
+        let data = service.data_memory();
         let limit_bytes = measurement.lowest().limit_bytes;
         overhead_bytes = store_overhead_bytes(&measurement, &data, overhead_bytes);
         service.report_memory(divide(&measurement, &data), capacity_bytes(limit_bytes, &data, overhead_bytes));
@@ -68,18 +71,22 @@ fn store_overhead_bytes(measurement: &Measurement, data: &DataMemory, previous_b
     if data.has_copies { bytes.min(previous_bytes) } else { bytes }
 }
 
-/// Returns the size, as the quota counts it, at which the store reaches the reserve, or could no longer
-/// be deleted at once.
+/// Returns the capacity, in bytes as the quota counts them. A store of that size leaves the reserve
+/// free, and also leaves room to delete all keys at once.
 fn capacity_bytes(limit_bytes: u64, data: &DataMemory, overhead_bytes: u64) -> u64 {
     let reserve_bytes = limit_bytes / RESERVE_DIVISOR;
     // The writes that fill the store also fill the minimum history, which the quota does not count.
     let history_bytes = data.history_bytes.max(HISTORY_BYTES_MIN.get().min(reserve_bytes));
     let room_bytes = limit_bytes.saturating_sub(history_bytes + overhead_bytes);
+
     let deletion_reserve_bytes = limit_bytes / DELETION_RESERVE_DIVISOR;
-    // The first few keys say nothing about the later ones.
+    // The extra memory that a deletion needs per byte of the store. The divisor has a minimum,
+    // because the few keys of a small store do not predict the later ones.
     let deletion_share = data.deletion_bytes as f64 / data.store_bytes.max(deletion_reserve_bytes) as f64;
     let deletable_bytes = room_bytes.saturating_sub(deletion_reserve_bytes) as f64 / (1.0 + deletion_share);
+
     let store_bytes_max = room_bytes.saturating_sub(reserve_bytes).min(deletable_bytes as u64);
+    // The quota counts `size_bytes`, which may grow by as much as `store_bytes` may.
     (data.size_bytes + store_bytes_max).saturating_sub(data.store_bytes)
 }
 
