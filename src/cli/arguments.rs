@@ -35,8 +35,9 @@ pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     } else if !is_top_level_flag {
         args.insert(0, DEFAULT_COMMAND.into());
     }
+
     let is_put = args[0] == "put" || args[0] == "set";
-    // The value is the last argument, so it follows any `--` that is not the last one itself.
+    // A `--` before the value makes it literal. The value is the last argument.
     let before_value = &args[..args.len() - 1];
     if is_put && before_value.contains(&"--".into()) {
         args.insert(1, "--literal".into());

@@ -45,6 +45,8 @@ fn long_help<R: Args>() -> String {
     }
 }
 
+// A `Request` together with the flags that say where to send it.
+//
 // `Remote` and `Connection` have no doc comments, because clap would print them instead of the
 // command's.
 #[derive(Debug, Args)]
@@ -109,7 +111,9 @@ impl<R: Request> Remote<R> {
             Ok(()) => Ok(()),
         };
         // A failed command may have table rows to print, too.
-        sent.and(out.flush())
+        let flushed = out.flush();
+        sent?;
+        flushed
     }
 }
 
@@ -148,7 +152,8 @@ impl Local {
     /// Runs a command that prints its result.
     pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<()>) -> Result<()> {
         let mut out = Printer::new(self.output);
-        command(&mut out).and_then(|()| out.flush())
+        command(&mut out)?;
+        out.flush()
     }
 }
 
@@ -163,10 +168,14 @@ pub fn block_on<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// Parses a lease ID. etcdctl prints them in hexadecimal.
 pub fn lease_id(text: &str) -> Result<u64, String> {
-    let parsed = text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
+    let parsed = match text.strip_prefix("0x") {
+        Some(hex) => u64::from_str_radix(hex, 16),
+        None => text.parse(),
+    };
     match parsed {
         Ok(0) => Err("no lease has the ID 0".to_owned()),
-        parsed => parsed.map_err(|_| format!("use a decimal ID, or write an ID from etcdctl as 0x{text}")),
+        Ok(id) => Ok(id),
+        Err(_) => Err(format!("use a decimal ID, or write an ID from etcdctl as 0x{text}")),
     }
 }
 

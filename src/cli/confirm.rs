@@ -23,9 +23,11 @@ impl Confirmation {
             let why = format!("{action} requires confirmation: run it in a terminal, or add --yes");
             return Err(CommandError::Usage(why));
         }
-        let answer =
-            read_answer(action).map_err(|error| CommandError::File(format!("ask for confirmation: {error}")))?;
-        if answer.trim() == "yes" { Ok(()) } else { Err(CommandError::failed("nothing was changed")) }
+        match read_answer(action) {
+            Ok(answer) if answer.trim() == "yes" => Ok(()),
+            Ok(_) => Err(CommandError::failed("nothing was changed")),
+            Err(error) => Err(CommandError::File(format!("ask for confirmation: {error}"))),
+        }
     }
 }
 

@@ -30,7 +30,7 @@ pub enum CommandError {
     #[error("{cause}{tip}")]
     Unreachable { cause: Box<CommandError>, tip: String },
     /// The source of an import failed. Nothing was changed.
-    #[error("cannot read the source: {0}{hint}", hint = hint(.0).replace("--", "--from-").replace("KV_", "KV_FROM_"))]
+    #[error("cannot read the source: {0}{hint}", hint = source_hint(.0))]
     Source(Error),
     #[error("{0}")]
     Usage(String),
@@ -71,12 +71,9 @@ impl CommandError {
 
     /// Adds a hint to an error about a moment before the history.
     pub fn suggest_backups(error: impl Into<Self>) -> Self {
-        match error.into() {
-            CommandError::Client(Error::Compacted(why)) => {
-                Error::Compacted(format!("{why}. For earlier moments, add --from with the URL of the backups")).into()
-            }
-            other => other,
-        }
+        let error = error.into();
+        let CommandError::Client(Error::Compacted(why)) = error else { return error };
+        Error::Compacted(format!("{why}. For earlier moments, add --from with the URL of the backups")).into()
     }
 
     pub fn exit_code(&self) -> u8 {
@@ -121,11 +118,26 @@ fn hint(error: &Error) -> &'static str {
             "; add --secret-file or --cacert, and change any http:// to https://"
         }
         Error::Unauthenticated(_) => "; check --user and its password, or use --secret-file, --cert or RAFTKV_TOKEN",
-        _ => "",
+        Error::Handshake(HandshakeFailure::Other, _)
+        | Error::InvalidEndpoint(_)
+        | Error::InvalidTls(_)
+        | Error::AuthDisabled(_)
+        | Error::Forbidden(_)
+        | Error::NotFound(_)
+        | Error::Condition(_)
+        | Error::Compacted(_)
+        | Error::Rejected(_)
+        | Error::NotApplied(_)
+        | Error::Unknown(_) => "",
     }
 }
 
-/// Flushes stdout after a write. This is for commands without the exit codes of the clients.
+/// Like [`hint`], with the flags for the source of an import, such as `--from-cacert`.
+fn source_hint(error: &Error) -> String {
+    hint(error).replace("--", "--from-").replace("RAFTKV_", "RAFTKV_FROM_")
+}
+
+/// Flushes stdout after a write. A failure has the exit code 1, and not the 4 of a client command.
 pub fn printed(written: io::Result<()>) -> Result<()> {
     let flushed = written.and_then(|()| io::stdout().flush());
     ignore_closed_pipe(flushed).map_err(CommandError::failed)

@@ -1,4 +1,4 @@
-//! The arguments that select keys.
+//! The arguments that select keys, and the hints for a selection that matches none.
 
 use clap::Args;
 use raftkv_client::{Client, Error, Range};
@@ -34,8 +34,9 @@ pub struct OneKey {
 impl OneKey {
     pub fn range(self) -> Range {
         match self.key {
-            Some(key) if !self.prefix => Range::Key(key.into_bytes()),
-            prefix => Range::Prefix(prefix.unwrap_or_default().into_bytes()),
+            Some(prefix) if self.prefix => Range::Prefix(prefix.into_bytes()),
+            Some(key) => Range::Key(key.into_bytes()),
+            None => Range::Prefix(Vec::new()),
         }
     }
 }
@@ -48,12 +49,19 @@ impl KeySelection {
         if names.iter().any(Vec::is_empty) {
             return Err(CommandError::usage("a key or a prefix is empty; check the variables in the command"));
         }
-        names.sort();
-        names.dedup_by(|later, first| if self.prefix { later.starts_with(first) } else { later == first });
         if names.is_empty() {
             return Ok(vec![Range::Prefix(Vec::new())]);
         }
-        Ok(names.into_iter().map(if self.prefix { Range::Prefix } else { Range::Key }).collect())
+
+        names.sort();
+        if self.prefix {
+            // For example, `a/` already covers `a/b/`.
+            names.dedup_by(|later, earlier| later.starts_with(earlier));
+            Ok(names.into_iter().map(Range::Prefix).collect())
+        } else {
+            names.dedup();
+            Ok(names.into_iter().map(Range::Key).collect())
+        }
     }
 }
 

@@ -99,6 +99,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> Next {
     Next::Exit(exit_code(outcome))
 }
 
+/// Prints the failure, unless the command has done so, and returns the exit code.
 fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -115,9 +116,12 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error
     let args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
     let variables = env::vars_os().collect();
     let (matches, settings) = sources::parse(Cli::command(), args.clone(), &variables).map_err(|error| {
-        let error = etcd::suggest_command(arguments::restore_single_dash(error, &typed), &args);
+        let error = arguments::restore_single_dash(error, &typed);
+        let error = etcd::suggest_command(error, &args);
         server_flags::suggest_endpoints(error, &Cli::command(), &args)
     })?;
+
+    // Fill in the fields that are not flags.
     let reads_variables = sources::reads_variables(&args);
     let mut invocation = Cli::from_arg_matches(&matches)?.invocation;
     match &mut invocation {

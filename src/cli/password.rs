@@ -19,7 +19,10 @@ pub struct PasswordSource<'a> {
 impl PasswordSource<'_> {
     /// Returns the current password of a user.
     pub fn read(&self, user: &str) -> Result<String> {
-        self.stored()?.map_or_else(|| self.prompt(&format!("Password of {user}: ")), Ok)
+        match self.stored()? {
+            Some(password) => Ok(password),
+            None => self.prompt(&format!("Password of {user}: ")),
+        }
     }
 
     /// Returns a new password for a user. The prompt asks twice.
@@ -34,12 +37,15 @@ impl PasswordSource<'_> {
         Ok(password)
     }
 
+    /// Returns the password from the file, or else from the variable.
     fn stored(&self) -> Result<Option<String>> {
         let Some(file) = self.file else { return variable(self.variable) };
         let invalid = |why: String| CommandError::Usage(format!("--{} {}: {why}", self.flag, file.display()));
         let text = fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
-        let line = text.lines().next().filter(|line| !line.is_empty());
-        Ok(Some(line.ok_or_else(|| invalid("the first line is empty".to_owned()))?.to_owned()))
+        match text.lines().next() {
+            None | Some("") => Err(invalid("the first line is empty".to_owned())),
+            Some(line) => Ok(Some(line.to_owned())),
+        }
     }
 
     fn prompt(&self, prompt: &str) -> Result<String> {
@@ -56,7 +62,8 @@ impl PasswordSource<'_> {
 
 /// Returns a confidential variable. An error never shows it.
 ///
-/// An empty one is an error. Without its token, for example, a client with the secret acts as root.
+/// An empty variable is an error. If an empty `RAFTKV_TOKEN` counted as unset, for example, a client
+/// that also has the secret would silently act as root.
 pub fn variable(name: &str) -> Result<Option<String>> {
     let Some(value) = env::var_os(name) else { return Ok(None) };
     reject_empty(name, &value).map_err(CommandError::Usage)?;

@@ -3,7 +3,6 @@
 //! A closed pipe does not fail a result or a row, so the command finishes its work and exits with
 //! its own code. It does fail a stream of keys, events or bytes.
 
-use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 
 use comfy_table::Table;
@@ -15,6 +14,11 @@ use super::error::{Result, ignore_closed_pipe};
 
 /// Longer table cells are truncated, because every row is padded to the widest one.
 const CELL_CHARS_MAX: usize = 200;
+
+// ANSI escape sequences for the text color.
+const RED: &str = "\x1b[31m";
+const GREEN: &str = "\x1b[32m";
+const RESET: &str = "\x1b[0m";
 
 /// How to print results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -40,9 +44,10 @@ pub struct Printer {
 pub fn escape(text: &[u8], kept: &[char]) -> String {
     let mut escaped = String::new();
     for c in String::from_utf8_lossy(text).chars() {
-        match c.is_control() && !kept.contains(&c) {
-            true => escaped.extend(c.escape_default()),
-            false => escaped.push(c),
+        if c.is_control() && !kept.contains(&c) {
+            escaped.extend(c.escape_default());
+        } else {
+            escaped.push(c);
         }
     }
     escaped
@@ -82,10 +87,18 @@ impl Printer {
     /// allows.
     pub fn json(&mut self, json: &impl ToString) -> io::Result<()> {
         let line = json.to_string();
-        let escaped = |c: char| format!("\\u{:04x}", u32::from(c));
-        let control = line.chars().filter(|c| self.is_terminal && c.is_control()).collect::<BTreeSet<_>>();
-        let line = control.into_iter().fold(line, |line, c| line.replace(c, &escaped(c)));
-        writeln!(self.out, "{line}")
+        if !self.is_terminal {
+            return writeln!(self.out, "{line}");
+        }
+        let mut escaped = String::new();
+        for c in line.chars() {
+            if c.is_control() {
+                escaped += &format!("\\u{:04x}", u32::from(c));
+            } else {
+                escaped.push(c);
+            }
+        }
+        writeln!(self.out, "{escaped}")
     }
 
     /// Prints a result: as JSON, as a table of all its fields, or as the `plain` line unless it is
@@ -120,9 +133,10 @@ impl Printer {
             set_bytes(&mut json, "value", &found.value);
             return self.result(&json, "");
         }
-        match self.is_terminal {
-            true => writeln!(self.out, "{}", escape(&found.value, &['\n', '\t']))?,
-            false => self.out.write_all(&found.value)?,
+        if self.is_terminal {
+            writeln!(self.out, "{}", escape(&found.value, &['\n', '\t']))?;
+        } else {
+            self.out.write_all(&found.value)?;
         }
         self.flush()
     }
@@ -152,12 +166,9 @@ impl Printer {
         } else {
             let [key, value] = [&event.entry.key, &event.entry.value].map(|bytes| escape_line(bytes));
             let colored = self.is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-            let (start, end) = match (colored, event.is_delete) {
-                (false, _) => ("", ""),
-                (true, true) => ("\x1b[31m", "\x1b[0m"),
-                (true, false) => ("\x1b[32m", "\x1b[0m"),
-            };
-            writeln!(self.out, "{}\t{start}{kind}{end}\t{key}\t{value}", event.revision)?;
+            let color = if event.is_delete { RED } else { GREEN };
+            let kind = if colored { format!("{color}{kind}{RESET}") } else { kind.to_owned() };
+            writeln!(self.out, "{}\t{kind}\t{key}\t{value}", event.revision)?;
         }
         self.flush()
     }
@@ -176,6 +187,7 @@ impl Printer {
     }
 }
 
+/// Returns an empty table. The column `status/cluster_id` gets the header `CLUSTER ID`.
 fn table(columns: &[&str]) -> Table {
     let names = columns.iter().filter_map(|path| path.rsplit('/').next());
     let mut table = Table::new();

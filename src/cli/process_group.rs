@@ -1,4 +1,4 @@
-//! Child processes that must not outlive `raftkv`.
+//! Child processes that must not outlive `raftkv`: the command of `lock`, and the members of `demo`.
 
 use std::io::{self, PipeWriter, Write};
 use std::os::fd::AsFd;
@@ -26,7 +26,8 @@ pub struct ProcessGroup {
 }
 
 impl ProcessGroup {
-    /// The command leads the group. Otherwise `timeout` and shells would start one of their own.
+    /// Starts a command as the leader of a new process group. If another process were the leader,
+    /// `timeout` and shells would escape into a group of their own.
     pub fn spawn(mut command: Command) -> io::Result<(Self, Child)> {
         let watchdog = Watchdog::spawn(WATCHDOG, &[]);
         if let Some(watchdog) = &watchdog {
@@ -42,8 +43,11 @@ impl ProcessGroup {
         loop {
             let changed = spawn_blocking(move || retry_on_intr(|| waitpid(Some(id), WaitOptions::UNTRACED)));
             let (_, status) = changed.await??.expect("the call blocks until there is a status");
-            if let Some(code) = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal)) {
+            if let Some(code) = status.exit_status() {
                 return Ok(code as u8);
+            }
+            if let Some(signal) = status.terminating_signal() {
+                return Ok(128 + signal as u8);
             }
             // A background process group would stay stopped forever, for example at a password
             // prompt.
@@ -63,7 +67,7 @@ impl ProcessGroup {
         }
     }
 
-    /// Also resumes stopped processes, which would not handle the signal.
+    /// Sends a signal to all processes, and resumes the stopped ones so that they can handle it.
     pub fn signal(&self, signal: Signal) {
         // All processes may have exited.
         kill_process_group(self.id, signal).and_then(|()| kill_process_group(self.id, Signal::CONT)).ok();

@@ -43,8 +43,10 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         if needs_tls && client.tls().is_none() {
             warn("http:// sends the password or the token unencrypted; use https://");
         }
-        let Some(credentials) = self.credentials()? else { return Ok(client) };
-        Ok(client.credentials(credentials))
+        match self.credentials()? {
+            Some(credentials) => Ok(client.credentials(credentials)),
+            None => Ok(client),
+        }
     }
 
     fn identity(&self) -> Result<Option<KeyFiles>> {
@@ -77,7 +79,8 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         Ok(Some(Credentials::Password { user, password }))
     }
 
-    /// clap's `requires` would miss a flag that follows a subcommand.
+    /// Returns the error for `flag` without `other`. clap's `requires` cannot check that, because it
+    /// would miss a flag that follows a subcommand.
     fn needs(flag: &str, other: &str) -> CommandError {
         CommandError::Usage(format!("--{} needs --{}", Self::flag(flag), Self::flag(other)))
     }
@@ -97,7 +100,7 @@ impl<const IS_SOURCE: bool> Args for Flags<IS_SOURCE> {
         let arg = |name: &str, help: &str| {
             let variable = Self::variable(name);
             let help = format!("{help} [env: {variable}]");
-            // The ID must differ from that of the argument KEY.
+            // The variable serves as clap's ID, because `key` is taken by the argument KEY.
             Arg::new(&variable).long(Self::flag(name)).help(help).env(variable).global(true).protective()
         };
         let file = |name, help: &str| arg(name, help).value_name("FILE").value_parser(value_parser!(PathBuf));
@@ -124,14 +127,19 @@ impl<const IS_SOURCE: bool> Args for Flags<IS_SOURCE> {
 impl<const IS_SOURCE: bool> FromArgMatches for Flags<IS_SOURCE> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let file = |name| matches.get_one::<PathBuf>(&Self::variable(name)).cloned();
-        let user = matches.get_one::<String>(&Self::variable("user")).cloned();
-        let secret_file = file("secret-file");
-        let password_file = file("password-file");
-        Ok(Flags { secret_file, ca: file("cacert"), cert: file("cert"), key: file("key"), user, password_file })
+        Ok(Flags {
+            secret_file: file("secret-file"),
+            ca: file("cacert"),
+            cert: file("cert"),
+            key: file("key"),
+            user: matches.get_one::<String>(&Self::variable("user")).cloned(),
+            password_file: file("password-file"),
+        })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Self::from_arg_matches(matches).map(|flags| *self = flags)
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
     }
 }
 
@@ -139,8 +147,9 @@ impl<const IS_SOURCE: bool> FromArgMatches for Flags<IS_SOURCE> {
 /// file.
 pub fn read_secrets(file: Option<&Path>, name: &str) -> Result<Option<Secrets>> {
     let Some(file) = file else {
+        let Some(text) = env::var_os(name) else { return Ok(None) };
         // An empty variable is an error, so that a failed `$(cat secret)` never turns TLS off.
-        return Ok(env::var_os(name).map(|text| Secrets::parse(&text.to_string_lossy(), name)).transpose()?);
+        return Ok(Some(Secrets::parse(&text.to_string_lossy(), name)?));
     };
     let source = SecretSource::File(file.to_owned());
     let secrets = source.read()?;

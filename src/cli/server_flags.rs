@@ -77,16 +77,20 @@ fn endpoints(words: &[&str]) -> Option<Vec<String>> {
         endpoints.dedup();
         return Some(endpoints);
     }
-    value("port").map(|_| vec![format!("{default_host}:{port}")])
+    if value("port").is_some() { Some(vec![format!("{default_host}:{port}")]) } else { None }
 }
 
 /// Returns the value of a flag, which is empty if it is missing. Returns `None` without the flag.
 fn flag_value<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
     let flag = format!("--{name}");
     let position = words.iter().rposition(|word| word.split('=').next() == Some(&flag))?;
-    let attached = words[position].split_once('=').map(|(_, value)| value);
-    let next = words.get(position + 1).copied().filter(|word| !word.starts_with('-'));
-    Some(attached.or(next).unwrap_or_default())
+    if let Some((_, attached)) = words[position].split_once('=') {
+        return Some(attached);
+    }
+    match words.get(position + 1) {
+        Some(next) if !next.starts_with('-') => Some(next),
+        _ => Some(""),
+    }
 }
 
 /// Splits an address or a URL. A wildcard address becomes loopback, which a client can connect to.
