@@ -51,11 +51,15 @@ impl Values {
         self.get(name).filter(|value| value.text != "false")
     }
 
-    /// Returns a positive number. For etcd, 0 stands for the default, and less for no limit.
+    /// Returns a setting if it is a positive number. For etcd, 0 stands for the default, and a negative
+    /// number for no limit.
     pub fn number(&self, name: &str) -> Result<Option<u64>, String> {
         let Some(value) = self.get(name) else { return Ok(None) };
         let number: i128 = value.text.parse().map_err(|_| value.invalid("use an integer"))?;
-        Ok((number > 0).then(|| number.try_into().unwrap_or(u64::MAX)))
+        if number <= 0 {
+            return Ok(None);
+        }
+        Ok(Some(number.try_into().unwrap_or(u64::MAX)))
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Value> {
@@ -88,14 +92,20 @@ pub fn read(flags: &[String], variables: &Variables, notices: &mut Vec<Notice>) 
         request @ (Request::Help | Request::Version) => return Ok(request),
     };
     for (name, variable) in read_variables(variables, notices)?.0 {
-        if let Some(flag) = values.get(name).filter(|flag| flag.text != variable.text) {
+        if let Some(flag) = values.get(name)
+            && flag.text != variable.text
+        {
             return Err(format!("{} and {} have different values; remove one of them", flag.place, variable.place));
         }
         values.0.entry(name).or_insert(variable);
     }
+
     let Some(Value { text: path, .. }) = values.0.remove("config-file") else { return Ok(Request::Serve(values)) };
     let file = read_file(&path, notices)?;
-    for value in values.iter().filter(|value| file.text(value.setting.name) != Some(&value.text)) {
+    for value in values.iter() {
+        if file.text(value.setting.name) == Some(&value.text) {
+            continue;
+        }
         let problem = format!("{} has no effect, because {path} replaces all flags and variables", value.place);
         if value.setting.is_security {
             return Err(format!("{problem}; move it into that file, or remove it"));
@@ -116,7 +126,10 @@ fn read_flags(flags: &[String]) -> Result<Request, String> {
                  and raftkv's own commands need the program name raftkv"
             ));
         };
-        let (name, attached) = flag.split_once('=').map_or((flag, None), |(name, text)| (name, Some(text)));
+        let (name, attached) = match flag.split_once('=') {
+            Some((name, text)) => (name, Some(text)),
+            None => (flag, None),
+        };
         let setting = match name {
             "h" | "help" => return Ok(Request::Help),
             "version" => return Ok(Request::Version),
@@ -168,7 +181,8 @@ pub fn etcd_variables(variables: &Variables) -> Vec<Variable<'_>> {
 
 /// An unknown variable is no error, because Kubernetes injects some for a Service named etcd.
 fn read_variables(variables: &Variables, notices: &mut Vec<Notice>) -> Result<Values, String> {
-    let (mut values, mut unknown) = (Values::default(), Vec::new());
+    let mut values = Values::default();
+    let mut unknown = Vec::new();
     for Variable { name, setting, text } in etcd_variables(variables) {
         match (setting, text) {
             (Some(setting), Some(text)) => values.set(setting, text, name.to_owned())?,
@@ -194,11 +208,13 @@ fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
         if let Some(prefixes) = section_prefixes(key) {
             for (inner, value) in entries(value, &place)? {
                 let place = format!("{key}.{inner} in {path}");
-                let setting = prefixes.iter().find_map(|prefix| Setting::find(&format!("{prefix}{inner}")));
-                match (setting, to_text(value, &place)?) {
-                    (_, text) if text.is_empty() => {}
-                    (Some(setting), text) => values.set(setting, &text, place)?,
-                    (None, _) => return Err(format!("{place} is not supported; correct or remove it")),
+                let text = to_text(value, &place)?;
+                if text.is_empty() {
+                    continue;
+                }
+                match prefixes.iter().find_map(|prefix| Setting::find(&format!("{prefix}{inner}"))) {
+                    Some(setting) => values.set(setting, &text, place)?,
+                    None => return Err(format!("{place} is not supported; correct or remove it")),
                 }
             }
         } else if let Some(setting) = Setting::find(key) {

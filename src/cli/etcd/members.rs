@@ -1,6 +1,6 @@
-//! etcd's `--initial-*` settings.
+//! Derives the members and this member's peer URLs from etcd's `--initial-*` settings.
 //!
-//! etcd reads them only at its first start. So once a member has a store, they may be stale or gone.
+//! etcd reads those only at its first start. So once a member has a store, they may be stale or gone.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -61,9 +61,12 @@ impl Membership {
     }
 }
 
+/// Parses `--initial-cluster`, such as `a=http://kv1:2380,b=http://kv2:2380`. A name may repeat.
 fn initial_cluster(values: &Values) -> Result<BTreeMap<String, Vec<Url>>, String> {
     let mut members = BTreeMap::<_, Vec<_>>::new();
-    if let Some(list) = values.get("initial-cluster").filter(|list| list.text != DEFAULT_CLUSTER) {
+    if let Some(list) = values.get("initial-cluster")
+        && list.text != DEFAULT_CLUSTER
+    {
         for entry in list.text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
             let (name, url) = entry.split_once('=').ok_or_else(|| list.invalid("use NAME=URL, separated by commas"))?;
             let urls = members.entry(name.to_owned()).or_default();
@@ -74,6 +77,8 @@ fn initial_cluster(values: &Values) -> Result<BTreeMap<String, Vec<Url>>, String
     Ok(members)
 }
 
+/// Returns whether each advertised URL is listed.
+///
 /// As in etcd, one list may have host names, and the other their addresses.
 fn are_equivalent(listed: &[Url], advertised: &[Url]) -> bool {
     let resolve = |url: &Url| -> Vec<SocketAddr> {

@@ -105,16 +105,19 @@ fn parse_native(flags: &[String], variables: &Variables) -> Result<Config, Strin
     Ok(config)
 }
 
-/// Installers parse the first line.
+/// Returns the output of `--version`. Installers parse the first line.
 fn version(variables: &Variables) -> String {
     let chosen = variables.get(&OsString::from(sources::variable_for("etcd-version")));
     let version = chosen.and_then(|text| text.to_str()).filter(|text| !text.is_empty()).unwrap_or(ETCD_VERSION);
     format!("etcd Version: {version}\nraftkv Version: {}\n", env!("CARGO_PKG_VERSION"))
 }
 
-/// Lists all settings. envtest looks for a flag at the start of a line before it passes that flag.
+/// Lists all settings for `--help`. Each starts a line, because Kubernetes' envtest passes only the
+/// flags that it finds there.
 fn describe_settings() -> String {
-    let [mut translated, mut ignored, mut rejected] = [const { String::new() }; 3];
+    let mut translated = String::new();
+    let mut ignored = String::new();
+    let mut rejected = String::new();
     for Setting { name, action, .. } in SETTINGS {
         let (section, text) = match action {
             Action::Translate(target) => (&mut translated, target),
@@ -159,6 +162,8 @@ pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error
 pub fn warn_about_variables(variables: &Variables) -> Option<Notice> {
     let found = input::etcd_variables(variables).into_iter().filter(|variable| variable.setting.is_some());
     let names = Vec::from_iter(found.map(|variable| variable.name)).join(", ");
-    let text = format!("ignoring {names}; to start with etcd's settings, use `raftkv etcd`");
-    (!names.is_empty()).then_some(Notice::Warning(text))
+    if names.is_empty() {
+        return None;
+    }
+    Some(Notice::Warning(format!("ignoring {names}; to start with etcd's settings, use `raftkv etcd`")))
 }

@@ -1,4 +1,6 @@
-//! What happens to each setting of etcd 3.4 to 3.7.
+//! Says for each setting of etcd 3.4 to 3.7 whether `raftkv etcd` translates, ignores or rejects it.
+//!
+//! The texts appear in `raftkv etcd --help`, and in the messages at startup.
 
 use self::Condition::{AtLeast, Is, Unset};
 
@@ -78,7 +80,7 @@ pub const SETTINGS: &[Setting] = &[
     reject_unless("auth-token-ttl", AtLeast(3600), "tokens expire after 3600 s without use; remove it").security(),
     reject_unless("bcrypt-cost", Is("10"), "new passwords are hashed with argon2id; remove it").security(),
     reject_unless("enable-grpc-gateway", Is("true"), "the JSON gateway is always on; remove it").boolean().security(),
-    // Not etcd's own, but the entry points of popular images turn authentication on with it.
+    // etcd lacks this setting, but popular container images enable authentication with it.
     reject_unless("root-password", Unset, "remove it, and run `etcdctl auth enable` once").security(),
     // Timing and limits.
     translate("heartbeat-interval", "to --tick"),
@@ -176,15 +178,13 @@ pub struct Setting {
 pub enum Action {
     /// `translate.rs` reads the setting. The text says what becomes of it.
     Translate(&'static str),
-    /// The text says why that is harmless.
+    /// The setting has no effect. The text says why that is harmless.
     Ignore(&'static str),
-    Reject {
-        unless: Condition,
-        advice: &'static str,
-    },
+    /// The start fails with the advice, unless the value meets the condition.
+    Reject { unless: Condition, advice: &'static str },
 }
 
-/// The values that ask for nothing more than raftkv does anyway.
+/// The values of an unsupported setting that are accepted, because raftkv already behaves that way.
 #[derive(Clone, Copy)]
 pub enum Condition {
     Unset,

@@ -55,8 +55,10 @@ impl Translation<'_> {
         }
     }
 
-    /// There is no `--id`, so a bootstrap takes all members. Otherwise two empty members would start an
-    /// empty cluster while the third is still restoring etcd's data.
+    /// Translates the name, the data directory and the members.
+    ///
+    /// It sets no `--id`, so a bootstrap needs all members. Otherwise two empty members would start
+    /// an empty cluster while the third is still restoring etcd's data.
     fn membership(&mut self, variables: &Variables) -> Result<(), String> {
         let name = self.values.text("name").unwrap_or("default");
         let default_dir = PathBuf::from(format!("{name}.etcd"));
@@ -113,7 +115,9 @@ impl Translation<'_> {
         self.set("listen-peer", addresses(&or_default(Url::list(values, "listen-peer-urls")?, PEER_PORT)));
 
         let metrics = Url::list(values, "listen-metrics-urls")?;
-        if let Some(value) = values.get("listen-metrics-urls").filter(|_| metrics.iter().any(|url| url.is_https)) {
+        if let Some(value) = values.get("listen-metrics-urls")
+            && metrics.iter().any(|url| url.is_https)
+        {
             return Err(value.invalid("this port has no TLS; use http://, or read /metrics from the client port"));
         }
         self.set("listen-metrics", addresses(&metrics));
@@ -141,12 +145,15 @@ impl Translation<'_> {
             ("peer-key-file", "peer-tls-key", &["peer-cert-file"]),
             ("peer-trusted-ca-file", "peer-tls-ca", &["peer-cert-file"]),
         ] {
-            needed.iter().try_for_each(|needed| require(values, name, needed))?;
+            for other in needed {
+                require(values, name, other)?;
+            }
             self.set(flag, values.text(name).unwrap_or_default());
         }
         require(values, "client-cert-auth", "trusted-ca-file")?;
         require(values, "peer-client-cert-auth", "peer-trusted-ca-file")?;
-        // In etcd, the CA alone makes a certificate mandatory. The other setting makes it name a user.
+        // In etcd, the CA alone makes a certificate mandatory. With --client-cert-auth, the
+        // certificate also identifies a user.
         if values.get("trusted-ca-file").is_some() {
             self.set("tls-require-client-cert", true);
             self.set("tls-cert-login", values.enabled("client-cert-auth").is_some());
@@ -180,10 +187,13 @@ impl Translation<'_> {
 
     fn timing(&mut self) -> Result<(), String> {
         let values = self.values;
-        let (heartbeat, election) = (values.number("heartbeat-interval")?, values.number("election-timeout")?);
+        let heartbeat = values.number("heartbeat-interval")?;
+        let election = values.number("election-timeout")?;
         if heartbeat.is_some() || election.is_some() {
-            let (heartbeat, election) = (heartbeat.unwrap_or(HEARTBEAT_MILLIS), election.unwrap_or(ELECTION_MILLIS));
-            let (ticks, (min, max)) = (election / heartbeat, ranges::ELECTION_TICKS.into_inner());
+            let heartbeat = heartbeat.unwrap_or(HEARTBEAT_MILLIS);
+            let election = election.unwrap_or(ELECTION_MILLIS);
+            let ticks = election / heartbeat;
+            let (min, max) = ranges::ELECTION_TICKS.into_inner();
             if !(min as u64..=max as u64).contains(&ticks) {
                 return Err(format!(
                     "--election-timeout is {election} ms; use {min} to {max} times the --heartbeat-interval of {heartbeat} ms"
@@ -194,10 +204,13 @@ impl Translation<'_> {
             self.set("request-timeout", format!("{}ms", election.saturating_mul(2).saturating_add(REQUEST_MILLIS)));
         }
         if let Some(value) = values.get("watch-progress-notify-interval") {
-            // The configuration file has nanoseconds.
-            let interval =
-                value.text.parse().ok().map(Duration::from_nanos).or(raftkv_kv::duration::parse(&value.text));
-            let interval = interval.ok_or_else(|| value.invalid("use a duration like 5s"))?;
+            let interval = match value.text.parse() {
+                // etcd's configuration file has a number of nanoseconds.
+                Ok(nanos) => Duration::from_nanos(nanos),
+                Err(_) => {
+                    raftkv_kv::duration::parse(&value.text).ok_or_else(|| value.invalid("use a duration like 5s"))?
+                }
+            };
             if !interval.is_zero() {
                 let (min, max) = ranges::ETCD_PROGRESS_INTERVAL.into_inner();
                 self.set("etcd-progress-interval", format!("{}ms", interval.clamp(min, max).as_millis()));
@@ -214,7 +227,8 @@ impl Translation<'_> {
 
     /// Lowers a limit to raftkv's maximum, because installers raise these far beyond their needs.
     fn limit(&mut self, name: &str, flag: &str, range: RangeInclusive<u64>) -> Result<(), String> {
-        let (Some(number), max) = (self.values.number(name)?, *range.end()) else { return Ok(()) };
+        let Some(number) = self.values.number(name)? else { return Ok(()) };
+        let max = *range.end();
         if number > max {
             self.notices.push(Notice::Warning(format!("--{name} is {number}, but raftkv accepts at most {max}")));
         }
@@ -257,7 +271,8 @@ fn require(values: &Values, name: &str, needed: &str) -> Result<(), String> {
     }
 }
 
-/// Checks that the schemes match the certificates. In etcd the scheme turns TLS on, and here the certificate.
+/// Checks that the schemes match the certificates. In etcd, an `https://` URL turns TLS on. In
+/// raftkv, a certificate does.
 pub fn check_tls(values: &Values, config: &Config) -> Result<(), String> {
     let has_https = |names: &[&str]| -> Result<bool, String> {
         let lists: Result<Vec<_>, _> = names.iter().map(|name| Url::list(values, name)).collect();

@@ -1,4 +1,4 @@
-//! etcd's lists of URLs, and what Go makes of their hosts.
+//! Parses the URLs in etcd's settings, and treats `localhost` and wildcard hosts as Go does.
 
 use std::fmt::{self, Display};
 use std::net::{Ipv6Addr, TcpListener};
