@@ -38,8 +38,14 @@ pub enum Command {
 impl Request for Group<Command> {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let enabled = match self.command {
-            Command::Enable => client.set_auth_enabled(true).await.map(|()| true)?,
-            Command::Disable => client.set_auth_enabled(false).await.map(|()| false)?,
+            Command::Enable => {
+                client.set_auth_enabled(true).await?;
+                true
+            }
+            Command::Disable => {
+                client.set_auth_enabled(false).await?;
+                false
+            }
             Command::Status => client.is_auth_enabled().await?,
             Command::Token => {
                 let Some(Credentials::Password { user, password }) = client.current_credentials() else {

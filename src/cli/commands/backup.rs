@@ -57,8 +57,10 @@ struct Saved {
 
 impl Request for Backup {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let parsed = self.recipients.as_deref().map_or(Ok(Recipients::default()), Recipients::parse);
-        let recipients = parsed.map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?;
+        let recipients = match &self.recipients {
+            Some(keys) => Recipients::parse(keys).map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?,
+            None => Recipients::default(),
+        };
         if self.url == "-" {
             if recipients.is_empty() {
                 receive(client, out.raw(), "stdout").await?;
@@ -78,7 +80,7 @@ impl Request for Backup {
 }
 
 impl Backup {
-    /// Writes a file at `typed`, or in that directory.
+    /// Writes the backup to the path that the user has `typed`, or into it if it is a directory.
     async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved> {
         let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", typed.display()));
         // Replace the target of a symlink, not the symlink itself.
@@ -186,7 +188,8 @@ async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
 }
 
 /// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
-/// Only a file in a `directory` can be published.
+///
+/// To rename the file to its destination later, pass the destination's `directory`.
 pub(super) async fn download(
     client: &Client,
     directory: Option<&Path>,
@@ -196,7 +199,7 @@ pub(super) async fn download(
     let failed =
         |directory: Option<&Path>, error| CommandError::File(format!("write to {}: {error}", shown(directory)));
     // The plaintext must not reach the target of an encrypted backup.
-    let plain_directory = directory.filter(|_| recipients.is_empty());
+    let plain_directory = if recipients.is_empty() { directory } else { None };
     let mut plain = PartialFile::create_random(plain_directory).map_err(|error| failed(plain_directory, error))?;
     receive(client, &mut plain, shown(plain_directory)).await?;
     let header = verify_backup(plain.path()).map_err(|error| CommandError::File(error.to_string()))?;
@@ -259,6 +262,7 @@ fn starts_like_backup(file: &Path) -> bool {
     read.is_ok() && SNAPSHOT_MAGIC.starts_with(&start)
 }
 
+/// Streams a backup from the cluster to `out`. `destination` names `out` in an error.
 async fn receive(client: &Client, out: &mut dyn Write, destination: impl Display) -> Result<()> {
     let mut backup = client.backup().await?;
     let progress = progress("receiving", backup.about_bytes.unwrap_or(0));

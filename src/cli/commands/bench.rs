@@ -9,7 +9,7 @@ use std::{fs, process, thread};
 
 use clap::Args;
 use raftkv_bench::{Arrivals, Consistency, Distribution, KEY_PREFIX, KEYS_MAX, Protocol, Report, Settings};
-use raftkv_client::{Client, Credentials, Error, Range};
+use raftkv_client::{Client, Credentials, Range};
 use raftkv_etcd_proto::etcdserverpb::DeleteRangeRequest;
 use raftkv_log::ClientUrl;
 
@@ -170,11 +170,13 @@ enum Format {
 
 impl Bench {
     pub fn run(self) -> Result<()> {
+        // Unlike the client commands, a benchmark fails only with the exit codes 1 and 2.
         let classify =
             |error: CommandError| if error.exit_code() == USAGE { error } else { CommandError::failed(error) };
         let (settings, client) = self.settings().map_err(classify)?;
         crate::daemon::raise_open_files_limit();
         interrupt_on_signal(settings.interrupted.clone());
+
         let report = raftkv_bench::run(&settings);
         // A failed run has written nothing, unless it has failed during the preload.
         let has_written = settings.preload || (report.is_ok() && settings.reads_percent < 100);
@@ -183,11 +185,14 @@ impl Bench {
         } else {
             report.map_err(CommandError::failed).and_then(|report| self.print(&report))
         };
-        if has_written
-            && !self.keep_keys
-            && let Err(error) = block_on(delete_keys(client, settings.protocol))
-        {
-            warn(format_args!("cannot delete the keys of the load: {error}. Run: raftkv del {KEY_PREFIX} --prefix"));
+
+        if has_written && !self.keep_keys {
+            let deleted = block_on(delete_keys(client, settings.protocol));
+            if let Err(error) = deleted {
+                warn(format_args!(
+                    "cannot delete the keys of the load: {error}. Run: raftkv del {KEY_PREFIX} --prefix"
+                ));
+            }
         }
         outcome
     }
@@ -264,8 +269,10 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
     });
 }
 
-/// Returns the `Authorization` of each request. The load only counts its failures, so a request
-/// with a clear error tries TLS and the credentials first.
+/// Returns the `Authorization` header for the load's requests.
+///
+/// It first tests TLS and the credentials with one request, which fails with a clear error. The load
+/// itself would only count its failures.
 async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>> {
     if matches!(protocol, Protocol::Etcd | Protocol::EtcdJson) {
         return Ok(client.etcd().await?.token().map(str::to_owned));
@@ -278,15 +285,17 @@ async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>>
 }
 
 async fn delete_keys(client: Client, protocol: Protocol) -> Result<()> {
-    let deleted: Result<(), Error> = match protocol {
+    match protocol {
         Protocol::Etcd | Protocol::EtcdJson => {
             let range_end = raftkv_kv::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();
             let request = DeleteRangeRequest { key: KEY_PREFIX.into(), range_end: range_end.into(), prev_kv: false };
-            client.etcd().await?.delete_range(&request).await.map(drop)
+            client.etcd().await?.delete_range(&request).await?;
         }
-        Protocol::Http | Protocol::Plain => client.delete_range(&Range::Prefix(KEY_PREFIX.into())).await.map(drop),
-    };
-    Ok(deleted?)
+        Protocol::Http | Protocol::Plain => {
+            client.delete_range(&Range::Prefix(KEY_PREFIX.into())).await?;
+        }
+    }
+    Ok(())
 }
 
 fn endpoint(text: &str) -> Result<String, String> {

@@ -73,8 +73,10 @@ impl Cert {
 }
 
 fn user_name(text: &str) -> Result<String, String> {
-    let is_valid = !text.is_empty() && !text.contains('/');
-    is_valid.then(|| text.to_owned()).ok_or_else(|| "use a name without a slash, because it names the files".to_owned())
+    if text.is_empty() || text.contains('/') {
+        return Err("use a name without a slash, because it names the files".to_owned());
+    }
+    Ok(text.to_owned())
 }
 
 fn write_user(secrets: &Secrets, name: &str, dir: &Path, out: &mut Printer) -> Result<()> {

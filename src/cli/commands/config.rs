@@ -46,7 +46,7 @@ impl ShowConfig {
         }
         match Keyring::load(sources, Arc::new(PeerNames::new(Vec::new()))) {
             Ok(_) => succeed(lines.join("\n")),
-            // The settings would show the secret.
+            // The operator has passed the secret as a file name, so the settings would show it.
             Err(error @ raftkv_tls::Error::SecretAsPath) => Err(CommandError::usage(error)),
             // Print the settings anyway, because they show where the wrong value is set.
             Err(error) => {

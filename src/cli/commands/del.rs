@@ -36,10 +36,13 @@ impl Request for Del {
                 return Err(CommandError::usage("KEY is empty; to delete every key, use --all"));
             }
             Some(prefix) if self.prefix => client.delete_range(&Range::Prefix(prefix.into_bytes())).await?,
-            Some(key) if client.delete(&key, self.when.condition()).await? => {
+            Some(key) => {
+                let has_existed = client.delete(&key, self.when.condition()).await?;
+                if !has_existed {
+                    return Err(keys::missing(client, &key).await);
+                }
                 return out.result(&json!({ "deleted": 1 }), "");
             }
-            Some(key) => return Err(keys::missing(client, &key).await),
         };
         if deleted == 0 {
             keys::warn_no_match(self.key.unwrap_or_default().as_bytes(), false);

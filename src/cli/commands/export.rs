@@ -76,6 +76,7 @@ impl Request for Export {
 impl Export {
     async fn print_keys(&self, client: &Client, ranges: Vec<Range>, out: &mut Printer) -> Result<()> {
         let at = self.at.as_ref();
+        // The ranges in which no key has been found yet.
         let mut empty = ranges.clone();
         let mut encoder = Encoder::default();
         let mut print = |page: Vec<Entry>| -> Result<()> {
@@ -89,6 +90,8 @@ impl Export {
             }
             Ok(())
         };
+
+        // The last line names the ranges of which the export has all keys.
         let complete = if self.source.from.is_some() {
             let source = self.source.read(client, at, &ranges).await?.reject_truncated()?;
             print(source.entries)?;
@@ -119,9 +122,11 @@ fn intersect(ones: &[Range], others: &[Range]) -> Vec<Range> {
     common
 }
 
+/// Returns whether `outer` has all keys of `inner`. An export selects only keys and prefixes.
 fn includes(outer: &Range, inner: &Range) -> bool {
-    match (outer, inner) {
-        (_, Range::Key(key)) | (Range::Prefix(_), Range::Prefix(key)) => outer.contains(key),
-        _ => false,
+    match inner {
+        Range::Key(key) => outer.contains(key),
+        Range::Prefix(prefix) => matches!(outer, Range::Prefix(_)) && outer.contains(prefix),
+        Range::Between { .. } => false,
     }
 }

@@ -1,4 +1,4 @@
-//! `raftkv export --format etcd`.
+//! `raftkv export --format etcd`: writes the whole store as a snapshot that `etcdutl` can restore.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -46,7 +46,7 @@ impl EtcdExport {
         out: &mut Printer,
     ) -> Result<()> {
         match &self.file {
-            // It may be the snapshot from which the cluster was restored.
+            // Never overwrite a file. It may be the snapshot from which the cluster was restored.
             Some(file) if file.exists() => {
                 return Err(CommandError::File(format!("{} exists; choose another file", file.display())));
             }
@@ -81,6 +81,7 @@ impl EtcdExport {
         Ok(())
     }
 
+    /// Returns the hash of a new password for root, if the user gives one or etcd needs one.
     fn root_password(&self, state: &State) -> Result<Option<PasswordHash>> {
         let file = self.new_password_file.as_deref();
         if file.is_none() {
@@ -93,6 +94,7 @@ impl EtcdExport {
         etcd_snapshot::hash_password(&source.read_new("root")?).map(Some).map_err(CommandError::Usage)
     }
 
+    /// Returns the `etcdutl` command that restores the snapshot.
     fn restore_command(&self, state: &State) -> Result<String> {
         let file = self.file.as_deref().unwrap_or(Path::new("FILE")).display();
         let command = format!("etcdutl snapshot restore {file} --data-dir DIR");
@@ -108,8 +110,8 @@ impl EtcdExport {
         Ok(format!("{command} --bump-revision {bump} --mark-compacted"))
     }
 
-    /// Returns the warnings. The file gets its name, or stdout its first byte, once the snapshot is
-    /// complete.
+    /// Writes the snapshot, and returns the warnings. It goes to a temporary file first, so `--file`
+    /// or stdout gets nothing until the snapshot is complete.
     fn write(&self, state: &State, root_password: Option<&PasswordHash>, out: &mut Printer) -> io::Result<Vec<String>> {
         let path = self.file.as_deref().map(path::absolute).transpose()?;
         let mut partial = PartialFile::create_random(path.as_deref().and_then(Path::parent))?;

@@ -21,7 +21,9 @@ impl Request for Health {
             let row = json!({ "endpoint": endpoint, "ready": error.is_none(), "error": error });
             let plain = format!("{endpoint}\t{}", error.as_deref().unwrap_or("ready"));
             out.row(&row, &["endpoint", "ready", "error"], &plain)?;
-            problems.extend(error.map(|_| format!("{endpoint} is not ready")));
+            if error.is_some() {
+                problems.push(format!("{endpoint} is not ready"));
+            }
         }
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }

@@ -92,7 +92,7 @@ async fn print_history(
     while left > 0 {
         let page = client.history(range, since.as_deref(), left.min(PAGE_CHANGES.get()), cursor.as_deref()).await;
         if matches!(page, Err(Error::Compacted(_))) && cursor.is_none() && since.is_some() {
-            // The whole history is after that moment.
+            // `since` is before the last compaction, so show the whole history.
             since = None;
             continue;
         }
@@ -119,10 +119,18 @@ async fn print_history(
 /// Returns an archived change as a cluster would report it.
 fn convert(change: &PastChange) -> Change {
     let PastChange { revision, origin, key, before, after } = change;
-    let [entry, prev] = [after, before].map(|found| found.as_ref().map(|found| source::entry(key, found)));
-    let entry = entry.unwrap_or_else(|| Entry { key: key.to_vec(), ..Entry::default() });
-    let (time, user) = (Time(origin.unix_millis).to_string(), change.user().map(str::to_owned));
-    Change { revision: *revision, time, user, kind: change.kind().to_owned(), entry, prev }
+    let entry = match after {
+        Some(after) => source::entry(key, after),
+        None => Entry { key: key.to_vec(), ..Entry::default() },
+    };
+    Change {
+        revision: *revision,
+        time: Time(origin.unix_millis).to_string(),
+        user: change.user().map(str::to_owned),
+        kind: change.kind().to_owned(),
+        entry,
+        prev: before.as_ref().map(|before| source::entry(key, before)),
+    }
 }
 
 fn print(out: &mut Printer, change: &Change) -> Result<()> {
@@ -131,6 +139,7 @@ fn print(out: &mut Printer, change: &Change) -> Result<()> {
     set_bytes(&mut json, "key", &entry.key);
     let user = user.as_deref().unwrap_or("-");
     let mut plain = format!("{revision}\t{time}\t{user}\t{kind}\t{}", escape_line(&entry.key));
+    // A deleted key has version 0, and no value.
     if entry.version > 0 {
         set_bytes(&mut json, "value", &entry.value);
         // A value must not be able to forge the next line.

@@ -88,33 +88,47 @@ impl Request for Import {
             "an import copies only names and values. It does not carry over versions, revisions, the order of \
              creation, leases and their keys, users or roles. For an exact copy, use `raftkv restore`",
         );
-        let (deletes, options) = (self.delete, &self.options);
-        let reconcile = Reconcile { client, ranges: &ranges, source, deletes, history_revision: None, options };
+
+        let reconcile = Reconcile {
+            client,
+            ranges: &ranges,
+            source,
+            deletes: self.delete,
+            history_revision: None,
+            options: &self.options,
+        };
         let plan = reconcile.plan(out).await?;
-        // Otherwise a revision that a client read from the source could match another version of
-        // the key.
-        let raises = source.is_etcd || self.raise_revision;
-        let raised = raises.then(|| revision_above(source.revision)).transpose()?;
-        if let Some(revision) = raised {
+        // The cluster's revision jumps above the source's. Otherwise a revision that a client has read
+        // from the source could match another version of the key.
+        let mut raised = None;
+        if source.is_etcd || self.raise_revision {
+            let revision = revision_above(source.revision)?;
+            raised = Some(revision);
             warn(format_args!(
                 "the import raises the revision to at least {revision}, and discards the history before that"
             ));
         }
+        // A dry run ends here.
         let Some(plan) = plan else { return Ok(()) };
+
         if plan.has_deletions() {
             reconcile.confirm(&plan)?;
         }
         if let Some(revision) = raised {
-            if plan.oldest_revision < revision.min(plan.revision) {
+            let discards_history = plan.oldest_revision < revision.min(plan.revision);
+            if discards_history {
                 self.options.confirmation.ask("discarding the history of all keys")?;
             }
             client.bump_revision(revision).await?;
         }
+
         let counts = reconcile.write(&plan).await?;
+        // A running etcd may have advanced during the import.
         if let Some(etcd) = etcd {
             let interrupted = |error| counts.interrupted(error);
             let revision = etcd.revision().await.map_err(interrupted)?;
-            client.bump_revision(revision_above(revision).map_err(interrupted)?).await.map_err(interrupted)?;
+            let raised = revision_above(revision).map_err(interrupted)?;
+            client.bump_revision(raised).await.map_err(interrupted)?;
         }
         reconcile.verify(out, &plan, counts).await
     }
@@ -123,15 +137,20 @@ impl Request for Import {
 impl Import {
     /// Returns `None` unless the source is a running etcd.
     async fn connect_to_etcd(&self, prefix: &[u8]) -> Result<Option<EtcdSource>> {
-        let Some(endpoints) = self.source.to_str().filter(|source| is_endpoint(source)) else { return Ok(None) };
+        let endpoints = match self.source.to_str() {
+            Some(source) if is_endpoint(source) => source,
+            _ => return Ok(None),
+        };
         let client = self.security.client(endpoints)?;
         let etcd = client.etcd().await.map_err(CommandError::Source)?;
         Ok(Some(EtcdSource::new(etcd, prefix)))
     }
 }
 
-/// Returns the revision to jump to. A restore of long revisions continues at the Unix time in
-/// microseconds, so the source must not be ahead of that.
+/// Returns the revision to jump to.
+///
+/// Fails if the source's revision exceeds the Unix time in microseconds. For revisions of more than
+/// 14 digits, a later `raftkv restore` continues at that number.
 fn revision_above(source: u64) -> Result<u64, Error> {
     if source / 1000 > Time::now().0 {
         let advice = "copy the keys with `raftkv revert --from`, which keeps the revision";

@@ -53,20 +53,29 @@ pub struct Inspect {
 
 impl Inspect {
     pub fn run(self) -> Result<()> {
-        let findings = match Location::parse(&self.url).map_err(CommandError::Usage)? {
-            Location::Path(path) if is_data_directory(&path) => inspect(&path).map_err(CommandError::failed)?,
-            location => block_on(self.inspect_backups(&location)).map_err(CommandError::failed)?,
+        let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        let findings = if let Location::Path(path) = &location
+            && is_data_directory(path)
+        {
+            inspect(path).map_err(CommandError::failed)?
+        } else {
+            block_on(self.inspect_backups(&location)).map_err(CommandError::failed)?
         };
         printed(print(&findings, self.keys))?;
         if findings.is_corrupt { Err(CommandError::Reported(FAILED)) } else { Ok(()) }
     }
 
+    /// Verifies all files at a location, and loads the newest state that they can restore.
     async fn inspect_backups(&self, location: &Location) -> Result<Findings> {
         let directory = env::temp_dir();
         let fetch = self.access.prepare(None, &directory)?;
-        let Some(verification) = fetch.verify_all(location).await? else { return replay(&fetch.run(location).await?) };
-        let Verification { coverage: Coverage { spans, gaps, damaged }, files, size_bytes, unverified_files, newest } =
-            verification;
+        let Some(verification) = fetch.verify_all(location).await? else {
+            // The location is a single file.
+            return replay(&fetch.run(location).await?);
+        };
+
+        let Verification { coverage, files, size_bytes, unverified_files, newest } = verification;
+        let Coverage { spans, gaps, damaged } = coverage;
         let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0;
         let mut lines = vec![format!("files read: {files}, {}", ByteSize(size_bytes))];
         lines.extend(spans.iter().map(ToString::to_string));

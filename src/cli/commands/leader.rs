@@ -23,16 +23,23 @@ pub enum Command {
 impl Request for Group<Command> {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let Command::Transfer { id } = self.command;
-        let id = if let Some(id) = id { id } else { best_follower(client).await? };
+        let id = match id {
+            Some(id) => id,
+            None => best_follower(client).await?,
+        };
         client.transfer_leadership(id).await?;
         out.result(&json!({ "leader": id }), &format!("member {id} is the leader"))
     }
 }
 
-/// The transfer holds until the next election, so it must not pick a member with priority 0 by chance.
+/// Returns the reachable voter with the highest priority, and then the smallest lag.
+///
+/// The priority comes first, because a transfer overrules the priorities until the next election.
 async fn best_follower(client: &Client) -> Result<u64, Error> {
     let members = client.members().await?;
     let candidates = members.iter().filter(|member| member.votes && !member.leads && member.up == Some(true));
-    let best = candidates.min_by_key(|member| (Reverse(member.leader_priority), member.behind)).map(|member| member.id);
-    best.ok_or_else(|| Error::NotApplied("not applied: no other voter is up".to_owned()))
+    match candidates.min_by_key(|member| (Reverse(member.leader_priority), member.behind)) {
+        Some(member) => Ok(member.id),
+        None => Err(Error::NotApplied("not applied: no other voter is up".to_owned())),
+    }
 }

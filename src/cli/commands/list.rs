@@ -63,6 +63,7 @@ impl Request for List {
             let count = client.count(&range).await?;
             return out.result(&json!({ "count": count }), &count.to_string());
         }
+
         let at = self.at.as_ref().map(|at| at.text.as_str());
         let mut page = client.list(&range, self.keys_only, at, PAGE_KEYS.get(), None).await?;
         if page.count == 0 && !self.prefix.is_empty() {
@@ -72,12 +73,15 @@ impl Request for List {
             out.result(&json!({ "revision": page.revision }), &format!("revision {}", page.revision))?;
             out.flush()?;
         }
+
         // Show progress only for several pages, and only if it does not mix with the output.
         let is_hidden = page.cursor.is_none() || out.is_terminal();
         let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
         let mut left = self.limit.unwrap_or(usize::MAX);
         loop {
-            page.kvs.iter().take(left).try_for_each(|entry| out.entry(entry, self.keys_only))?;
+            for entry in page.kvs.iter().take(left) {
+                out.entry(entry, self.keys_only)?;
+            }
             left = left.saturating_sub(page.kvs.len());
             // One table per page keeps memory bounded.
             out.flush()?;
@@ -92,6 +96,7 @@ impl Request for List {
     }
 }
 
+/// Prints the names for `--shallow`. The keys `a`, `b/1` and `b/2` appear as `a` and `b/`.
 async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result<()> {
     let mut cursor: Option<String> = None;
     loop {

@@ -1,4 +1,7 @@
 //! `raftkv list-backups`.
+//!
+//! It groups the backups by cluster and by *timeline*. A timeline is one history of a cluster: a
+//! clone or a rollback starts another.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -53,7 +56,8 @@ async fn list(location: &Location, out: &mut Printer) -> Result<()> {
             print(&target, &all, out)?;
         } else {
             for &id in &timelines {
-                print(&target, &scan.list(|file| (file.name.timeline == id).then_some(file)).await?, out)?;
+                let listing = scan.list(|file| (file.name.timeline == id).then_some(file)).await?;
+                print(&target, &listing, out)?;
             }
         }
         warn_of_problems(&target, &all, &timelines);

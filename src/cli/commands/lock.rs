@@ -1,4 +1,7 @@
 //! `raftkv lock`.
+//!
+//! It grants a lease and keeps it alive, waits for the lock, runs the command, and revokes the lease.
+//! If the lease or the lock's key is lost meanwhile, it kills the command.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
@@ -50,6 +53,7 @@ const WAIT_MARGIN: Duration = Duration::from_secs(3);
 /// How long a message may wait for the description of the holder.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
 const HOLDER_CHARS_MAX: usize = 200;
+/// The longest wait for processes that the command has left behind.
 const LEFTOVER_GRACE_MAX: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -77,11 +81,12 @@ pub struct Lock {
 impl Request for Lock {
     async fn send(self, client: &Client, _: &mut Printer) -> Result<()> {
         let lease = client.grant(self.ttl).await?;
-        // The grant may have waited for an election, which would use up the time for renewals.
+        // Start renewing at once: the grant may have spent most of the TTL waiting for an election.
         let mut lost = pin!(client.keep_alive(lease).await?);
         let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
         // Ctrl-Z would stop the renewals, but not the command.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
+
         let wait_max = self.wait.map_or(Duration::MAX, |wait| wait + WAIT_MARGIN);
         let acquired = tokio::select! {
             biased;
@@ -91,6 +96,7 @@ impl Request for Lock {
                 Err(Error::Condition(format!("the cluster did not grant the lock {:?} in time", self.name)).into())
             }),
         };
+
         let outcome = match acquired {
             Ok(lock) => {
                 let lost = async {
@@ -103,9 +109,11 @@ impl Request for Lock {
             }
             Err(error) => Err(error),
         };
-        if !matches!(outcome, Err(CommandError::LockLost(_)))
-            && let Err(error) = client.revoke(lease).await
-        {
+        if matches!(outcome, Err(CommandError::LockLost(_))) {
+            return outcome;
+        }
+
+        if let Err(error) = client.revoke(lease).await {
             warn(format_args!("cannot release the lock, so it expires with its lease: {error}"));
         }
         outcome
@@ -113,6 +121,7 @@ impl Request for Lock {
 }
 
 impl Lock {
+    /// Repeats the lock request until it succeeds, or until `--wait` has passed.
     async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock> {
         let client = client.clone().timeout(REQUEST_TIMEOUT);
         let began = Instant::now();
@@ -156,8 +165,11 @@ impl Lock {
     /// its value is an application's data, which must not end up in a log.
     async fn holder(&self, client: &Client) -> String {
         let holder = client.clone().timeout(HOLDER_TIMEOUT).on_retry(|_| {}).lock_holder(&self.name).await;
-        let holder = holder.ok().filter(|holder| holder.key == format!("{}/{:x}", self.name, holder.lease));
-        let description = holder.and_then(|holder| holder.value).unwrap_or_else(|| "another client".to_owned());
+        let description = match holder {
+            Ok(holder) if holder.key == format!("{}/{:x}", self.name, holder.lease) => holder.value,
+            Ok(_) | Err(_) => None,
+        };
+        let description = description.as_deref().unwrap_or("another client");
         escape(format!("{description:.HOLDER_CHARS_MAX$}").as_bytes(), &[])
     }
 
@@ -178,6 +190,7 @@ impl Lock {
         }
         let failed = |error| CommandError::Usage(format!("cannot run {}: {error}", self.command[0].display()));
         let (group, _) = ProcessGroup::spawn(command).map_err(failed)?;
+
         let mut lost = pin!(lost);
         let mut exited = pin!(group.wait());
         let grace = self.ttl / 8;
@@ -197,7 +210,8 @@ impl Lock {
                 signal = signals.next() => group.signal(Signal::from_named_raw(signal).unwrap_or(Signal::TERM)),
             }
         };
-        // Its children may still be cleaning up, or writing its output.
+
+        // The command's children may still be cleaning up, or writing its output.
         group.wait_empty(grace.min(LEFTOVER_GRACE_MAX)).await;
         group.signal(Signal::KILL);
         if let Some(error) = deletion(client, &lock.key).await {
@@ -207,8 +221,10 @@ impl Lock {
     }
 }
 
+/// Listens for the signals that this process passes on to the command.
 fn forwarded_signals() -> io::Result<Signals> {
-    // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that.
+    // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that. A
+    // shell that survives its own SIGHUP shows that the signal is ignored.
     let probe = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();
     let ignores_hangup = probe.is_ok_and(|status| status.success());
     let mut signals = Signals::listen()?;
@@ -234,5 +250,8 @@ async fn until_deleted(client: &Client, key: &str, period: Duration) -> Error {
 /// the lease. The renewals notice if the cluster is unavailable.
 async fn deletion(client: &Client, key: &str) -> Option<Error> {
     let found = client.clone().on_retry(|_| {}).get(key).await;
-    matches!(found, Ok(None)).then(|| Error::NotFound(format!("the key {key:?} was deleted")))
+    match found {
+        Ok(None) => Some(Error::NotFound(format!("the key {key:?} was deleted"))),
+        Ok(Some(_)) | Err(_) => None,
+    }
 }

@@ -63,9 +63,18 @@ impl Request for Group<Command> {
                 let plain = format!("member {id} added; start it on its machine with: {command}");
                 return out.result(&json!({ "id": id }), &plain);
             }
-            Command::Remove(Id { id }) => client.remove_member(id).await.map(|()| id)?,
-            Command::Update { member: Id { id }, url } => client.update_member(id, &url).await.map(|()| id)?,
-            Command::Promote(Id { id }) => client.promote_member(id).await.map(|()| id)?,
+            Command::Remove(Id { id }) => {
+                client.remove_member(id).await?;
+                id
+            }
+            Command::Update { member: Id { id }, url } => {
+                client.update_member(id, &url).await?;
+                id
+            }
+            Command::Promote(Id { id }) => {
+                client.promote_member(id).await?;
+                id
+            }
         };
         out.result(&json!({ "id": id }), "")
     }

@@ -53,7 +53,7 @@ pub struct Put {
     when: When,
 }
 
-// Without a doc comment, which clap would print instead of the command's.
+// The conditions that `put` and `del` share. clap would print a doc comment as the command's help.
 #[derive(Debug, Clone, Copy, Args)]
 #[group(multiple = false)]
 pub struct When {
@@ -68,10 +68,11 @@ pub struct When {
 
 impl When {
     pub fn condition(self) -> Option<Condition> {
-        match self {
-            When { if_revision: Some(0), .. } => Some(Condition::Absent),
-            When { if_exists: true, .. } => Some(Condition::Exists),
-            When { if_revision, .. } => if_revision.map(Condition::Revision),
+        match self.if_revision {
+            Some(0) => Some(Condition::Absent),
+            Some(revision) => Some(Condition::Revision(revision)),
+            None if self.if_exists => Some(Condition::Exists),
+            None => None,
         }
     }
 }

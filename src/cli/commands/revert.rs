@@ -54,6 +54,8 @@ impl Request for Revert {
         let ranges = self.keys.ranges()?;
         self.source.select_own_backups(client).await?;
         let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
+
+        // A range without keys on either side is probably a typo.
         let mut empty = Vec::new();
         for range in &ranges {
             let is_in_source = source.entries.iter().any(|entry| range.contains(&entry.key));
@@ -62,14 +64,20 @@ impl Request for Revert {
             }
         }
         self.source.check_empty(client, self.to.as_ref(), &empty, ranges.len()).await?;
+
         if self.to.is_some() {
-            // A duration means another moment each time.
+            // To repeat the revert, the user needs the revision: `--to 10m` moves with the clock.
             warn(format_args!("reverting to revision {}", source.revision));
         }
-        let history_revision = self.source.from.is_none().then_some(source.revision);
-        let source = &self.completeness.apply(source);
-        let options = &self.options;
-        let reconcile = Reconcile { client, ranges: &ranges, source, deletes: true, history_revision, options };
+        let source = self.completeness.apply(source);
+        let reconcile = Reconcile {
+            client,
+            ranges: &ranges,
+            source: &source,
+            deletes: true,
+            history_revision: if self.source.from.is_none() { Some(source.revision) } else { None },
+            options: &self.options,
+        };
         reconcile.run(out).await
     }
 }

@@ -23,9 +23,6 @@ Examples:
   Revoke a permission:
     raftkv role revoke app config";
 
-const ACCESSES: [(&str, Access); 3] =
-    [("read", Access::Read), ("write", Access::Write), ("readwrite", Access::ReadWrite)];
-
 /// Manage roles, which permit users to read and write keys
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
@@ -100,8 +97,18 @@ impl Selection {
 }
 
 fn access() -> impl TypedValueParser<Value = Access> {
-    let find = |typed: String| ACCESSES.iter().find(|(name, _)| *name == typed).expect("clap has checked it").1;
-    PossibleValuesParser::new(ACCESSES.map(|(name, _)| name)).map(find)
+    let all = [Access::Read, Access::Write, Access::ReadWrite];
+    let find =
+        move |typed: String| all.into_iter().find(|access| access_name(*access) == typed).expect("clap has checked it");
+    PossibleValuesParser::new(all.map(access_name)).map(find)
+}
+
+fn access_name(access: Access) -> &'static str {
+    match access {
+        Access::Read => "read",
+        Access::Write => "write",
+        Access::ReadWrite => "readwrite",
+    }
 }
 
 impl Request for Group<Command> {
@@ -113,13 +120,21 @@ impl Request for Group<Command> {
         let name = match self.command {
             Command::List => return client.roles().await?.iter().try_for_each(|role| print(role, out)),
             Command::Get(Name { name }) => return print(&client.role(&name).await?, out),
-            Command::Add(Name { name }) => client.add_role(&name).await.map(|()| name)?,
-            Command::Delete(Name { name }) => client.delete_role(&name).await.map(|()| name)?,
+            Command::Add(Name { name }) => {
+                client.add_role(&name).await?;
+                name
+            }
+            Command::Delete(Name { name }) => {
+                client.delete_role(&name).await?;
+                name
+            }
             Command::Grant { role: Name { name }, access, selection } => {
-                client.grant_permission(&name, &Permission { access, keys: selection.keys()? }).await.map(|()| name)?
+                client.grant_permission(&name, &Permission { access, keys: selection.keys()? }).await?;
+                name
             }
             Command::Revoke { role: Name { name }, selection } => {
-                client.revoke_permission(&name, &selection.keys()?).await.map(|()| name)?
+                client.revoke_permission(&name, &selection.keys()?).await?;
+                name
             }
         };
         out.result(&json!({ "name": name }), "")
@@ -137,7 +152,7 @@ fn print(role: &Listed, out: &mut Printer) -> Result<()> {
 
 /// Returns the arguments of `role grant` for a permission.
 fn describe(permission: &Permission) -> String {
-    let (access, _) = ACCESSES.iter().find(|(_, access)| *access == permission.access).expect("all are listed");
+    let access = access_name(permission.access);
     let text = |key: &[u8]| if key.is_empty() { "''".to_owned() } else { escape_line(key) };
     match &permission.keys {
         Range::Key(key) => format!("{access} {}", text(key)),

@@ -1,4 +1,7 @@
 //! `raftkv status`.
+//!
+//! It prints one row per endpoint to stdout. The `report_*` functions print details to stderr, and
+//! collect the problems that make the exit code 1. A *finding* is corruption that a member has found.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,34 +50,9 @@ impl Request for ShowStatus {
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
-        let mut requests = Vec::new();
-        for index in 0..client.endpoints().len() {
-            let client = client.clone();
-            requests.push(tokio::spawn(async move { client.status(index).await }));
-        }
-        let mut statuses = Vec::new();
         let mut problems = Vec::new();
-        for (endpoint, request) in client.endpoints().iter().zip(requests) {
-            match request.await.expect("a request does not panic") {
-                Ok(status) => {
-                    let plain = format!("{endpoint}\t{}", summarize(&status));
-                    out.row(&json!({ "endpoint": endpoint, "status": status }), COLUMNS, &plain)?;
-                    if status["leader"] == 0 {
-                        problems.push(format!("{endpoint} has no leader"));
-                    }
-                    if let Some(error) = status["verify_error"].as_str() {
-                        problems.push(format!("member {} cannot verify its files: {error}", status["id"]));
-                    }
-                    statuses.push(status);
-                }
-                Err(error) => {
-                    let error = CommandError::from(error);
-                    let plain = format!("{endpoint}\t{error}");
-                    out.row(&json!({ "endpoint": endpoint, "error": error.to_string() }), COLUMNS, &plain)?;
-                    problems.push(format!("{endpoint} is unavailable"));
-                }
-            }
-        }
+        let statuses = print_rows(client, out, &mut problems).await?;
+
         let mut cluster_ids = Vec::from_iter(statuses.iter().filter_map(|status| status["cluster_id"].as_str()));
         cluster_ids.dedup();
         if cluster_ids.len() > 1 {
@@ -92,6 +70,39 @@ impl Request for ShowStatus {
         report_backups(&statuses, &mut problems);
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
+}
+
+/// Asks all endpoints concurrently, and prints a row for each. Returns the statuses that arrived.
+async fn print_rows(client: &Client, out: &mut Printer, problems: &mut Vec<String>) -> Result<Vec<Value>> {
+    let mut requests = Vec::new();
+    for index in 0..client.endpoints().len() {
+        let client = client.clone();
+        requests.push(tokio::spawn(async move { client.status(index).await }));
+    }
+
+    let mut statuses = Vec::new();
+    for (endpoint, request) in client.endpoints().iter().zip(requests) {
+        match request.await.expect("a request does not panic") {
+            Ok(status) => {
+                let plain = format!("{endpoint}\t{}", summarize(&status));
+                out.row(&json!({ "endpoint": endpoint, "status": status }), COLUMNS, &plain)?;
+                if status["leader"] == 0 {
+                    problems.push(format!("{endpoint} has no leader"));
+                }
+                if let Some(error) = status["verify_error"].as_str() {
+                    problems.push(format!("member {} cannot verify its files: {error}", status["id"]));
+                }
+                statuses.push(status);
+            }
+            Err(error) => {
+                let error = CommandError::from(error);
+                let plain = format!("{endpoint}\t{error}");
+                out.row(&json!({ "endpoint": endpoint, "error": error.to_string() }), COLUMNS, &plain)?;
+                problems.push(format!("{endpoint} is unavailable"));
+            }
+        }
+    }
+    Ok(statuses)
 }
 
 /// Returns the status that has applied the most, preferably from a member that reports its settings.
@@ -115,11 +126,14 @@ fn summarize(status: &Value) -> String {
 
 /// Prints how each member's memory divides to stderr, and adds a shortage to `problems`.
 fn report_memory(statuses: &[Value], problems: &mut Vec<String>) {
-    let mebibytes = |bytes: u64| (bytes + (1 << 19)) >> 20;
+    const MIB: u64 = 1 << 20;
+    let mebibytes = |bytes: u64| (bytes + MIB / 2) / MIB;
     for status in statuses {
         // Version 0.1 and embedded members do not report it.
         let Ok(memory) = MemoryStatus::deserialize(&status["memory"]) else { continue };
-        let (id, used, limit) = (&status["id"], mebibytes(memory.used_bytes), mebibytes(memory.limit_bytes));
+        let id = &status["id"];
+        let used = mebibytes(memory.used_bytes);
+        let limit = mebibytes(memory.limit_bytes);
         let parts = memory.parts().map(|(name, bytes)| format!("{name} {}", mebibytes(bytes))).join(", ");
         let others = match mebibytes(memory.others_bytes) {
             0 => String::new(),
@@ -170,7 +184,8 @@ fn report_settings(status: &Value, problems: &mut Vec<String>) {
     // Version 0.1 has no shared settings.
     let Some(json) = status.get("settings") else { return };
     let Ok(settings) = Vec::<SettingStatus>::deserialize(json) else {
-        return problems.push(format!("unknown settings {json}"));
+        problems.push(format!("unknown settings {json}"));
+        return;
     };
     let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
     warn(format_args!("settings in effect: {values}"));
@@ -181,7 +196,8 @@ fn report_settings(status: &Value, problems: &mut Vec<String>) {
     }
     if let Some(outdated) = status.get("upgrade_waits_for") {
         let members = Vec::from_iter(elements(outdated).map(|id| format!("member {id}"))).join(" and ");
-        return warn(format_args!("the upgrade waits for {members}; until then, an upgraded leader {SUSPENDED}"));
+        warn(format_args!("the upgrade waits for {members}; until then, an upgraded leader {SUSPENDED}"));
+        return;
     }
     for disagreement in settings.iter().filter_map(SettingStatus::describe_disagreement) {
         warn(format_args!("{disagreement}"));
@@ -189,8 +205,11 @@ fn report_settings(status: &Value, problems: &mut Vec<String>) {
     for id in BTreeSet::from_iter(settings.iter().flat_map(|setting| &setting.waits_for)) {
         warn(format_args!("the settings of member {id} are unknown; until it starts, the leader {SUSPENDED}"));
     }
-    // A member with a target reports this as a failed backup, but the endpoints may not include one.
-    if let Some(leader) = status["leader"].as_u64().filter(|_| status["backup"].is_null())
+
+    // A leader without --backup-to takes no backups. The members that have the flag report this as
+    // a failed backup, but none of them may be among the endpoints.
+    if status["backup"].is_null()
+        && let Some(leader) = status["leader"].as_u64()
         && let Some(targets) = settings.iter().find(|setting| setting.name == BACKUP_TO)
         && targets.disagreement.get(&leader).is_some_and(|own| *own != targets.value)
     {
@@ -225,7 +244,8 @@ fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
         let verified = record.verified.map(|time| format!(", and their contents by {time}")).unwrap_or_default();
         warn(format_args!("the backups' files and sizes were last checked at {checked}{verified}"));
     }
-    if let files @ 1.. = record.unverifiable_files {
+    if record.unverifiable_files > 0 {
+        let files = record.unverifiable_files;
         warn(format_args!(
             "encrypted files without a checksum: {files}; only `raftkv inspect --identity` verifies them"
         ));
@@ -256,13 +276,12 @@ async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<
             // A member that has never started has no name.
             let name = if member.name.is_empty() { member.urls.join(" ") } else { member.name };
             let id = member.id;
-            problems.push(match is_demoted(id) {
-                true => format!(
-                    "member {id} ({name}) is unreachable, and has lost its vote to a successor: start it, or run \
-                     `raftkv member remove {id}`"
-                ),
-                false => format!("member {id} ({name}) is unreachable"),
-            });
+            let mut problem = format!("member {id} ({name}) is unreachable");
+            if is_demoted(id) {
+                problem +=
+                    &format!(", and has lost its vote to a successor: start it, or run `raftkv member remove {id}`");
+            }
+            problems.push(problem);
         }
     }
     Ok(problems)

@@ -19,7 +19,10 @@ impl Request for Ttl {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let (lease, left) = self.read_lease(client).await?;
         let left_ms = left.map(|left| left.as_millis() as u64);
-        let plain = left.map_or_else(|| "none".to_owned(), |left| format!("{:.3}", left.as_secs_f64()));
+        let plain = match left {
+            Some(left) => format!("{:.3}", left.as_secs_f64()),
+            None => "none".to_owned(),
+        };
         out.result(&json!({ "key": self.key, "lease": lease, "left_ms": left_ms }), &plain)
     }
 }

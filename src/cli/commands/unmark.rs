@@ -38,6 +38,7 @@ impl Unmark {
     pub fn run(self) -> Result<()> {
         let data_dir = self.data_dir.display();
         let marked = match offline::marked(&self.data_dir).map_err(CommandError::failed)? {
+            // An interrupted operation, such as a restore, must be finished instead.
             Some(marked) if matches!(marked.mark.remedy(), Remedy::Finish(_)) => {
                 return Err(CommandError::failed(marked));
             }

@@ -90,14 +90,25 @@ impl Request for Group<Command> {
             Command::Get(Name { name }) => return print(&client.user(&name).await?, out),
             Command::Add { login, no_password } => {
                 let password = if no_password { None } else { Some(login.password()?) };
-                client.add_user(&login.name, password.as_deref()).await.map(|()| login.name)?
+                client.add_user(&login.name, password.as_deref()).await?;
+                login.name
             }
-            Command::Delete(Name { name }) => client.delete_user(&name).await.map(|()| name)?,
+            Command::Delete(Name { name }) => {
+                client.delete_user(&name).await?;
+                name
+            }
             Command::Passwd(login) => {
-                client.set_password(&login.name, &login.password()?).await.map(|()| login.name)?
+                client.set_password(&login.name, &login.password()?).await?;
+                login.name
             }
-            Command::Grant(Assignment { name, role }) => client.grant_role(&name, &role).await.map(|()| name)?,
-            Command::Revoke(Assignment { name, role }) => client.revoke_role(&name, &role).await.map(|()| name)?,
+            Command::Grant(Assignment { name, role }) => {
+                client.grant_role(&name, &role).await?;
+                name
+            }
+            Command::Revoke(Assignment { name, role }) => {
+                client.revoke_role(&name, &role).await?;
+                name
+            }
         };
         out.result(&json!({ "name": name }), "")
     }

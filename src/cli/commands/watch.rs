@@ -53,7 +53,7 @@ impl Request for Watch {
             [program, arguments @ ..] => run(Command::new(program).args(arguments), event),
         };
         if self.initial {
-            // Slow commands could otherwise let a compaction overtake the list.
+            // Read all pages first. While a slow command runs, their revision could be compacted.
             let current = source::collect(client, None, std::slice::from_ref(&range)).await?;
             revision = Some(current.revision + 1);
             for entry in current.entries {
@@ -67,6 +67,7 @@ impl Request for Watch {
     }
 }
 
+/// Runs the user's command for one event, and waits for it.
 fn run(command: &mut Command, event: &Event) -> Result<()> {
     let program = command.get_program().display().to_string();
     let failed = |error: io::Error| CommandError::Usage(format!("cannot run {program}: {error}"));

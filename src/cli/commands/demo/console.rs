@@ -1,4 +1,6 @@
-//! A reverse proxy for the web console, which keeps showing all members whichever of them fails.
+//! A reverse proxy for the web console of `raftkv demo`, which keeps working whichever member fails.
+//!
+//! The console draws each member's *position*: its role, its term and its log indexes.
 
 use std::sync::Arc;
 
@@ -37,7 +39,7 @@ async fn respond(network: &Network, id: usize, request: Request<Incoming>) -> Re
     // The demo collects the positions, because a member sees only its own side of a partition.
     if is_own_page && request.uri().path() == "/v1/positions" {
         let positions = network.positions().await;
-        // The members tell the demo nothing once the user has turned on authentication.
+        // The demo has no credentials. With authentication on, it relays the browser's request.
         if positions.contains_key(&id) {
             return Ok(Response::new(Either::Left(json!({ "positions": positions }).to_string())));
         }

@@ -19,9 +19,17 @@ pub struct Member {
     pub id: usize,
     data_dir: PathBuf,
     network: Arc<Network>,
-    /// The server is the proxy of the peer port. It ends with the process, because a refused
-    /// connection tells the other members that the process is dead.
-    process: Option<(ProcessGroup, Child, Server)>,
+    /// `None` while the member is down.
+    process: Option<Process>,
+}
+
+struct Process {
+    /// Dropping the group kills the process.
+    group: ProcessGroup,
+    child: Child,
+    /// The proxy of the peer port. It closes with the process, because a refused connection tells
+    /// the other members that the process is dead.
+    _proxy: Server,
 }
 
 impl Member {
@@ -34,7 +42,8 @@ impl Member {
         if self.process.is_some() {
             return Ok(());
         }
-        let (id, network) = (self.id, self.network.clone());
+        let id = self.id;
+        let network = self.network.clone();
         let Addresses { client, redis, proxy, peer } = *network.addresses(id);
         let cluster = IDS.map(|id| format!("http://{}", network.addresses(id).proxy)).join(",");
         let flags = format!(
@@ -46,24 +55,30 @@ impl Member {
         command.args(flags.split(' ')).arg(&self.data_dir).stdin(Stdio::null()).stderr(log);
         // The user's variables may name the data, the secret or the backups of a real cluster.
         command.env_clear();
+
         let proxy = listen(proxy, move |socket| network.clone().relay(socket, id)).await?;
         let (group, child) = ProcessGroup::spawn(command)?;
-        self.process = Some((group, child, proxy));
+        self.process = Some(Process { group, child, _proxy: proxy });
         self.network.change(self.id, |faults| faults.is_down = false);
         Ok(())
     }
 
-    /// Marks the member as down if its process has exited without a command of the demo.
+    /// Records that the member is down if its process has exited without a command of the demo.
     pub fn notice_exit(&mut self) {
-        if self.process.as_mut().is_some_and(|(_, child, _)| !matches!(child.try_wait(), Ok(None))) {
+        let Some(process) = &mut self.process else { return };
+        let is_running = matches!(process.child.try_wait(), Ok(None));
+        if !is_running {
             warn(format_args!("member {} has exited; see {}.log", self.id, self.data_dir.display()));
             self.kill();
         }
     }
 
     pub fn kill(&mut self) {
-        self.network.change(self.id, |faults| (faults.is_down, faults.is_frozen) = (true, false));
-        if let Some((group, mut child, _)) = self.process.take() {
+        self.network.change(self.id, |faults| {
+            faults.is_down = true;
+            faults.is_frozen = false;
+        });
+        if let Some(Process { group, mut child, .. }) = self.process.take() {
             drop(group);
             child.wait().ok();
         }
@@ -71,7 +86,9 @@ impl Member {
 
     pub fn set_frozen(&self, is_frozen: bool) {
         let signal = if is_frozen { Signal::STOP } else { Signal::CONT };
-        if self.process.as_ref().is_some_and(|(_, child, _)| kill_process(Pid::from_child(child), signal).is_ok()) {
+        let Some(process) = &self.process else { return };
+        let sent = kill_process(Pid::from_child(&process.child), signal);
+        if sent.is_ok() {
             self.network.change(self.id, |faults| faults.is_frozen = is_frozen);
         }
     }

@@ -8,6 +8,7 @@ mod member;
 mod network;
 
 use std::io::{self, BufRead, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -61,34 +62,27 @@ async fn run() -> Result<()> {
     let failed = |error: io::Error| CommandError::File(format!("cannot start the demo: {error}"));
     let mut signals = Signals::listen().and_then(|signals| signals.and(SignalKind::hangup())).map_err(failed)?;
     let mut exits = signal(SignalKind::child()).map_err(failed)?;
+
     // The members are dropped first, so they stop before their directory is deleted.
     let directory = TempDir::with_prefix("raftkv-demo-").map_err(failed)?;
     let network = Arc::new(Network::new().map_err(failed)?);
-    let (console, shared) = (network.console, network.clone());
-    let _console = listen(console, move |socket| console::serve(shared.clone(), socket)).await.map_err(failed)?;
+    let console_network = network.clone();
+    let serve_console = move |socket| console::serve(console_network.clone(), socket);
+    let _console = listen(network.console, serve_console).await.map_err(failed)?;
     let mut members = IDS.map(|id| Member::new(id, directory.path().join(id.to_string()), network.clone()));
     for member in &mut members {
         member.start().await.map_err(failed)?;
     }
+
     let endpoints = IDS.map(|id| network.url(id)).join(",");
     let client = Client::new(&endpoints)?.timeout(START_TIMEOUT);
     for (key, value) in SAMPLE_KEYS {
         client.put(key, value).await?;
     }
     print_status(&network).await?;
-    let (redis_port, logs) = (network.addresses(1).redis.port(), directory.path().display());
-    writeln!(
-        io::stdout(),
-        "\nOpen http://{console}/ for the web console. In another terminal, try:\n\n  \
-         export RAFTKV_ENDPOINTS={endpoints}\n  raftkv get greeting\n  redis-cli -p {redis_port} GET greeting\n\n\
-         The data and the logs are in {logs}, until you quit.\n\n{COMMANDS}"
-    )?;
+    print_welcome(&network, &endpoints, directory.path())?;
 
-    let (sender, mut lines) = mpsc::channel(1);
-    thread::spawn(move || {
-        let mut lines = io::stdin().lock().split(b'\n').map_while(Result::ok);
-        lines.try_for_each(|line| sender.blocking_send(String::from_utf8_lossy(&line).into_owned()))
-    });
+    let mut lines = read_stdin();
     loop {
         // Without stdin, the demo runs until it gets a signal.
         let line = tokio::select! {
@@ -112,6 +106,32 @@ async fn run() -> Result<()> {
     }
 }
 
+fn print_welcome(network: &Network, endpoints: &str, directory: &Path) -> io::Result<()> {
+    let console = network.console;
+    let redis_port = network.addresses(1).redis.port();
+    let logs = directory.display();
+    writeln!(
+        io::stdout(),
+        "\nOpen http://{console}/ for the web console. In another terminal, try:\n\n  \
+         export RAFTKV_ENDPOINTS={endpoints}\n  raftkv get greeting\n  redis-cli -p {redis_port} GET greeting\n\n\
+         The data and the logs are in {logs}, until you quit.\n\n{COMMANDS}"
+    )
+}
+
+/// Returns the lines of stdin, which a separate thread reads.
+fn read_stdin() -> mpsc::Receiver<String> {
+    let (sender, lines) = mpsc::channel(1);
+    thread::spawn(move || {
+        for line in io::stdin().lock().split(b'\n').map_while(Result::ok) {
+            let sent = sender.blocking_send(String::from_utf8_lossy(&line).into_owned());
+            if sent.is_err() {
+                break;
+            }
+        }
+    });
+    lines
+}
+
 /// Runs a command on one member, and returns the text to print.
 async fn act(action: &str, name: &str, members: &mut [Member], network: &Network) -> Result<String> {
     let id = if name == "leader" { leader(network).await } else { name.parse().ok() };
@@ -122,7 +142,8 @@ async fn act(action: &str, name: &str, members: &mut [Member], network: &Network
     match action {
         "partition" => {
             network.change(member.id, |faults| faults.is_cut_off = true);
-            // A leader without a quorum steps down before a person can type a write.
+            // The demo sends the writes itself, because a leader without a quorum steps down before
+            // a person can type one.
             for id in network.running() {
                 tokio::spawn(write(id, Client::new(&network.url(id))?));
             }

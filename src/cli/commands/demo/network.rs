@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub const IDS: [usize; 3] = [1, 2, 3];
 
-/// The sender of a discovery request, which names none. It never has a fault.
+/// The ID for a request that does not name its sender, such as a discovery. It never has a fault.
 const ANONYMOUS: usize = 0;
 
 /// How long a member may take to accept a connection, or to report its status.
@@ -56,12 +56,18 @@ impl Network {
         let mut choose = |port: usize| {
             let listener =
                 TcpListener::bind(format!("127.0.0.1:{port}")).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
-            listener.local_addr().inspect(|_| listeners.push(listener))
+            let address = listener.local_addr();
+            listeners.push(listener);
+            address
         };
         let mut addresses = Vec::new();
         for id in IDS {
-            let (client, redis) = (choose(9120 + id)?, choose(6378 + id)?);
-            addresses.push(Addresses { client, redis, proxy: choose(9130 + id)?, peer: choose(9140 + id)? });
+            addresses.push(Addresses {
+                client: choose(9120 + id)?,
+                redis: choose(6378 + id)?,
+                proxy: choose(9130 + id)?,
+                peer: choose(9140 + id)?,
+            });
         }
         Ok(Network { console: choose(9120)?, addresses, faults: watch::Sender::default() })
     }
@@ -85,7 +91,9 @@ impl Network {
     /// Waits until a condition on the faults holds.
     pub async fn until(&self, condition: impl Fn() -> bool) {
         let mut changes = self.faults.subscribe();
-        while !condition() && changes.changed().await.is_ok() {}
+        while !condition() {
+            changes.changed().await.expect("this network holds the sender");
+        }
     }
 
     /// Returns the IDs of the members that can respond to clients.
@@ -96,7 +104,8 @@ impl Network {
     /// Asks each member for its position, on its client port, which no partition affects.
     pub async fn positions(&self) -> BTreeMap<usize, Value> {
         let requests = self.running().map(|id| async move {
-            let mut status = Client::new(&self.url(id)).ok()?.timeout(TIMEOUT).status(0).await.ok()?;
+            let client = Client::new(&self.url(id)).ok()?.timeout(TIMEOUT);
+            let mut status = client.status(0).await.ok()?;
             status["position"]["is_cut_off"] = self.faults(id).is_cut_off.into();
             Some((id, status["position"].take()))
         });
@@ -107,14 +116,15 @@ impl Network {
     pub async fn relay(self: Arc<Self>, inbound: TcpStream, to: usize) -> io::Result<()> {
         let (requests, mut client) = inbound.into_split();
         let mut requests = BufReader::new(requests);
-        // Members write the head of a request at once.
+        // A member sends the HTTP head in one write, so the first read has the sender's ID.
         let head = String::from_utf8_lossy(requests.fill_buf().await?);
         let from = head.lines().find_map(|line| line.strip_prefix("x-raft-from: ")?.parse().ok()).unwrap_or(ANONYMOUS);
         let is_blocked = || self.faults(from).is_cut_off || self.faults(to).is_cut_off;
+
         let outbound = timeout(TIMEOUT, TcpStream::connect(self.addresses(to).peer)).await??;
         outbound.set_nodelay(true)?;
         let (mut responses, mut server) = outbound.into_split();
-        // Either end closes both sockets. A frozen member would never close its own.
+        // When one side closes, close the other, too. A frozen member would never do so itself.
         tokio::select! {
             biased;
             () = self.until(is_blocked) => {}
@@ -138,11 +148,17 @@ where
     let listener = raftkv_net::bind(&address.to_string()).await?;
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
-            match listener.accept().await.and_then(|(socket, _)| socket.set_nodelay(true).map(|()| socket)) {
+            match accept(&listener).await {
                 Ok(socket) => drop(tokio::spawn(serve(socket))),
                 // For example, the process has no free file descriptor until a connection closes.
                 Err(_) => sleep(raftkv_net::RETRY_INTERVAL).await,
             }
         }
     })))
+}
+
+async fn accept(listener: &tokio::net::TcpListener) -> io::Result<TcpStream> {
+    let (socket, _) = listener.accept().await?;
+    socket.set_nodelay(true)?;
+    Ok(socket)
 }
