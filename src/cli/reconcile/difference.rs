@@ -14,7 +14,9 @@ const CHANGE_BYTES: usize = 128;
 /// A key that differs between the source and the cluster. At least one of them has it.
 #[derive(Debug, Clone)]
 pub struct Difference<'s> {
+    /// The key in the source.
     pub wanted: Option<&'s Entry>,
+    /// The key in the cluster.
     pub found: Option<Entry>,
 }
 
@@ -44,9 +46,11 @@ pub async fn compare<'s>(
     Ok((differences, revision))
 }
 
-/// A lease cannot be copied, so a key without one is as equal as it can get.
+/// Returns whether a key needs no write. A write can remove a lease, but it cannot copy one, so a
+/// lease that only the source has is no difference.
 fn is_equal(wanted: &Entry, found: &Entry) -> bool {
-    wanted.value == found.value && (wanted.lease != 0 || found.lease == 0)
+    let has_unwanted_lease = wanted.lease == 0 && found.lease != 0;
+    wanted.value == found.value && !has_unwanted_lease
 }
 
 impl Difference<'_> {

@@ -28,6 +28,7 @@ use super::source::{Contents, TRUNCATED};
 pub const TXN_KEYS_MAX: Threshold = Threshold { normal: 128, tiny: 3 };
 const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_000_000, tiny: 1000 };
 
+// The reasons for which a key is skipped.
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
 const NEEDS_DELETE: &str = "the source lacks it; add --delete";
 const UNPROVEN: &str = "the source lacks it, but may be incomplete or have only other prefixes; see --assume-complete";
@@ -99,6 +100,7 @@ pub struct Reconcile<'a> {
 #[derive(Default)]
 pub struct Plan<'a> {
     writes: Vec<Difference<'a>>,
+    /// Keys that are left alone because they have a lease or a TTL.
     leased: Vec<Difference<'a>>,
     /// Keys that only the cluster has, if they are not deleted.
     extra: Vec<Difference<'a>>,
@@ -106,7 +108,9 @@ pub struct Plan<'a> {
     unproven: Vec<Difference<'a>>,
     /// Keys that the cluster would reject, in key order.
     oversized: Vec<Difference<'a>>,
+    /// Keys that `--exclude` names.
     excluded: Vec<Difference<'a>>,
+    /// The cluster's revision at the comparison.
     pub revision: u64,
     /// Where the cluster's history begins.
     pub oldest_revision: u64,
@@ -141,6 +145,7 @@ impl<'a> Reconcile<'a> {
         self.options.check_excludes(plan.writes.iter().chain(&plan.excluded).map(Difference::key))?;
         plan.oldest_revision = limits.oldest.revision;
         plan.oversized = plan.writes.extract_if(.., |write| !write.fits(limits.value_bytes_max)).collect();
+
         let is_dry_run = self.options.dry_run;
         report::print(out, &plan.writes, None, is_dry_run)?;
         report::print(out, &plan.leased, Some(HAS_LEASE), is_dry_run)?;
@@ -149,7 +154,7 @@ impl<'a> Reconcile<'a> {
         if self.source.is_truncated {
             warn(format_args!("warning: {TRUNCATED}"));
         }
-        warn_if_source_is_displaced(self.history_revision, &plan.writes, &limits);
+        warn_if_source_may_be_compacted(self.history_revision, &plan.writes, &limits);
         let leased = plan.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
             warn(format_args!(
@@ -158,11 +163,13 @@ impl<'a> Reconcile<'a> {
                 counted(leased, "key")
             ));
         }
+
         if is_dry_run {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
             summarize(out, "dry run: ", Counts::of(&plan.writes), plan.leased.len(), plan.revision)?;
             self.check_complete(&plan)?;
-            return check_equal(plan.oversized.len(), "they cannot be written").map(|()| None);
+            check_equal(plan.oversized.len(), "they cannot be written")?;
+            return Ok(None);
         }
         Ok(Some(plan))
     }
@@ -261,8 +268,9 @@ impl<'a> Reconcile<'a> {
         let newly_leased = rest.leased.extract_if(.., |left| find(&plan.writes, left.key()).is_some());
         rest.writes.extend(newly_leased);
         let differing = rest.writes.len() + rest.extra.len();
-        // The preview has already listed these.
+        // The preview has already listed the oversized keys.
         rest.writes.retain(|left| find(&plan.oversized, left.key()).is_none());
+
         // If nothing was written and a key is unchanged, another key has failed the transaction.
         let was_aborted = |left: &Difference<'_>| {
             let planned = find(&plan.writes, left.key());
@@ -274,12 +282,15 @@ impl<'a> Reconcile<'a> {
         report::print(out, &aborted, Some(ABORTED), false)?;
         report::print(out, &rest.extra, Some(NEEDS_DELETE), false)?;
         summarize(out, "", counts, rest.leased.len(), rest.revision)?;
+
         self.check_complete(&rest)?;
         let has_only_extra = differing == rest.extra.len();
-        let advice = match (has_only_extra, self.source.complete.is_empty()) {
-            (true, false) => "add --delete to delete them",
-            (true, true) => "add --delete and --assume-complete to delete them",
-            (false, _) => "try again, or leave keys out with --exclude",
+        let advice = if !has_only_extra {
+            "try again, or leave keys out with --exclude"
+        } else if self.source.complete.is_empty() {
+            "add --delete and --assume-complete to delete them"
+        } else {
+            "add --delete to delete them"
         };
         check_equal(differing, advice)
     }
@@ -354,9 +365,12 @@ async fn read_limits(client: &Client, range: &Range, since: u64) -> Result<Histo
     }
 }
 
-fn warn_if_source_is_displaced(source_revision: Option<u64>, writes: &[Difference<'_>], limits: &HistoryPage) {
+/// Warns if the writes may make the history compact the revision that they restore.
+fn warn_if_source_may_be_compacted(source_revision: Option<u64>, writes: &[Difference<'_>], limits: &HistoryPage) {
     let added_bytes: u64 = writes.iter().map(Difference::history_bytes).sum();
-    if let Some(revision) = source_revision.filter(|_| added_bytes > limits.room_bytes) {
+    if let Some(revision) = source_revision
+        && added_bytes > limits.room_bytes
+    {
         warn(format_args!(
             "warning: these writes may push revision {revision} out of the history, so an interrupted run could \
              not continue. First save it with `raftkv export --at {revision} > FILE`, for `revert --from FILE`"
@@ -375,8 +389,11 @@ fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Differen
 }
 
 fn check_equal(differing: usize, advice: &str) -> Result<()> {
-    let why = format!("the cluster and the source still differ in {}; {advice}", counted(differing, "key"));
-    if differing == 0 { Ok(()) } else { Err(CommandError::Failed(why)) }
+    if differing == 0 {
+        return Ok(());
+    }
+    let keys = counted(differing, "key");
+    Err(CommandError::Failed(format!("the cluster and the source still differ in {keys}; {advice}")))
 }
 
 fn summarize(out: &mut Printer, label: &str, counts: Counts, leased: usize, revision: u64) -> Result<()> {

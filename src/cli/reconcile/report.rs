@@ -1,4 +1,4 @@
-//! Prints differences.
+//! Prints the keys that `revert`, `import` and `undo` change or skip.
 
 use raftkv_base::counted;
 use raftkv_client::Entry;
@@ -14,7 +14,7 @@ const SHOWN_MAX: usize = 50;
 /// Longer values are truncated.
 const PREVIEW_CHARS_MAX: usize = 60;
 
-/// Prints one line for each difference. `skipped` says why the command does not remove them.
+/// Prints one line for each difference. `skipped` says why the command leaves these keys alone.
 pub fn print(out: &mut Printer, differences: &[Difference<'_>], skipped: Option<&str>, is_dry_run: bool) -> Result<()> {
     // Deletions come first, so that a confirmation never hides them behind other lines.
     let mut sorted = Vec::from_iter(differences);

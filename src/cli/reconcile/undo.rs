@@ -20,12 +20,13 @@ use serde_json::{Value, json};
 use super::difference::Difference;
 use super::{
     Counts, FORBIDDEN, Options, TOO_LARGE, batches, find_forbidden, read_limits, report, summarize,
-    warn_if_source_is_displaced, write_progress,
+    warn_if_source_may_be_compacted, write_progress,
 };
 use crate::cli::error::{CommandError, Result, warn};
 use crate::cli::printer::Printer;
 use crate::cli::source::revision::{ChangedKey, Revision};
 
+// The reasons for which a key cannot be undone.
 const CHANGED_AGAIN: &str = "it has changed again since that revision";
 const RESTORED: &str = "it has changed again, to its earlier state; if an interrupted undo did that, add --resume";
 const UNKNOWN: &str = "it may have changed again in revisions that the archive lacks; see `raftkv revert`";
@@ -64,11 +65,13 @@ pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, opt
     revision.refresh(client).await?;
     let limits = read_limits(client, &revision.range, revision.number - 1).await?;
     let mut plan = Plan::new(client, &revision, options, limits.value_bytes_max).await?;
+
     let writes = writes_of(&plan.pending);
     report::print(out, &writes, None, is_dry_run)?;
     plan.check(out, is_dry_run)?;
     check_quota(client, &writes).await?;
-    warn_if_source_is_displaced(revision.is_from_history.then_some(revision.number - 1), &writes, &limits);
+    let history_revision = if revision.is_from_history { Some(revision.number - 1) } else { None };
+    warn_if_source_may_be_compacted(history_revision, &writes, &limits);
     if writes.iter().any(Difference::has_lease) {
         warn("warning: this changes keys with a lease or a TTL. If one is a lock, two clients may hold it");
     }
@@ -76,12 +79,14 @@ pub async fn run(client: &Client, out: &mut Printer, mut revision: Revision, opt
         let label = if is_dry_run { "dry run: " } else { "" };
         return summarize(out, label, Counts::of(&writes), plan.leased, revision.read_until);
     }
+
     options.common.confirm(Counts::of(&writes))?;
     plan.block_forbidden(client).await?;
     plan.check(out, is_dry_run)?;
     drop(plan);
 
-    // The user may have taken minutes, and each transaction checks only its own keys.
+    // Check all keys again. The confirmation may have taken minutes, and each transaction checks
+    // only its own keys.
     revision.refresh(client).await?;
     let plan = Plan::new(client, &revision, options, limits.value_bytes_max).await?;
     plan.check(out, is_dry_run)?;
@@ -102,39 +107,44 @@ impl<'r> Plan<'r> {
         let ended_leases =
             if options.common.include_leased { ended_leases(client, &differences).await? } else { BTreeSet::new() };
         let is_left_out = |difference: &Difference<'_>| {
-            options.common.excludes(difference.key()) || options.exclude_leased && difference.has_lease()
+            options.common.excludes(difference.key()) || (options.exclude_leased && difference.has_lease())
         };
         let written = written_by_earlier_run(&Vec::from_iter(revision.keys.values()), &differences, is_left_out);
 
         let mut plan = Plan::default();
         for (position, (changed, difference)) in revision.keys.values().zip(differences).enumerate() {
             if is_left_out(&difference) {
-                plan.leased += usize::from(options.exclude_leased && difference.has_lease());
+                if options.exclude_leased && difference.has_lease() {
+                    plan.leased += 1;
+                }
                 continue;
             }
-            let reason = if position < written && is_write(&difference) && is_restored(changed) {
-                if options.resume {
-                    continue;
-                }
-                RESTORED
+            let is_already_undone = position < written && is_write(&difference) && is_restored(changed);
+            if is_already_undone && options.resume {
+                continue;
+            }
+
+            let obstacle = if is_already_undone {
+                Some(RESTORED)
             } else if has_changed_again(changed) {
-                CHANGED_AGAIN
+                Some(CHANGED_AGAIN)
             } else if revision.has_gap && changed.after.is_none() {
-                UNKNOWN
+                Some(UNKNOWN)
             } else if !is_write(&difference) {
-                plan.pending.push(difference);
-                continue;
+                None
             } else if difference.has_lease() && !options.common.include_leased {
-                HAS_LEASE
+                Some(HAS_LEASE)
             } else if lease_to_attach(&difference).is_some_and(|lease| ended_leases.contains(&lease)) {
-                LEASE_ENDED
+                Some(LEASE_ENDED)
             } else if !difference.fits(value_bytes_max) {
-                TOO_LARGE
+                Some(TOO_LARGE)
             } else {
-                plan.pending.push(difference);
-                continue;
+                None
             };
-            plan.blocked.entry(reason).or_default().push(difference);
+            match obstacle {
+                Some(reason) => plan.blocked.entry(reason).or_default().push(difference),
+                None => plan.pending.push(difference),
+            }
         }
         Ok(plan)
     }
@@ -211,6 +221,10 @@ async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
 
 /// Returns how many of the first keys an interrupted undo can have written. Each of its transactions
 /// has changed consecutive keys in one revision, and had no room for the next key.
+///
+/// For example, 300 small keys take transactions of 128, 128 and 44 keys. If the first 128 changed
+/// in one later revision, the result is 128. If only the first 100 did, another client wrote them,
+/// and the result is 0.
 fn written_by_earlier_run(
     keys: &[&ChangedKey],
     differences: &[Difference<'_>],
@@ -218,11 +232,17 @@ fn written_by_earlier_run(
 ) -> usize {
     let needs_write = |position: &usize| is_write(&differences[*position]) && !is_left_out(&differences[*position]);
     let writes = Vec::from_iter((0..keys.len()).filter(needs_write));
+    // Consecutive keys whose next change has the same revision were written by one transaction.
     let next_change = |position: usize| (has_changed_again(keys[position]), keys[position].later_revisions.first());
     let mut transactions = writes.chunk_by(|one, other| next_change(*one) == next_change(*other)).peekable();
+
     let mut written = 0;
     while let Some(transaction) = transactions.next() {
-        let was_full = transactions.peek().is_none_or(|next| batches(&differences[written..=next[0]]).len() > 1);
+        let was_full = match transactions.peek() {
+            // The next key would have needed a second batch.
+            Some(next) => batches(&differences[written..=next[0]]).len() > 1,
+            None => true,
+        };
         if !was_full || !has_changed_again(keys[transaction[0]]) {
             break;
         }
@@ -231,7 +251,7 @@ fn written_by_earlier_run(
     written
 }
 
-/// Returns what an undo restores of a key. Each TTL has a lease ID of its own.
+/// Returns what an undo restores of a key: its value and its lease ID. Each TTL has its own lease.
 fn state(entry: Option<&Entry>) -> Option<(&[u8], u64)> {
     entry.map(|entry| (&entry.value[..], entry.lease))
 }
@@ -259,7 +279,7 @@ fn is_restored(changed: &ChangedKey) -> bool {
 fn lease_to_attach(difference: &Difference<'_>) -> Option<u64> {
     let lease = difference.wanted?.lease;
     let is_attached = difference.found.as_ref().is_some_and(|found| found.lease == lease);
-    (lease != 0 && !is_attached).then_some(lease)
+    if lease == 0 || is_attached { None } else { Some(lease) }
 }
 
 /// Returns the leases that the keys need, but that no longer exist. A TTL ends with the write that
@@ -268,10 +288,12 @@ async fn ended_leases(client: &Client, differences: &[Difference<'_>]) -> Result
     let mut ended = BTreeSet::new();
     for lease in BTreeSet::from_iter(differences.iter().filter_map(lease_to_attach)) {
         match client.time_left(lease).await {
-            Ok(_) => continue,
-            Err(Error::NotFound(_)) => ended.insert(lease),
+            Ok(_) => {}
+            Err(Error::NotFound(_)) => {
+                ended.insert(lease);
+            }
             Err(error) => return Err(error),
-        };
+        }
     }
     Ok(ended)
 }

@@ -1,4 +1,4 @@
-//! Reads the keys of a running etcd.
+//! Reads the keys of a running etcd, for `raftkv import`.
 
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -26,6 +26,7 @@ pub struct EtcdSource {
 
 impl EtcdSource {
     pub fn new(etcd: Etcd, prefix: &[u8]) -> Self {
+        // For etcd, a zero byte is the lowest key as a start, and means "no end" as an end.
         let end = KeyRange::Prefix(prefix.into()).end().unwrap_or_else(|| vec![0]);
         let start = if prefix.is_empty() { vec![0] } else { prefix.to_vec() };
         EtcdSource { etcd, start: start.into(), end: end.into() }
@@ -33,7 +34,7 @@ impl EtcdSource {
 
     /// Returns etcd's current revision.
     pub async fn revision(&self) -> Result<u64, Error> {
-        // The user may read this key, if it may read the range.
+        // Any read returns the revision. The permission for the range covers its first key.
         let request = RangeRequest { key: self.start.clone(), count_only: true, ..RangeRequest::default() };
         let response = self.etcd.range(&request).await?;
         let header = response.header.ok_or_else(|| Error::Rejected("etcd sent no revision".to_owned()))?;
@@ -56,6 +57,8 @@ impl EtcdSource {
             }
             progress.set_length(progress.position() + page.count.unsigned_abs());
             progress.inc(page.kvs.len() as u64);
+
+            // Size the next page for values like these.
             let page_bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
             limit = (page.kvs.len() * PAGE_BYTES.get() / page_bytes.max(1)).clamp(1, PAGE_KEYS_MAX);
             entries.extend(page.kvs.into_iter().map(entry));
@@ -68,9 +71,13 @@ impl EtcdSource {
     }
 
     async fn read_page(&self, start: Bytes, limit: usize, revision: u64) -> Result<RangeResponse, Error> {
-        let range_end = self.end.clone();
-        let revision = revision.cast_signed();
-        let request = RangeRequest { key: start, range_end, limit: limit as i64, revision, ..RangeRequest::default() };
+        let request = RangeRequest {
+            key: start,
+            range_end: self.end.clone(),
+            limit: limit as i64,
+            revision: revision.cast_signed(),
+            ..RangeRequest::default()
+        };
         match self.etcd.range(&request).await {
             // The limit is based on the previous page. A page with much larger values can time out.
             Err(Error::NotApplied(_)) if limit > 1 => self.etcd.range(&RangeRequest { limit: 1, ..request }).await,
@@ -80,7 +87,12 @@ impl EtcdSource {
 }
 
 pub fn entry(kv: KeyValue) -> Entry {
-    let [create_revision, mod_revision, version, lease] =
-        [kv.create_revision, kv.mod_revision, kv.version, kv.lease].map(i64::cast_unsigned);
-    Entry { key: kv.key.into(), value: kv.value.into(), create_revision, mod_revision, version, lease }
+    Entry {
+        key: kv.key.into(),
+        value: kv.value.into(),
+        create_revision: kv.create_revision.cast_unsigned(),
+        mod_revision: kv.mod_revision.cast_unsigned(),
+        version: kv.version.cast_unsigned(),
+        lease: kv.lease.cast_unsigned(),
+    }
 }

@@ -31,15 +31,18 @@ const FORMATS_HINT: &str = "; it must be a backup, a snapshot of etcd, or the ou
 /// The field `export_end`.
 #[derive(Serialize, Deserialize)]
 struct End {
+    #[serde(rename = "checksum")]
     checksum: String,
+    #[serde(rename = "ranges")]
     ranges: Vec<Range>,
 }
 
 /// The fields that a line may have besides those of its entry.
 #[derive(Deserialize)]
 struct Markers {
-    #[serde(default)]
+    #[serde(rename = "export_start", default)]
     export_start: bool,
+    #[serde(rename = "export_end")]
     export_end: Option<End>,
 }
 
@@ -81,6 +84,7 @@ impl Encoder {
         Some(self.line(&last))
     }
 
+    /// Returns an entry as a line. The first line begins with [`START`].
     fn line(&mut self, json: &Value) -> String {
         let line = json.to_string();
         if self.has_started {
@@ -91,7 +95,7 @@ impl Encoder {
     }
 }
 
-/// Returns the keys that `is_wanted`. The revision is the highest one of all lines.
+/// Reads an export, and keeps the wanted keys. The revision is the highest one of all lines.
 pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Contents> {
     let mut contents = Contents::default();
     let mut has_lines = false;
@@ -107,6 +111,7 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
             io::Error::other(format!("line {number} {why}{hint}"))
         })?;
         has_lines = true;
+
         if line.starts_with(START.as_bytes()) {
             unfinished_exports += 1;
         }
@@ -120,11 +125,13 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
                 contents.complete.extend(end.ranges);
             }
         }
+
         contents.revision = contents.revision.max(entry.mod_revision);
         if is_wanted(&entry.key) {
             contents.entries.push(entry);
         }
     }
+
     // A failed export or a truncated backup must not mean that all keys are to be deleted.
     if !has_lines {
         return Err(io::Error::other("it is empty"));

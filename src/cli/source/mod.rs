@@ -1,5 +1,8 @@
 //! Reads keys from a source: the cluster or its history, backups, a data directory, etcd, or a file
 //! of JSON lines.
+//!
+//! `get`, `export`, `import`, `revert` and `undo` share this. A *moment* selects a past state by a
+//! revision, a time, or a duration ago.
 
 mod etcd;
 pub mod json_lines;
@@ -19,7 +22,7 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
-use raftkv_kv::{KeyValue, Moment, PastChange, Revisions};
+use raftkv_kv::{KeyValue, Moment, PastChange};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 
 pub use self::etcd::EtcdSource;
@@ -99,7 +102,7 @@ pub struct Completeness {
 }
 
 impl Completeness {
-    /// Marks a source as complete if the flag is set.
+    /// Declares a source complete if the flag is set.
     pub fn apply(&self, source: Contents) -> Contents {
         if !self.assume_complete {
             return source;
@@ -184,8 +187,10 @@ impl BackupAccess {
     }
 
     fn identities(&self) -> Result<Identities> {
-        let identities = self.identity.as_deref().map(|path| Identities::read(path, self.allow_plaintext));
-        Ok(identities.transpose()?.unwrap_or_default())
+        match &self.identity {
+            Some(path) => Ok(Identities::read(path, self.allow_plaintext)?),
+            None => Ok(Identities::default()),
+        }
     }
 
     /// Reads backups, a data directory, a snapshot of etcd or JSON lines. The URL `-` means JSON
@@ -200,6 +205,7 @@ impl BackupAccess {
         if let Some(state) = self.read_if_data_directory(&location, at)? {
             return Ok(Contents::of(&state, is_wanted));
         }
+
         let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
         let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
         let mut file = File::open(local.path()).map_err(unreadable)?;
@@ -232,7 +238,7 @@ impl BackupAccess {
                 self.identities()?.accept_plaintext(path)?;
                 read_data_directory(path, at).map(Some)
             }
-            _ => Ok(None),
+            Location::Path(_) | Location::S3(_) => Ok(None),
         }
     }
 }
@@ -290,17 +296,18 @@ impl SourceArgs {
         collect(client, at, ranges).await.map_err(CommandError::suggest_backups)
     }
 
-    /// Warns about each `empty` range. Fails if that is `all` of the selected ranges.
+    /// Warns about each `empty` range. Fails if all of the `selected` ranges are empty.
     pub async fn check_empty(
         &self,
         client: &Client,
         at: Option<&MomentArg>,
         empty: &[Range],
-        all: usize,
+        selected: usize,
     ) -> Result<()> {
         for range in empty {
             match range {
                 Range::Key(key) => {
+                    // The user may have forgotten --prefix.
                     let longer = self.read(client, at, &[Range::Prefix(key.clone())]).await;
                     let was_prefix = longer.is_ok_and(|longer| !longer.entries.is_empty());
                     let is_prefix = self.from.is_none() && keys::is_prefix(client, key).await;
@@ -308,10 +315,10 @@ impl SourceArgs {
                 }
                 Range::Prefix(prefix) if !prefix.is_empty() => keys::warn_no_match(prefix, false),
                 // An empty store is not a mistake in the selection.
-                _ => return Ok(()),
+                Range::Prefix(_) | Range::Between { .. } => return Ok(()),
             }
         }
-        if empty.len() == all { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
+        if empty.len() == selected { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
     }
 }
 
@@ -353,6 +360,12 @@ pub async fn list<E: From<Error>>(
 
 /// Converts a key of a store that was loaded into this process.
 pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> Entry {
-    let Revisions { create: create_revision, modify: mod_revision, version, lease } = *revisions;
-    Entry { key: key.to_vec(), value: value.to_vec(), create_revision, mod_revision, version, lease }
+    Entry {
+        key: key.to_vec(),
+        value: value.to_vec(),
+        create_revision: revisions.create,
+        mod_revision: revisions.modify,
+        version: revisions.version,
+        lease: revisions.lease,
+    }
 }

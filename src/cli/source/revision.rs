@@ -1,4 +1,6 @@
-//! Reads what one revision has changed, and what has happened to its keys since.
+//! Reads what one revision has changed, and what has happened to its keys since, for `raftkv undo`.
+//!
+//! The changes come from the cluster's history, or from the backups and their archive of changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -13,7 +15,7 @@ use crate::cli::error::Result;
 
 const PAGE_CHANGES: Threshold = Threshold { normal: 10_000, tiny: 1 };
 
-/// More keys are read as one range, instead of with a request each.
+/// Up to this many keys are read with one request each. More keys are read as one range.
 const SINGLE_READS_MAX: Threshold = Threshold { normal: 128, tiny: 1 };
 
 /// The changes of one revision within a range.
@@ -36,11 +38,13 @@ pub struct ChangedKey {
     pub after: Option<Entry>,
     /// As of the last [`Revision::refresh`].
     pub current: Option<Entry>,
-    /// Only these show that a deleted key was created and deleted again.
+    /// The later revisions that have changed the key. `current` cannot show that a deleted key was
+    /// created and deleted again.
     pub later_revisions: BTreeSet<u64>,
 }
 
 impl Revision {
+    /// Reads the revision `number` and all later changes from the cluster's history.
     pub async fn from_history(client: &Client, range: Range, number: u64) -> Result<Self, Error> {
         let mut keys = BTreeMap::<_, ChangedKey>::new();
         let mut read_until = number;
@@ -49,7 +53,8 @@ impl Revision {
             let changed = keys.entry(entry.key.clone()).or_default();
             if revision == number {
                 changed.before = prev.map(|prev| Entry { key: entry.key.clone(), ..prev });
-                changed.after = (entry.version > 0).then_some(entry);
+                let is_deletion = entry.version == 0;
+                changed.after = if is_deletion { None } else { Some(entry) };
             } else {
                 changed.later_revisions.insert(revision);
             }
@@ -80,7 +85,7 @@ impl Revision {
         keys.retain(|_, changed| changed.before != changed.after);
 
         let mut revision = Revision { number, range, keys, is_from_history: false, has_gap: false, read_until: number };
-        // A key that the revision has left in place shows a later change in its `mod_revision`.
+        // Only deleted keys need the archive. Other keys show a later change in their `mod_revision`.
         let has_deletions = revision.keys.values().any(|changed| changed.after.is_none());
         if has_deletions && !revision.history_continues(client).await? {
             revision.read_archive(access, url).await?;
@@ -116,7 +121,9 @@ impl Revision {
     /// Reads the current versions of the keys, and their changes since the last call.
     pub async fn refresh(&mut self, client: &Client) -> Result<(), Error> {
         let ranges = self.key_ranges();
-        self.keys.values_mut().for_each(|changed| changed.current = None);
+        for changed in self.keys.values_mut() {
+            changed.current = None;
+        }
         let set_current = |page: Vec<Entry>| {
             for entry in page {
                 if let Some(changed) = self.keys.get_mut(&entry.key) {
@@ -126,6 +133,7 @@ impl Revision {
             Ok::<_, Error>(())
         };
         let listed = super::list(client, None, &ranges, set_current).await?;
+
         let range = self.range.clone();
         let since = self.read_until;
         visit_history(client, &range, since, |change| self.add_later_change(&change.entry.key, change.revision))
