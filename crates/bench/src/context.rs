@@ -42,8 +42,11 @@ impl ConnectionContext {
     /// Returns when a connection stops waiting for responses. A load that retries failures
     /// continues while operations succeed.
     pub fn deadline(&self, source: &Source) -> Instant {
-        let end = source.timeline.end + self.settings.timeout;
-        if source.retries_failures() { self.outage_deadline(source) } else { end }
+        if source.retries_failures() {
+            self.outage_deadline(source)
+        } else {
+            source.timeline.end + self.settings.timeout
+        }
     }
 
     /// Returns when the server counts as gone: `timeout` after the last success.

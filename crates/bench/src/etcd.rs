@@ -19,13 +19,15 @@ use super::response::RESPONSE_BYTES_MAX;
 use super::server::{Server, Stream};
 use super::source::{Next, Operation, OperationKind, Source};
 use super::stats::{Outcome, RequestError, Success};
+use super::template::GRPC_PREFIX_BYTES;
 
 /// HTTP/2's flow-control window.
 const WINDOW_BYTES: u32 = 16 << 20;
 
 /// Runs a client for each source. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: Stream) {
-    let (mut connected, mut backoff) = (Ok(stream), RECONNECT_BACKOFF);
+    let mut connected = Ok(stream);
+    let mut backoff = RECONNECT_BACKOFF;
     loop {
         let connection = match connected {
             Ok(stream) => Connection::start(stream).await,
@@ -53,15 +55,22 @@ pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: S
 async fn run_clients(context: &ConnectionContext, sources: Vec<Source>, connection: Connection) -> Vec<Source> {
     let mut clients = JoinSet::new();
     for mut source in sources {
-        let (context, connection) = (context.clone(), connection.clone());
+        let context = context.clone();
+        let connection = connection.clone();
         clients.spawn_local(async move {
             let outcome = run_client(&context, &mut source, connection).await;
             (source, outcome)
         });
     }
     drop(connection);
-    let clients = clients.join_all().await;
-    clients.into_iter().filter_map(|(source, outcome)| outcome.is_err().then_some(source)).collect()
+
+    let mut unfinished = Vec::new();
+    for (source, outcome) in clients.join_all().await {
+        if outcome.is_err() {
+            unfinished.push(source);
+        }
+    }
+    unfinished
 }
 
 /// Makes one call after the other. Fails when the connection is closed or the run's deadline has
@@ -90,6 +99,7 @@ async fn run_client(
                 }
             }
         };
+
         body.clear();
         context.templates.append(&operation, &mut body);
         let message = Bytes::copy_from_slice(&body);
@@ -140,6 +150,7 @@ impl Connection {
     }
 }
 
+/// Sends one unary gRPC call, and reads its response.
 async fn call(requests: &mut SendRequest<Bytes>, head: Request<()>, message: Bytes, operation: &Operation) -> Outcome {
     // Waits if the server allows fewer concurrent streams than there are clients.
     std::future::poll_fn(|cx| requests.poll_ready(cx)).await.map_err(|_| RequestError::Broken)?;
@@ -150,9 +161,12 @@ async fn call(requests: &mut SendRequest<Bytes>, head: Request<()>, message: Byt
         return Err(RequestError::Status(response.status().as_u16()));
     }
     // A call that fails immediately has its status in the headers, and no trailers.
-    if let Some(code) = grpc_status(response.headers())?.filter(|code| *code != 0) {
+    if let Some(code) = grpc_status(response.headers())?
+        && code != 0
+    {
         return Err(RequestError::Grpc(code));
     }
+
     let mut body = response.into_body();
     let mut message = Vec::new();
     while let Some(data) = body.data().await {
@@ -195,7 +209,12 @@ fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, RequestError> {
 /// Returns the outcome of a call from its response body: gRPC's prefix, then the message.
 fn response_outcome(kind: OperationKind, body: Vec<u8>) -> Outcome {
     let mut message = Bytes::from(body);
-    if message.len() < 5 || message.get_u8() != 0 || message.get_u32() as usize != message.len() {
+    if message.len() < GRPC_PREFIX_BYTES {
+        return Err(RequestError::Malformed);
+    }
+    let is_compressed = message.get_u8() != 0;
+    let length = message.get_u32() as usize;
+    if is_compressed || length != message.len() {
         return Err(RequestError::Malformed);
     }
     match kind {

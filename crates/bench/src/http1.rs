@@ -27,7 +27,8 @@ const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
 
 /// Sends the operations of `source`. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream) {
-    let (mut connected, mut backoff) = (Ok(stream), RECONNECT_BACKOFF);
+    let mut connected = Ok(stream);
+    let mut backoff = RECONNECT_BACKOFF;
     loop {
         let outcome = match connected {
             Ok(stream) => {
@@ -57,6 +58,17 @@ struct Connection<'a> {
     input: BytesMut,
 }
 
+/// Why a connection adds no further request for now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pause {
+    /// The next request is due at this instant.
+    Until(Instant),
+    /// The pipeline or the output is full.
+    Full,
+    /// The source has no more operations.
+    Done,
+}
+
 impl<'a> Connection<'a> {
     fn new(context: &'a ConnectionContext, source: &'a mut Source, stream: Stream) -> Self {
         let in_flight = VecDeque::with_capacity(context.settings.pipeline);
@@ -81,8 +93,8 @@ impl<'a> Connection<'a> {
         let mut timeout = pin!(sleep_until((Instant::now() + self.context.settings.timeout).into()));
         loop {
             let now = Instant::now();
-            let (next_due, source_is_done) = self.add_due_requests(now);
-            if source_is_done && self.in_flight.is_empty() {
+            let pause = self.add_due_requests(now);
+            if pause == Pause::Done && self.in_flight.is_empty() {
                 return Ok(());
             }
             if now >= self.context.deadline(self.source) {
@@ -90,9 +102,9 @@ impl<'a> Connection<'a> {
             }
             let timer = &self.context.timer;
             let due = async {
-                match next_due {
-                    Some(instant) => timer.sleep_until(instant).await,
-                    None => std::future::pending().await,
+                match pause {
+                    Pause::Until(instant) => timer.sleep_until(instant).await,
+                    Pause::Full | Pause::Done => std::future::pending().await,
                 }
             };
             tokio::select! {
@@ -104,20 +116,19 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Appends the requests that are due to the output. Returns when the next one is due, if that
-    /// is known, and whether the source is done.
-    fn add_due_requests(&mut self, now: Instant) -> (Option<Instant>, bool) {
+    /// Appends the requests that are due to the output.
+    fn add_due_requests(&mut self, now: Instant) -> Pause {
         while self.in_flight.len() < self.context.settings.pipeline && self.unwritten() < UNWRITTEN_BYTES_MAX {
             match self.source.next(now) {
                 Next::Send(operation) => {
                     self.context.templates.append(&operation, &mut self.output);
                     self.in_flight.push_back((operation, now));
                 }
-                Next::WaitUntil(instant) => return (Some(instant), false),
-                Next::Done => return (None, true),
+                Next::WaitUntil(instant) => return Pause::Until(instant),
+                Next::Done => return Pause::Done,
             }
         }
-        (None, false)
+        Pause::Full
     }
 
     fn unwritten(&self) -> usize {
@@ -141,7 +152,7 @@ impl<'a> Connection<'a> {
     /// Writes as much output as the stream accepts.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unwritten() > 0 {
-            // Without this, the buffer would grow for as long as it never runs empty.
+            // Discard the written part. Otherwise a buffer that never runs empty would keep growing.
             if self.written >= UNWRITTEN_BYTES_MAX {
                 self.output.drain(..self.written);
                 self.written = 0;

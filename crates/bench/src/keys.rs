@@ -68,7 +68,7 @@ impl Zipf {
         if scaled < 1.0 {
             return 0;
         }
-        // With two keys, every other number ends here. `eta` is NaN then.
+        // With only two keys, `eta` is NaN, but this condition then always holds.
         if scaled < weight_of_first_two() {
             return 1;
         }
@@ -84,7 +84,8 @@ fn zeta(keys: u64) -> f64 {
     let weight = |rank: f64| rank.powf(-THETA);
     let exact = keys.min(ZETA_EXACT_MAX);
     let sum: f64 = (1..=exact).map(|rank| weight(rank as f64)).sum();
-    let (from, to) = (exact as f64, keys as f64);
+    let from = exact as f64;
+    let to = keys as f64;
     let integral = (to.powf(1.0 - THETA) - from.powf(1.0 - THETA)) / (1.0 - THETA);
     let slope = |rank: f64| -THETA * rank.powf(-THETA - 1.0);
     sum + integral + (weight(to) - weight(from)) / 2.0 + (slope(to) - slope(from)) / 12.0

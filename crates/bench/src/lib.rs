@@ -120,23 +120,33 @@ pub fn run(settings: &Settings) -> Result<Report, Error> {
             .map_err(|error| Error::Unreachable { endpoint: endpoint.clone(), why: error.to_string() })?;
     }
     if settings.preload {
-        let preload = Settings {
-            rate: None,
-            reads_percent: 0,
-            distribution: Distribution::Sequential,
-            duration: None,
-            warm_up: Duration::ZERO,
-            stop_after: Some(settings.keys),
-            preload: false,
-            ..settings.clone()
-        };
-        let stats = run_load(&preload, "preload", true)?.stats;
-        let (written, keys) = (stats.writes.len(), settings.keys);
-        if written < keys {
-            return Err(Error::Preload { written, keys, failures: failures_line(&stats.failures) });
-        }
+        preload(settings)?;
     }
-    Ok(Report::new(settings, &run_load(settings, "load", false)?))
+    let retry_failures = false;
+    let finished = run_load(settings, "load", retry_failures)?;
+    Ok(Report::new(settings, &finished))
+}
+
+/// Writes every key once.
+fn preload(settings: &Settings) -> Result<(), Error> {
+    let keys = settings.keys;
+    let settings = Settings {
+        rate: None,
+        reads_percent: 0,
+        distribution: Distribution::Sequential,
+        duration: None,
+        warm_up: Duration::ZERO,
+        stop_after: Some(keys),
+        preload: false,
+        ..settings.clone()
+    };
+    let retry_failures = true;
+    let stats = run_load(&settings, "preload", retry_failures)?.stats;
+    let written = stats.writes.len();
+    if written < keys {
+        return Err(Error::Preload { written, keys, failures: failures_line(&stats.failures) });
+    }
+    Ok(())
 }
 
 fn check_reachable(endpoint: &str) -> io::Result<()> {
@@ -175,11 +185,15 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
     }));
     let threads = settings.threads.min(settings.connections);
     let first = Worker { settings: settings.clone(), load, servers, progress: Arc::default(), thread: 0, threads };
+
+    // Each worker reports on `ready` once it has connected, and then waits for the timeline.
     let (ready_sender, ready) = mpsc::channel();
-    let (mut starts, mut handles) = (Vec::new(), Vec::new());
+    let mut starts = Vec::new();
+    let mut handles = Vec::new();
     for thread in 0..threads {
         let (start_sender, start) = mpsc::channel();
-        let (worker, ready) = (Worker { thread, ..first.clone() }, ready_sender.clone());
+        let worker = Worker { thread, ..first.clone() };
+        let ready = ready_sender.clone();
         starts.push(start_sender);
         let name = format!("bench-{thread}");
         handles.push(thread::Builder::new().name(name).spawn(move || worker.run(&ready, &start))?);
@@ -188,6 +202,7 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
     for _ in 0..threads {
         ready.recv().expect("each worker reports before it ends")?;
     }
+
     let start = Instant::now();
     let measured_from = start + settings.warm_up;
     let timeline = Timeline { start, measured_from, end: measured_from + settings.duration.unwrap_or(UNLIMITED) };
@@ -196,6 +211,7 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
         start.send(timeline).expect("each worker waits for its start");
     }
     show_progress(&ready, &first.progress, name, timeline);
+
     let mut stats = Stats::new(timeline, first.progress);
     for handle in handles {
         stats.merge(&handle.join().expect("a panic ends the process").expect("each worker has started"));
@@ -206,19 +222,22 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
 
 /// Prints a line each second until every worker has dropped its sender of `ready`.
 fn show_progress(ready: &mpsc::Receiver<Result<(), Error>>, progress: &Progress, name: &str, timeline: Timeline) {
-    let (mut done_before, mut last) = (0, Instant::now());
+    let mut done_before = 0;
+    let mut last = Instant::now();
     while let Err(RecvTimeoutError::Timeout) = ready.recv_timeout(PROGRESS_INTERVAL) {
         if !io::stderr().is_terminal() {
             continue;
         }
-        let (now, done) = (Instant::now(), progress.done.load(Ordering::Relaxed));
+        let now = Instant::now();
+        let done = progress.done.load(Ordering::Relaxed);
         let rate = (done - done_before) as f64 / (now - last).as_secs_f64();
         let name = if now < timeline.measured_from { "warm-up" } else { name };
         let second = (now - timeline.start).as_secs();
         let failed = progress.failed.load(Ordering::Relaxed);
         // The load continues when the terminal is gone.
         writeln!(io::stderr(), "{name} {second:>4} s: {done} done, {rate:.0}/s, {failed} failed").ok();
-        (done_before, last) = (done, now);
+        done_before = done;
+        last = now;
     }
 }
 

@@ -85,18 +85,27 @@ impl Report {
         let FinishedLoad { stats, timeline, cpu_seconds, .. } = finished;
         let seconds = measured_seconds(settings, finished);
         let per_second = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
+        let is_closed_loop = settings.rate.is_none();
         let clients = (settings.connections * settings.pipeline) as f64;
         let operation_report = |latencies: &Histogram<u64>| {
             let count = latencies.len();
-            let interval_seconds = seconds * clients / count as f64;
-            (count > 0).then(|| OperationReport {
+            if count == 0 {
+                return None;
+            }
+            let mut corrected = None;
+            if is_closed_loop {
+                let interval_seconds = seconds * clients / count as f64;
+                corrected = Some(CorrectedLatency::new(latencies, interval_seconds));
+            }
+            Some(OperationReport {
                 count,
                 per_second: per_second(count),
                 latency: Latency::new(latencies),
-                corrected: settings.rate.is_none().then(|| CorrectedLatency::new(latencies, interval_seconds)),
+                corrected,
                 curve: curve(latencies),
             })
         };
+
         let operations = stats.writes.len() + stats.reads.len();
         let threads = settings.threads.min(settings.connections);
         let running = settings.warm_up.as_secs_f64() + seconds;
@@ -110,7 +119,7 @@ impl Report {
             writes: operation_report(&stats.writes),
             reads: operation_report(&stats.reads),
             missing: stats.not_found,
-            lateness: (settings.rate.is_some() && operations > 0).then(|| Latency::new(&stats.send_delays)),
+            lateness: if is_closed_loop || operations == 0 { None } else { Some(Latency::new(&stats.send_delays)) },
             failed: stats.failures.values().sum(),
             failures: stats.failures.iter().map(|(failure, count)| (failure.to_string(), *count)).collect(),
             throughput: throughput(&stats.successes_by_second, seconds, send_seconds),
@@ -124,8 +133,10 @@ impl Report {
 fn measured_seconds(settings: &Settings, finished: &FinishedLoad) -> f64 {
     let FinishedLoad { stats, timeline, reached_stop_after, .. } = finished;
     let until_last_outcome = stats.last_outcome.map_or(0.0, |last| (last - timeline.measured_from).as_secs_f64());
-    let planned = settings.duration.filter(|_| !reached_stop_after).unwrap_or_default();
-    until_last_outcome.max(planned.as_secs_f64())
+    match settings.duration {
+        Some(planned) if !reached_stop_after => until_last_outcome.max(planned.as_secs_f64()),
+        _ => until_last_outcome,
+    }
 }
 
 /// Writes the settings that define the load. The credentials are not among them.
@@ -156,10 +167,14 @@ fn name(choice: impl clap::ValueEnum) -> String {
 impl Latency {
     fn new(nanos: &Histogram<u64>) -> Self {
         let micros = |quantile| nanos.value_at_quantile(quantile) as f64 / 1e3;
-        let mean_us = nanos.mean() / 1e3;
-        let max_us = nanos.max() as f64 / 1e3;
-        let [p50_us, p90_us, p99_us, p999_us] = [0.5, 0.9, 0.99, 0.999].map(micros);
-        Latency { mean_us, p50_us, p90_us, p99_us, p999_us, max_us }
+        Latency {
+            mean_us: nanos.mean() / 1e3,
+            p50_us: micros(0.5),
+            p90_us: micros(0.9),
+            p99_us: micros(0.99),
+            p999_us: micros(0.999),
+            max_us: nanos.max() as f64 / 1e3,
+        }
     }
 }
 
@@ -187,12 +202,15 @@ fn curve(nanos: &Histogram<u64>) -> Vec<(f64, f64)> {
 /// responses arrive.
 fn throughput(counts: &[u64], seconds: f64, send_seconds: f64) -> Vec<f64> {
     let end = seconds.min(send_seconds);
-    let rates = counts.iter().enumerate().filter_map(|(second, count)| {
+    let mut rates = Vec::new();
+    for (second, count) in counts.iter().enumerate() {
         let length = (end - second as f64).min(1.0);
         // A last interval of less than 100 ms is too short for a rate, unless it is the only one.
-        (length > 0.1 || (second == 0 && length > 0.0)).then_some(*count as f64 / length)
-    });
-    rates.collect()
+        if length > 0.1 || (second == 0 && length > 0.0) {
+            rates.push(*count as f64 / length);
+        }
+    }
+    rates
 }
 
 /// Returns the number of failures of each kind, in one line.

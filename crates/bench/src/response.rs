@@ -32,7 +32,11 @@ impl Response {
             Ok(httparse::Status::Partial) | Err(_) => return Err(RequestError::Malformed),
         };
         let status = head.code.ok_or(RequestError::Malformed)?;
-        let (mut content_length, mut chunked, mut closes_connection) = (None, false, head.version == Some(0));
+
+        let mut content_length = None;
+        let mut chunked = false;
+        // An HTTP/1.0 server closes the connection by default.
+        let mut closes_connection = head.version == Some(0);
         for header in head.headers.iter() {
             if header.name.eq_ignore_ascii_case("content-length") {
                 content_length = Some(parse_decimal(header.value).ok_or(RequestError::Malformed)?);
@@ -42,6 +46,7 @@ impl Response {
                 closes_connection |= header.value.eq_ignore_ascii_case(b"close");
             }
         }
+
         let body = &input[head_length..];
         let body_length = match (status, content_length) {
             (100..200 | 204 | 304, _) => Some(0),
@@ -79,10 +84,11 @@ fn chunked_length(body: &[u8]) -> Result<Option<usize>, RequestError> {
             Ok(httparse::Status::Partial) if body.len() < RESPONSE_BYTES_MAX => return Ok(None),
             Ok(httparse::Status::Partial) | Err(_) => return Err(RequestError::Malformed),
         };
-        let size =
-            usize::try_from(size).ok().filter(|size| *size <= RESPONSE_BYTES_MAX).ok_or(RequestError::Malformed)?;
+        if size > RESPONSE_BYTES_MAX as u64 {
+            return Err(RequestError::Malformed);
+        }
         // An empty chunk ends the body. No supported server sends trailers after it.
-        let data_end = chunk_start + data_start + size;
+        let data_end = chunk_start + data_start + size as usize;
         match body.get(data_end..data_end + 2) {
             None if data_end > RESPONSE_BYTES_MAX => return Err(RequestError::Malformed),
             None => return Ok(None),
@@ -94,8 +100,10 @@ fn chunked_length(body: &[u8]) -> Result<Option<usize>, RequestError> {
 }
 
 fn parse_decimal(text: &[u8]) -> Option<usize> {
-    let digits = text.iter().all(u8::is_ascii_digit);
-    digits.then(|| std::str::from_utf8(text).ok()?.parse().ok()).flatten()
+    if !text.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Returns whether a response of etcd's gateway has the field `kvs`. etcd omits it if the key does

@@ -1,4 +1,7 @@
 //! When a run starts, measures and ends, and when the requests of an open loop are due.
+//!
+//! An *open loop* sends at a given rate, however slow the responses are. A *closed loop* sends each
+//! request after the previous response, so it needs no schedule.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +41,8 @@ impl Schedule {
     /// Returns the schedule of the `index`th of `count` sources, which together send `rate`
     /// requests per second. A closed loop has none.
     pub fn new(settings: &Settings, start: Instant, index: usize, count: usize, random: &mut Rng) -> Option<Self> {
-        let interval = Duration::from_secs_f64(count as f64 / settings.rate?);
+        let rate = settings.rate?;
+        let interval = Duration::from_secs_f64(count as f64 / rate);
         let mut schedule = Schedule { due: start, arrivals: settings.arrivals, interval };
         match settings.arrivals {
             Arrivals::Poisson => schedule.advance(random),
@@ -48,10 +52,11 @@ impl Schedule {
         Some(schedule)
     }
 
-    /// Sets `due` to the request after the next.
+    /// Moves `due` forward by one request.
     pub fn advance(&mut self, random: &mut Rng) {
         self.due += match self.arrivals {
             Arrivals::Fixed => self.interval,
+            // The gaps of a Poisson process are exponentially distributed.
             Arrivals::Poisson => self.interval.mul_f64(-(1.0 - random.f64()).ln()),
         };
     }

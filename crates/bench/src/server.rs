@@ -43,7 +43,10 @@ impl Server {
 
     /// Returns the header lines that every HTTP/1.1 request has.
     pub fn http1_headers(&self) -> String {
-        let authorization = self.authorization.iter().map(|value| format!("Authorization: {value}\r\n"));
-        format!("Host: {}\r\n{}", self.address, String::from_iter(authorization))
+        let mut headers = format!("Host: {}\r\n", self.address);
+        if let Some(authorization) = &self.authorization {
+            headers += &format!("Authorization: {authorization}\r\n");
+        }
+        headers
     }
 }

@@ -85,8 +85,10 @@ impl Source {
         if due > now {
             return Next::WaitUntil(due);
         }
-        let is_spent = due >= self.timeline.measured_from && self.load.budget.take_up_to(1) == 0;
-        if is_spent || self.load.settings.interrupted.load(Ordering::Relaxed) {
+
+        // The operations of the warm-up do not count toward `--stop-after`.
+        let allowed = if due < self.timeline.measured_from { 1 } else { self.load.budget.take_up_to(1) };
+        if allowed == 0 || self.load.settings.interrupted.load(Ordering::Relaxed) {
             self.done = true;
             return Next::Done;
         }

@@ -97,8 +97,10 @@ impl Stats {
     pub fn record(&mut self, operation: &Operation, sent: Instant, now: Instant, outcome: Outcome) {
         let counter = if outcome.is_ok() { &self.progress.done } else { &self.progress.failed };
         counter.fetch_add(1, Ordering::Relaxed);
+        if operation.due < self.timeline.measured_from {
+            return;
+        }
         match outcome {
-            _ if operation.due < self.timeline.measured_from => {}
             Ok(success) => self.count_success(operation, sent, now, success),
             Err(failure) => self.count_failures(failure, 1, now),
         }
@@ -177,7 +179,8 @@ impl RequestError {
     /// Returns `Exhausted` if the error comes from a limit of this machine, not from the server.
     fn from_local_limit(error: &io::Error) -> Option<Self> {
         let local = [Errno::MFILE, Errno::NFILE, Errno::ADDRNOTAVAIL, Errno::NOBUFS, Errno::NOMEM];
-        Errno::from_io_error(error).is_some_and(|errno| local.contains(&errno)).then_some(RequestError::Exhausted)
+        let errno = Errno::from_io_error(error)?;
+        if local.contains(&errno) { Some(RequestError::Exhausted) } else { None }
     }
 
     /// Returns whether the same request would fail again, because the request itself is invalid.
@@ -187,7 +190,13 @@ impl RequestError {
             RequestError::Status(status) => (400..500).contains(&status),
             // INVALID_ARGUMENT, UNIMPLEMENTED, UNAUTHENTICATED.
             RequestError::Grpc(code) => matches!(code, 3 | 12 | 16),
-            _ => false,
+            RequestError::Unreachable
+            | RequestError::Exhausted
+            | RequestError::Broken
+            | RequestError::Reset
+            | RequestError::TimedOut
+            | RequestError::Malformed
+            | RequestError::Unsent => false,
         }
     }
 }

@@ -23,6 +23,9 @@ const KEY_BASE64_BYTES: usize = KEY_BYTES / 3 * 4;
 /// The number of keys that fit into the digits.
 pub const KEYS_MAX: u64 = 10_u64.pow(DIGITS as u32);
 
+/// A gRPC message follows a compression flag of one byte and a length of four.
+pub const GRPC_PREFIX_BYTES: usize = 5;
+
 /// The templates for one server.
 #[derive(Debug, Clone)]
 pub struct Templates {
@@ -81,6 +84,8 @@ impl Templates {
         };
         let start = out.len() + template.key_start;
         out.extend_from_slice(&template.bytes);
+
+        // The number 42 becomes `_bench/00000000042`.
         let mut key = [b'0'; KEY_BYTES];
         key[..PREFIX.len()].copy_from_slice(PREFIX);
         let mut number = operation.key;
@@ -88,6 +93,7 @@ impl Templates {
             *digit = b'0' + (number % 10) as u8;
             number /= 10;
         }
+
         if template.key_is_base64 {
             let slot = &mut out[start..start + KEY_BASE64_BYTES];
             BASE64_STANDARD.encode_slice(key, slot).expect("the slot has the length of the encoded key");
@@ -98,6 +104,7 @@ impl Templates {
 }
 
 impl Template {
+    /// Returns a template with a slot for the key between `head` and `tail`.
     fn new(head: &[u8], tail: &[u8], key_is_base64: bool) -> Self {
         let slot = vec![b'.'; if key_is_base64 { KEY_BASE64_BYTES } else { KEY_BYTES }];
         Template { bytes: [head, &slot, tail].concat(), key_start: head.len(), key_is_base64 }
@@ -117,8 +124,8 @@ fn etcd_json(path: &str, headers: &str, tail: &str) -> Template {
 fn grpc(message: &impl Message) -> Template {
     let length = u32::try_from(message.encoded_len()).expect("a value has at most 4 MiB");
     let bytes = [&[0], &length.to_be_bytes()[..], &message.encode_to_vec()].concat();
-    // The field of the key has a tag and a length.
-    Template { bytes, key_start: 5 + 2, key_is_base64: false }
+    // In protobuf, one byte of tag and one byte of length precede the key.
+    Template { bytes, key_start: GRPC_PREFIX_BYTES + 2, key_is_base64: false }
 }
 
 #[cfg(test)]

@@ -28,7 +28,8 @@ pub struct Timer {
 impl Timer {
     /// Starts the timer's task. Must be called on a `LocalSet`.
     pub fn start() -> io::Result<Self> {
-        let (system, queue) = (SystemTimer::new()?, Rc::new(AlarmQueue::default()));
+        let system = SystemTimer::new()?;
+        let queue = Rc::new(AlarmQueue::default());
         let task = spawn_local(wake_when_due(system, queue.clone()));
         Ok(Timer { queue, _task: Rc::new(AbortOnDropHandle::new(task)) })
     }

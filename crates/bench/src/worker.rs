@@ -1,6 +1,7 @@
 //! A thread of the load generator, with its share of the connections.
 
 use std::cell::RefCell;
+use std::io;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 
@@ -32,10 +33,21 @@ impl Worker {
     pub fn run(&self, ready: &mpsc::Sender<Result<(), Error>>, start: &mpsc::Receiver<Timeline>) -> Option<Stats> {
         // Fails if another worker could not connect: the receiver is gone then.
         let report = |outcome: Result<(), Error>| ready.send(outcome).ok();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(|error| report(Err(error.into()))).ok()?;
+        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime,
+            Err(error) => {
+                report(Err(error.into()));
+                return None;
+            }
+        };
         LocalSet::new().block_on(&runtime, async {
-            let (timer, streams) = self.connect().await.map_err(|error| report(Err(error))).ok()?;
+            let (timer, streams) = match self.connect().await {
+                Ok(connected) => connected,
+                Err(error) => {
+                    report(Err(error));
+                    return None;
+                }
+            };
             report(Ok(()))?;
             // This blocks the thread, which has nothing else to do yet.
             let timeline = start.recv().ok()?;
@@ -58,14 +70,11 @@ impl Worker {
         for connection in self.connections() {
             let (server, _) = self.server(connection);
             let unreachable = |why: String| Error::Unreachable { endpoint: server.address.clone(), why };
-            let connected = tokio::time::timeout(self.settings.timeout, server.connect()).await;
-            let stream = connected.map_err(|_| unreachable(RequestError::TimedOut.to_string()))?.map_err(|error| {
-                match RequestError::from_connect(&error) {
-                    RequestError::Exhausted => unreachable(format!("{}: {error}", RequestError::Exhausted)),
-                    _ => unreachable(raftkv_tls::explain(&error).unwrap_or_else(|| error.to_string())),
-                }
-            })?;
-            streams.push(stream);
+            match tokio::time::timeout(self.settings.timeout, server.connect()).await {
+                Ok(Ok(stream)) => streams.push(stream),
+                Ok(Err(error)) => return Err(unreachable(explain(&error))),
+                Err(_) => return Err(unreachable(RequestError::TimedOut.to_string())),
+            }
         }
         Ok((timer, streams))
     }
@@ -96,4 +105,12 @@ impl Worker {
         connections.join_all().await;
         stats.replace(Stats::new(timeline, self.progress.clone()))
     }
+}
+
+/// Says why a connection attempt has failed.
+fn explain(error: &io::Error) -> String {
+    if RequestError::from_connect(error) == RequestError::Exhausted {
+        return format!("{}: {error}", RequestError::Exhausted);
+    }
+    raftkv_tls::explain(error).unwrap_or_else(|| error.to_string())
 }
