@@ -17,8 +17,9 @@
 //! # Security
 //!
 //! [`raftkv_tls`] turns the cluster secret or certificate files into TLS for all ports. A front end
-//! passes the credentials of a request to [`raftkv_kv`], which finds its user. The store checks that
-//! user's permissions when it applies a write or serves a read, in one function for all protocols.
+//! passes the credentials of a request to [`raftkv_kv`], which finds its user. The store checks
+//! that user's permissions when it applies a write or serves a read, in one function for all
+//! protocols.
 //!
 //! # Where to start reading
 //!

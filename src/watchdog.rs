@@ -7,8 +7,9 @@ use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// A shell whose script waits for EOF on stdin, and then cleans up. The kernel closes that pipe even
-/// if this process gets SIGKILL. Dropping this value kills the shell, and so cancels the cleanup.
+/// A shell whose script waits for EOF on stdin, and then cleans up. The kernel closes that pipe
+/// even if this process gets SIGKILL. Dropping this value kills the shell, and so cancels the
+/// cleanup.
 pub struct Watchdog(Child);
 
 impl Watchdog {

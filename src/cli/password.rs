@@ -62,8 +62,8 @@ impl PasswordSource<'_> {
 
 /// Returns a confidential variable. An error never shows it.
 ///
-/// An empty variable is an error. If an empty `RAFTKV_TOKEN` counted as unset, for example, a client
-/// that also has the secret would silently act as root.
+/// An empty variable is an error. If an empty `RAFTKV_TOKEN` counted as unset, for example, a
+/// client that also has the secret would silently act as root.
 pub fn variable(name: &str) -> Result<Option<String>> {
     let Some(value) = env::var_os(name) else { return Ok(None) };
     reject_empty(name, &value).map_err(CommandError::Usage)?;

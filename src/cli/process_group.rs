@@ -1,4 +1,5 @@
-//! Child processes that must not outlive `raftkv`: the command of `lock`, and the members of `demo`.
+//! Child processes that must not outlive `raftkv`: the command of `lock`, and the members of
+//! `demo`.
 
 use std::io::{self, PipeWriter, Write};
 use std::os::fd::AsFd;

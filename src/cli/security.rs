@@ -79,8 +79,8 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         Ok(Some(Credentials::Password { user, password }))
     }
 
-    /// Returns the error for `flag` without `other`. clap's `requires` cannot check that, because it
-    /// would miss a flag that follows a subcommand.
+    /// Returns the error for `flag` without `other`. clap's `requires` cannot check that, because
+    /// it would miss a flag that follows a subcommand.
     fn needs(flag: &str, other: &str) -> CommandError {
         CommandError::Usage(format!("--{} needs --{}", Self::flag(flag), Self::flag(other)))
     }

@@ -43,7 +43,8 @@ pub struct BackupFlags {
     #[arg(long, value_name = "BACKUPS", value_parser = number(ranges::BACKUP_KEEP))]
     pub backup_keep: Option<usize>,
 
-    /// Time in which the leader reads all retained files again, or 0 for never [default: the retention]
+    /// Time in which the leader reads all retained files again, or 0 for never [default: the
+    /// retention]
     ///
     /// This finds corrupt files, and needs no private key. On S3, it downloads each file once per
     /// interval. The leader checks the presence and the size of the files in any case.

@@ -11,7 +11,8 @@ use super::kind::Kind;
 /// The name and the ID of the flag that names the file.
 pub const FLAG: &str = "config";
 
-/// A key must be at least this similar to a flag to get it as a suggestion. clap uses the same value.
+/// A key must be at least this similar to a flag to get it as a suggestion. clap uses the same
+/// value.
 const SIMILARITY_MIN: f64 = 0.7;
 
 /// One key of the file.

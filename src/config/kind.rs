@@ -62,7 +62,8 @@ impl Declare for Arg {
     }
 }
 
-/// Fails if the value of a protective setting is empty or only whitespace. `place` names the setting.
+/// Fails if the value of a protective setting is empty or only whitespace. `place` names the
+/// setting.
 pub fn reject_empty(place: &str, value: &OsStr) -> Result<(), String> {
     if value.to_string_lossy().trim().is_empty() {
         return Err(format!("{place} is empty; give it a value, or remove it if you do not need it"));

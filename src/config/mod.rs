@@ -65,7 +65,8 @@ pub struct Config {
     #[arg(id = "config", long = "config", protective(), value_name = "FILE")]
     pub file: Option<PathBuf>,
 
-    /// Start a throwaway member for a test, and print its addresses as one line of JSON when it is ready
+    /// Start a throwaway member for a test, and print its addresses as one line of JSON when it is
+    /// ready
     ///
     /// It picks free ports, including one for Redis clients, and ignores all RAFTKV_ variables. Its
     /// data is in a temporary directory and is never synced. It deletes that directory when it
@@ -83,8 +84,8 @@ pub struct Config {
     /// Peer URLs of the members. Use the same list on all of them
     ///
     /// Separate multiple URLs of one member with +. A member with an empty data directory joins
-    /// the cluster of the others, or bootstraps a new one if they are empty, too. A member with data
-    /// takes the membership from its directory.
+    /// the cluster of the others, or bootstraps a new one if they are empty, too. A member with
+    /// data takes the membership from its directory.
     #[arg(long, list(","), value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
     #[arg(help_heading = "Membership")]
     pub cluster: Members,
@@ -102,25 +103,29 @@ pub struct Config {
     ///
     /// A member that returns with the directory that it had lost rejoins, too.
     ///
-    /// With false, the member waits until you start it once with true, or remove its old ID. Use that
-    /// if a machine may start before its data volume is mounted.
+    /// With false, the member waits until you start it once with true, or remove its old ID. Use
+    /// that if a machine may start before its data volume is mounted.
     #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true, help_heading = "Membership")]
     pub auto_rejoin: bool,
 
-    /// Demote a voter that is silent for this long, once a new member has taken its place; 0 disables it
+    /// Demote a voter that is silent for this long, once a new member has taken its place; 0
+    /// disables it
     ///
-    /// It becomes a learner, and votes again when it has returned and caught up. An outage alone never
-    /// changes who votes. The longest value among the voters applies, and at least two election timeouts.
+    /// It becomes a learner, and votes again when it has returned and caught up. An outage alone
+    /// never changes who votes. The longest value among the voters applies, and at least two
+    /// election timeouts.
     #[arg(long, value_name = "TIME", default_value = "5m", help_heading = "Membership")]
     #[arg(value_parser = duration(ranges::DEAD_VOTER_TIMEOUT))]
     pub dead_voter_timeout: Duration,
 
-    /// Preference for this member as the leader, 0 to 255. The healthy voter with the highest value leads
+    /// Preference for this member as the leader, 0 to 255. The healthy voter with the highest value
+    /// leads
     ///
     /// For example, use 0 for a member in a distant region. It campaigns later than the others, and
-    /// transfers leadership promptly if it wins. A preferred member must reach the other voters, and
-    /// must not have failed as the leader in the last 10 minutes. `raftkv leader transfer` overrules
-    /// priorities. Members with equal priorities never take leadership from a healthy leader.
+    /// transfers leadership promptly if it wins. A preferred member must reach the other voters,
+    /// and must not have failed as the leader in the last 10 minutes. `raftkv leader transfer`
+    /// overrules priorities. Members with equal priorities never take leadership from a healthy
+    /// leader.
     #[arg(long, value_name = "PRIORITY", default_value = "1", value_parser = number(0..=u8::MAX))]
     #[arg(help_heading = "Membership")]
     pub leader_priority: u8,
@@ -151,7 +156,8 @@ pub struct Config {
     #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
     pub listen: Option<Addresses>,
 
-    /// More addresses for clients, which never use TLS and need no certificate, for example 127.0.0.1:9122
+    /// More addresses for clients, which never use TLS and need no certificate, for example
+    /// 127.0.0.1:9122
     #[arg(long, list(","), value_name = "HOST:PORT", value_parser = value(host_ports), help_heading = "Addresses")]
     pub listen_plain: Option<Addresses>,
 
@@ -223,18 +229,19 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::MEMORY_BYTES), help_heading = "Storage")]
     pub memory_bytes: Option<u64>,
 
-    /// Reject writes while keys and values use more memory than this [default: a third of the memory
-    /// above 64MiB]
+    /// Reject writes while keys and values use more memory than this [default: a third of the
+    /// memory above 64MiB]
     ///
     /// The largest value among the voters applies, so a lower one takes effect once all have it. A
     /// voter caps the quota at its default, unless its own value is higher.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::QUOTA_BYTES), help_heading = "Storage")]
     pub quota_bytes: Option<u64>,
 
-    /// Size limit for the history of changes, which serves watches and historical reads [default: 64MiB]
+    /// Size limit for the history of changes, which serves watches and historical reads [default:
+    /// 64MiB]
     ///
-    /// The default is a quarter of --quota-bytes if that is less. The largest value among the voters
-    /// applies, up to a sixth of the smallest voter's memory above 64MiB.
+    /// The default is a quarter of --quota-bytes if that is less. The largest value among the
+    /// voters applies, up to a sixth of the smallest voter's memory above 64MiB.
     #[arg(long, value_name = "BYTES", value_parser = bytes(ranges::HISTORY_BYTES), help_heading = "Storage")]
     pub history_bytes: Option<u64>,
 
@@ -300,8 +307,8 @@ pub struct Config {
 
     /// Threads for clients and the store [default: one fewer than the CPUs, at least 1]
     ///
-    /// Raft, the log and the snapshots have their own threads. More threads raise the peak throughput, and
-    /// fewer use less CPU time per request.
+    /// Raft, the log and the snapshots have their own threads. More threads raise the peak
+    /// throughput, and fewer use less CPU time per request.
     #[arg(long, value_name = "THREADS", value_parser = number(ranges::WORKER_THREADS), help_heading = "Limits and logs")]
     pub worker_threads: Option<usize>,
 
@@ -322,8 +329,8 @@ pub struct Config {
     #[command(flatten)]
     pub etcd: EtcdFlags,
 
-    /// Whether the member is alone in its process. Only then does the resident memory of the process
-    /// count against `memory_bytes`. This is not a flag: the `raftkv` program sets it.
+    /// Whether the member is alone in its process. Only then does the resident memory of the
+    /// process count against `memory_bytes`. This is not a flag: the `raftkv` program sets it.
     #[arg(skip)]
     pub owns_process: bool,
 }
@@ -336,7 +343,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns the settings of a throwaway member: free ports on loopback, and a temporary directory.
+    /// Returns the settings of a throwaway member: free ports on loopback, and a temporary
+    /// directory.
     pub fn temporary() -> Self {
         Config::from_flags(&["--temporary"])
     }

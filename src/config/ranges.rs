@@ -1,5 +1,5 @@
-//! The valid range of each numeric setting. The flags' parsers and [`check`] both use them, because a
-//! program can also fill a [`Config`] itself.
+//! The valid range of each numeric setting. The flags' parsers and [`check`] both use them, because
+//! a program can also fill a [`Config`] itself.
 
 use std::fmt::Debug;
 use std::ops::RangeInclusive;

@@ -25,11 +25,13 @@ pub struct TlsFlags {
     #[arg(long, protective(), value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
 
-    /// More host names or IP addresses for the certificate from the secret, such as a load balancer's
+    /// More host names or IP addresses for the certificate from the secret, such as a load
+    /// balancer's
     #[arg(long, list(","), value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
     pub tls_name: Option<Hosts>,
 
-    /// Also accept plain connections, and connect to plain members. Use it to secure a running cluster
+    /// Also accept plain connections, and connect to plain members. Use it to secure a running
+    /// cluster
     ///
     /// The cluster stays open to unauthenticated clients until all members run without this flag.
     #[arg(long, switch())]
@@ -55,7 +57,8 @@ pub struct TlsFlags {
     #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true)]
     pub tls_cert_login: bool,
 
-    /// Cipher suites for clients with TLS 1.2, or `none` to require TLS 1.3 [default: all with ECDHE and AEAD]
+    /// Cipher suites for clients with TLS 1.2, or `none` to require TLS 1.3 [default: all with
+    /// ECDHE and AEAD]
     #[arg(long, protective(), list(","), value_name = "NAME,NAME", value_parser = value(cipher_suites))]
     pub tls12_cipher_suites: Option<Suites>,
 
@@ -78,8 +81,8 @@ pub struct TlsFlags {
     #[arg(long, list(","), value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
     pub peer_tls_name: Option<Patterns>,
 
-    /// Whether the variable `RAFTKV_SECRET` holds the secret if there is no `secret_file`. This is not
-    /// a flag: the `raftkv` program sets it.
+    /// Whether the variable `RAFTKV_SECRET` holds the secret if there is no `secret_file`. This is
+    /// not a flag: the `raftkv` program sets it.
     #[arg(skip)]
     pub reads_secret_variable: bool,
 }

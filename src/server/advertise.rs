@@ -12,7 +12,8 @@ use rustix::system::uname;
 use super::listen::Ports;
 use crate::config::Config;
 
-/// Where clients and other members reach a member. If it has several URLs, these are the first ones.
+/// Where clients and other members reach a member. If it has several URLs, these are the first
+/// ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Addresses {
@@ -127,7 +128,8 @@ fn client_url(local: SocketAddr, own_urls: &[PeerUrl]) -> ClientUrl {
     ClientUrl::parse(&format!("http://{host}:{}", local.port())).expect("a host and a port make a URL")
 }
 
-/// Returns `HOST:PORT` of the Redis port, which listens on `local`. See [`client_url`] for the host.
+/// Returns `HOST:PORT` of the Redis port, which listens on `local`. See [`client_url`] for the
+/// host.
 fn redis_address(local: SocketAddr, own_urls: &[PeerUrl]) -> String {
     format!("{}:{}", client_url(local, own_urls).host(), local.port())
 }

@@ -99,7 +99,8 @@ struct Publisher {
 }
 
 impl Publisher {
-    /// Reads the files again. Publishes new credentials if one has changed, or if the renewal is due.
+    /// Reads the files again. Publishes new credentials if one has changed, or if the renewal is
+    /// due.
     fn refresh(&mut self, trigger: Trigger) {
         let reload = self.keyring.reload(trigger);
         for error in reload.new_errors {

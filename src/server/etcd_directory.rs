@@ -1,4 +1,5 @@
-//! Keeps a member from creating an empty store beside the data of etcd, which also has `--data-dir`.
+//! Keeps a member from creating an empty store beside the data of etcd, which also has
+//! `--data-dir`.
 //!
 //! Clients would conclude that all keys were deleted. Kubernetes, for example, would stop all pods.
 

@@ -21,8 +21,8 @@ use crate::config::Config;
 
 /// The client ports during a start.
 ///
-/// Clients do not notice a quick start. Once it takes longer than the request timeout, the ports are
-/// bound, and clients and probes get a rejection.
+/// Clients do not notice a quick start. Once it takes longer than the request timeout, the ports
+/// are bound, and clients and probes get a rejection.
 pub struct StartingPorts<'a> {
     config: &'a Config,
     tls: &'a Tls,
@@ -66,8 +66,8 @@ impl<'a> StartingPorts<'a> {
         Ok(step.await)
     }
 
-    /// Returns the ports for a member with these peer URLs. It binds them again if the URLs call for
-    /// other interfaces than expected.
+    /// Returns the ports for a member with these peer URLs. It binds them again if the URLs call
+    /// for other interfaces than expected.
     pub async fn finish(mut self, own_urls: &[PeerUrl]) -> Result<Ports, Error> {
         drop(self.rejecting);
         let is_local = is_local(own_urls);

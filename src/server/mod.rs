@@ -165,8 +165,8 @@ impl Server {
     /// Propagates a panic of the log or the store.
     pub async fn shutdown(mut self) -> Result<(), Error> {
         let outcome = self.supervisor.stop().await;
-        // Freeing a large store takes seconds, which must delay neither the caller nor an exit. If the
-        // thread cannot start, the store is freed here.
+        // Freeing a large store takes seconds, which must delay neither the caller nor an exit. If
+        // the thread cannot start, the store is freed here.
         thread::Builder::new().spawn(move || drop(self.member)).ok();
         outcome
     }

@@ -36,7 +36,8 @@ impl Parts {
             Ok(()) => info!("stopped"),
             Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::Removed)) => {
                 info!("{stopped}");
-                // The client that requested the removal through this member still gets its response.
+                // The client that requested the removal through this member still gets its
+                // response.
                 self.clients.close(GRACE).await;
             }
             Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::CorruptState { .. })) => {

@@ -8,7 +8,8 @@ use tracing::warn;
 /// File descriptors that the server needs in addition to client connections.
 const RESERVED_FILES: u64 = 512;
 
-/// Returns the default number of threads for clients and the store. One CPU is left for raft's thread.
+/// Returns the default number of threads for clients and the store. One CPU is left for raft's
+/// thread.
 pub fn worker_threads() -> usize {
     available_parallelism().map_or(1, |cpus| (cpus.get() - 1).max(1))
 }

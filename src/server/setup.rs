@@ -114,7 +114,8 @@ impl Setup {
             // Password hashes must fit into the headroom. They allocate memory faster than closing
             // connections can free it.
             .password_hashing(shares.memory_bytes / memory::HEADROOM_DIVISOR)
-            // With --allow-plain, the operator is securing a running cluster, and enables authentication later.
+            // With --allow-plain, the operator is securing a running cluster, and enables
+            // authentication later.
             .auth_in_new_cluster(config.has_secret() && config.requires_certificate());
         let background = service.clone();
         tokio::spawn(async move { background.run().await });

@@ -49,8 +49,8 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Runs `start` on new threads. The supervisor keeps the [`Parts`] that `start` returns, and runs
-    /// them until they stop. The caller gets the `T`.
+    /// Runs `start` on new threads. The supervisor keeps the [`Parts`] that `start` returns, and
+    /// runs them until they stop. The caller gets the `T`.
     pub async fn start<T, F>(
         config: Config,
         start: impl FnOnce(Setup) -> F + Send + 'static,

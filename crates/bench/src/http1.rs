@@ -152,7 +152,8 @@ impl<'a> Connection<'a> {
     /// Writes as much output as the stream accepts.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unwritten() > 0 {
-            // Discard the written part. Otherwise a buffer that never runs empty would keep growing.
+            // Discard the written part. Otherwise a buffer that never runs empty would keep
+            // growing.
             if self.written >= UNWRITTEN_BYTES_MAX {
                 self.output.drain(..self.written);
                 self.written = 0;

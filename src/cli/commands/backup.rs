@@ -39,7 +39,8 @@ pub struct Backup {
     /// A file, a directory, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for stdout
     url: OsString,
 
-    /// Overwrite any file or S3 object. By default, only a file with an older backup of this cluster is replaced
+    /// Overwrite any file or S3 object. By default, only a file with an older backup of this
+    /// cluster is replaced
     #[arg(long)]
     force: bool,
 

@@ -1,5 +1,5 @@
-//! `raftkv bench`. It does not read `RAFTKV_ENDPOINTS`. Otherwise a forgotten variable could put the
-//! load on a production cluster.
+//! `raftkv bench`. It does not read `RAFTKV_ENDPOINTS`. Otherwise a forgotten variable could put
+//! the load on a production cluster.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -271,8 +271,8 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
 
 /// Returns the `Authorization` header for the load's requests.
 ///
-/// It first tests TLS and the credentials with one request, which fails with a clear error. The load
-/// itself would only count its failures.
+/// It first tests TLS and the credentials with one request, which fails with a clear error. The
+/// load itself would only count its failures.
 async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>> {
     if matches!(protocol, Protocol::Etcd | Protocol::EtcdJson) {
         return Ok(client.etcd().await?.token().map(str::to_owned));

@@ -45,7 +45,8 @@ pub struct Cert {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Print the CA certificate with which clients verify the members, one for each secret in the file
+    /// Print the CA certificate with which clients verify the members, one for each secret in the
+    /// file
     Ca,
     /// Write NAME.crt and NAME.key, which identify a client as the user NAME for 1 year
     User {

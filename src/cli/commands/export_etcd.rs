@@ -28,7 +28,8 @@ pub struct EtcdExport {
     #[arg(long, conflicts_with = "at")]
     keep_revision: bool,
 
-    /// File with root's password for etcd [default: if one is needed, RAFTKV_NEW_PASSWORD or a prompt]
+    /// File with root's password for etcd [default: if one is needed, RAFTKV_NEW_PASSWORD or a
+    /// prompt]
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
 
@@ -110,8 +111,8 @@ impl EtcdExport {
         Ok(format!("{command} --bump-revision {bump} --mark-compacted"))
     }
 
-    /// Writes the snapshot, and returns the warnings. It goes to a temporary file first, so `--file`
-    /// or stdout gets nothing until the snapshot is complete.
+    /// Writes the snapshot, and returns the warnings. It goes to a temporary file first, so
+    /// `--file` or stdout gets nothing until the snapshot is complete.
     fn write(&self, state: &State, root_password: Option<&PasswordHash>, out: &mut Printer) -> io::Result<Vec<String>> {
         let path = self.file.as_deref().map(path::absolute).transpose()?;
         let mut partial = PartialFile::create_random(path.as_deref().and_then(Path::parent))?;

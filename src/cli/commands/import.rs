@@ -98,8 +98,8 @@ impl Request for Import {
             options: &self.options,
         };
         let plan = reconcile.plan(out).await?;
-        // The cluster's revision jumps above the source's. Otherwise a revision that a client has read
-        // from the source could match another version of the key.
+        // The cluster's revision jumps above the source's. Otherwise a revision that a client has
+        // read from the source could match another version of the key.
         let mut raised = None;
         if source.is_etcd || self.raise_revision {
             let revision = revision_above(source.revision)?;

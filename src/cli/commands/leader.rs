@@ -13,9 +13,11 @@ use super::{Group, Printer, Request, Result};
 pub enum Command {
     /// Transfer leadership, for example before maintenance, and print the new leader
     ///
-    /// The transfer overrules --leader-priority until the next election, or until the member is unhealthy.
+    /// The transfer overrules --leader-priority until the next election, or until the member is
+    /// unhealthy.
     Transfer {
-        /// The next leader [default: the follower with the highest priority, and then the smallest lag]
+        /// The next leader [default: the follower with the highest priority, and then the smallest
+        /// lag]
         id: Option<u64>,
     },
 }

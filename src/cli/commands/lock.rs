@@ -1,7 +1,7 @@
 //! `raftkv lock`.
 //!
-//! It grants a lease and keeps it alive, waits for the lock, runs the command, and revokes the lease.
-//! If the lease or the lock's key is lost meanwhile, it kills the command.
+//! It grants a lease and keeps it alive, waits for the lock, runs the command, and revokes the
+//! lease. If the lease or the lock's key is lost meanwhile, it kills the command.
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
@@ -161,8 +161,8 @@ impl Lock {
         }
     }
 
-    /// Describes the holder for a message. Any other key under the name can block the lock, too, but
-    /// its value is an application's data, which must not end up in a log.
+    /// Describes the holder for a message. Any other key under the name can block the lock, too,
+    /// but its value is an application's data, which must not end up in a log.
     async fn holder(&self, client: &Client) -> String {
         let holder = client.clone().timeout(HOLDER_TIMEOUT).on_retry(|_| {}).lock_holder(&self.name).await;
         let description = match holder {

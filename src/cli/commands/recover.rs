@@ -74,8 +74,8 @@ struct PeerSecurity {
 impl PeerSecurity {
     /// Returns the TLS settings for asking the former peers whether they have a quorum.
     ///
-    /// They accept plain connections and any host name, because a corrupt log may lack members. That
-    /// is safe: a false report can only block the recovery.
+    /// They accept plain connections and any host name, because a corrupt log may lack members.
+    /// That is safe: a false report can only block the recovery.
     fn load(self) -> Result<Tls, raftkv_tls::Error> {
         let peer = match (self.peer_tls_cert, self.peer_tls_key, self.peer_tls_ca) {
             (Some(certificate), Some(key), Some(ca)) => Some(PeerFiles { own: KeyFiles { certificate, key }, ca }),

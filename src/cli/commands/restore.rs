@@ -61,9 +61,9 @@ pub struct Restore {
 
     /// Continue at the snapshot's revision, so that watchers resume. Stop all writers first
     ///
-    /// A client that has seen a later revision would silently miss changes. A snapshot of etcd keeps
-    /// its recent history. A backup of raftkv has none, so it continues one revision later, and only
-    /// watchers that are up to date resume.
+    /// A client that has seen a later revision would silently miss changes. A snapshot of etcd
+    /// keeps its recent history. A backup of raftkv has none, so it continues one revision later,
+    /// and only watchers that are up to date resume.
     #[arg(long, conflicts_with_all = ["bump_revision", "to"])]
     keep_revision: bool,
 

@@ -1,7 +1,8 @@
 //! `raftkv status`.
 //!
 //! It prints one row per endpoint to stdout. The `report_*` functions print details to stderr, and
-//! collect the problems that make the exit code 1. A *finding* is corruption that a member has found.
+//! collect the problems that make the exit code 1. A *finding* is corruption that a member has
+//! found.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,8 +36,8 @@ const COLUMNS: &[&str] = &[
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
 /// unreachable member, no open finding and no full store. It also exits with 1 if an endpoint has
-/// less than 10% of its memory left, or if the backups fail, lack the newest moment, or have a second
-/// writer.
+/// less than 10% of its memory left, or if the backups fail, lack the newest moment, or have a
+/// second writer.
 ///
 /// On stderr, it reports how each endpoint's memory divides, what the backups can restore, and the
 /// shared settings in effect. It also names the repaired findings of the last day, files that were
@@ -105,7 +106,8 @@ async fn print_rows(client: &Client, out: &mut Printer, problems: &mut Vec<Strin
     Ok(statuses)
 }
 
-/// Returns the status that has applied the most, preferably from a member that reports its settings.
+/// Returns the status that has applied the most, preferably from a member that reports its
+/// settings.
 fn newest(statuses: &[Value]) -> Option<&Value> {
     statuses.iter().max_by_key(|status| (status["settings"].is_array(), status["applied"].as_u64()))
 }

@@ -59,7 +59,8 @@ pub struct Name {
 pub struct Login {
     /// The user's name
     name: String,
-    /// Read the new password from the first line of FILE [default: RAFTKV_NEW_PASSWORD, or a prompt]
+    /// Read the new password from the first line of FILE [default: RAFTKV_NEW_PASSWORD, or a
+    /// prompt]
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
 }

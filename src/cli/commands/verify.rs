@@ -10,9 +10,9 @@ use crate::cli::error::warn;
 
 /// Check the memory and the files of all members for corruption, and compare the members
 ///
-/// Members run the same check every 30 minutes, and repair what they can. It takes as long as reading
-/// all files, regardless of --timeout. Exits with 1 if a member is unreachable or has a finding.
-/// Run it again to confirm a repair.
+/// Members run the same check every 30 minutes, and repair what they can. It takes as long as
+/// reading all files, regardless of --timeout. Exits with 1 if a member is unreachable or has a
+/// finding. Run it again to confirm a repair.
 #[derive(Debug, Args)]
 pub struct Verify {}
 

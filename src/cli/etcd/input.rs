@@ -51,8 +51,8 @@ impl Values {
         self.get(name).filter(|value| value.text != "false")
     }
 
-    /// Returns a setting if it is a positive number. For etcd, 0 stands for the default, and a negative
-    /// number for no limit.
+    /// Returns a setting if it is a positive number. For etcd, 0 stands for the default, and a
+    /// negative number for no limit.
     pub fn number(&self, name: &str) -> Result<Option<u64>, String> {
         let Some(value) = self.get(name) else { return Ok(None) };
         let number: i128 = value.text.parse().map_err(|_| value.invalid("use an integer"))?;

@@ -1,6 +1,7 @@
 //! Derives the members and this member's peer URLs from etcd's `--initial-*` settings.
 //!
-//! etcd reads those only at its first start. So once a member has a store, they may be stale or gone.
+//! etcd reads those only at its first start. So once a member has a store, they may be stale or
+//! gone.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};

@@ -33,8 +33,8 @@ const NAME: &str = "etcd";
 
 /// Start a server with etcd's flags, ETCD_* variables or configuration file
 ///
-/// The program does the same if its file is named etcd. RAFTKV_* variables add what etcd lacks, such
-/// as backups. This command does not convert etcd's data: see `raftkv restore --help`.
+/// The program does the same if its file is named etcd. RAFTKV_* variables add what etcd lacks,
+/// such as backups. This command does not convert etcd's data: see `raftkv restore --help`.
 #[derive(Debug, Args)]
 #[command(after_help = describe_settings(), disable_help_flag = true)]
 pub struct Etcd {
@@ -132,8 +132,8 @@ fn describe_settings() -> String {
     )
 }
 
-/// Returns the arguments for clap if `typed` selects this command. Go's syntax for flags differs from
-/// clap's, so they pass through unparsed.
+/// Returns the arguments for clap if `typed` selects this command. Go's syntax for flags differs
+/// from clap's, so they pass through unparsed.
 pub fn normalize(typed: &[OsString]) -> Option<Vec<OsString>> {
     let flags = match typed {
         [program, flags @ ..] if Path::new(program).file_name().is_some_and(|name| name == NAME) => flags,
@@ -143,7 +143,8 @@ pub fn normalize(typed: &[OsString]) -> Option<Vec<OsString>> {
     Some(["raftkv", NAME, "--"].map(OsString::from).into_iter().chain(flags.iter().cloned()).collect())
 }
 
-/// Points to this command if `raftkv serve` has failed on one of etcd's flags. `args` are normalized.
+/// Points to this command if `raftkv serve` has failed on one of etcd's flags. `args` are
+/// normalized.
 pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error {
     if args[1] == DEFAULT_COMMAND
         && error.kind() == ErrorKind::UnknownArgument

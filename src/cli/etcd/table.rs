@@ -1,4 +1,5 @@
-//! Says for each setting of etcd 3.4 to 3.7 whether `raftkv etcd` translates, ignores or rejects it.
+//! Says for each setting of etcd 3.4 to 3.7 whether `raftkv etcd` translates, ignores or rejects
+//! it.
 //!
 //! The texts appear in `raftkv etcd --help`, and in the messages at startup.
 

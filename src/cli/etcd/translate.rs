@@ -256,8 +256,9 @@ impl Translation<'_> {
     }
 }
 
-/// Returns whether a directory has a store of raftkv or of etcd, or is unreadable. The server reports
-/// the last two cases when it starts, with a better message than the translation could give.
+/// Returns whether a directory has a store of raftkv or of etcd, or is unreadable. The server
+/// reports the last two cases when it starts, with a better message than the translation could
+/// give.
 fn may_have_store(data_dir: &Path) -> bool {
     let is_unused = matches!(raftkv_log::owner(data_dir), Ok(None));
     !is_unused || etcd_directory::find(data_dir).is_some()
@@ -295,7 +296,8 @@ pub fn check_tls(values: &Values, config: &Config) -> Result<(), String> {
     }
 }
 
-/// Sets the quota, unless the memory holds less. etcd's quota limits a file, and is often many gigabytes.
+/// Sets the quota, unless the memory holds less. etcd's quota limits a file, and is often many
+/// gigabytes.
 pub fn limit_quota(values: &Values, config: &mut Config, notices: &mut Vec<Notice>) -> Result<(), String> {
     let Some(bytes) = values.number("quota-backend-bytes")? else { return Ok(()) };
     let bytes_max = Shares::new(config).quota_bytes;

@@ -219,8 +219,8 @@ async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
     }
 }
 
-/// Returns how many of the first keys an interrupted undo can have written. Each of its transactions
-/// has changed consecutive keys in one revision, and had no room for the next key.
+/// Returns how many of the first keys an interrupted undo can have written. Each of its
+/// transactions has changed consecutive keys in one revision, and had no room for the next key.
 ///
 /// For example, 300 small keys take transactions of 128, 128 and 44 keys. If the first 128 changed
 /// in one later revision, the result is 128. If only the first 100 did, another client wrote them,

@@ -44,8 +44,8 @@ pub struct Contents {
     pub revision: u64,
     /// Whether the source is a running etcd or its snapshot.
     pub is_etcd: bool,
-    /// The ranges of which the source provably has all keys. Elsewhere, a key that it lacks may have
-    /// existed.
+    /// The ranges of which the source provably has all keys. Elsewhere, a key that it lacks may
+    /// have existed.
     pub complete: Vec<Range>,
     /// Whether the source is an export that lacks its last line.
     pub is_truncated: bool,

@@ -85,7 +85,8 @@ impl Revision {
         keys.retain(|_, changed| changed.before != changed.after);
 
         let mut revision = Revision { number, range, keys, is_from_history: false, has_gap: false, read_until: number };
-        // Only deleted keys need the archive. Other keys show a later change in their `mod_revision`.
+        // Only deleted keys need the archive. Other keys show a later change in their
+        // `mod_revision`.
         let has_deletions = revision.keys.values().any(|changed| changed.after.is_none());
         if has_deletions && !revision.history_continues(client).await? {
             revision.read_archive(access, url).await?;

@@ -38,8 +38,9 @@ impl Cgroup {
 
     /// Parses `/proc/self/cgroup`, whose lines are `ID:CONTROLLERS:PATH`.
     ///
-    /// The result includes the ancestors, because systemd may set `MemoryMax=` on a slice. It always
-    /// includes the root, because a container sees its own cgroup there, whatever the path says.
+    /// The result includes the ancestors, because systemd may set `MemoryMax=` on a slice. It
+    /// always includes the root, because a container sees its own cgroup there, whatever the path
+    /// says.
     fn find(root: &Path, own_cgroups: &str) -> Vec<Cgroup> {
         let mut found = Vec::new();
         for line in own_cgroups.lines().chain(["0::/", "1:memory:/"]) {
@@ -60,7 +61,8 @@ impl Cgroup {
         found
     }
 
-    /// Returns the cgroup with the lowest limit, and that limit. An operator can change it at any time.
+    /// Returns the cgroup with the lowest limit, and that limit. An operator can change it at any
+    /// time.
     pub fn lowest_limit(cgroups: &[Cgroup]) -> Option<(&Cgroup, u64)> {
         // At equal limits, prefer the ancestor: it contains more, so it reaches the limit first.
         let limited = cgroups.iter().rev().filter_map(|cgroup| Some((cgroup, cgroup.limit_bytes()?)));
@@ -76,8 +78,8 @@ impl Cgroup {
 
     /// Returns the usage without the page cache, or `None` if a sandbox does not report it.
     ///
-    /// It adds up the statistics. Subtracting the cache from `memory.current` would mix two moments,
-    /// between which the member may have deleted a large file.
+    /// It adds up the statistics. Subtracting the cache from `memory.current` would mix two
+    /// moments, between which the member may have deleted a large file.
     pub fn counters(&self) -> Option<Counters> {
         let text = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
         let get = |name: &str| {

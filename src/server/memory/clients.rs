@@ -1,7 +1,7 @@
 //! Closes client connections while memory is nearly exhausted, if that can free enough of it.
 //!
-//! The measuring thread calls [`enforce`] after each measurement. The *headroom* is the tenth of the
-//! memory limit that should stay free.
+//! The measuring thread calls [`enforce`] after each measurement. The *headroom* is the tenth of
+//! the memory limit that should stay free.
 
 use raftkv_base::LogThrottle;
 use raftkv_budget::Budget;

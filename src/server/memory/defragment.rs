@@ -4,9 +4,9 @@
 //! when it has risen by a quarter. The estimate may also be too low, so while the ratio only stays
 //! high, passes back off exponentially.
 //!
-//! A *pass* moves the store's data into new allocations, so that sparse pages become empty. A *copy*
-//! is a copy-on-write view of the store, held by a snapshot or a long read. A pass cannot move the
-//! data that a copy shares.
+//! A *pass* moves the store's data into new allocations, so that sparse pages become empty. A
+//! *copy* is a copy-on-write view of the store, held by a snapshot or a long read. A pass cannot
+//! move the data that a copy shares.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +76,8 @@ struct Schedule {
     /// The time from the last pass to the next, if the ratio stays high without rising.
     retry_delay: Duration,
     backoff: Backoff,
-    /// Whether the last pass had to skip values. It then says nothing about the lowest possible ratio.
+    /// Whether the last pass had to skip values. It then says nothing about the lowest possible
+    /// ratio.
     is_incomplete: bool,
 }
 
@@ -170,8 +171,8 @@ fn ratio(measurement: &Measurement, data: &DataMemory) -> f64 {
 
 /// Runs a pass, and returns false if it had to skip what a copy shares.
 ///
-/// It works in slices that are proportional to the pauses. A busy member makes the pauses longer, and
-/// the pass must still keep up with its clients.
+/// It works in slices that are proportional to the pauses. A busy member makes the pauses longer,
+/// and the pass must still keep up with its clients.
 async fn run_pass(service: &Service, measurements: &watch::Receiver<Measurement>, mut copies: Copies) -> bool {
     let mut pass = Defragmentation::default();
     let mut is_complete = true;

@@ -16,8 +16,8 @@ const FALLBACK_BYTES: u64 = 4 << 30;
 /// The headroom is a tenth of the limit. With less than that free, memory is *nearly exhausted*.
 pub const HEADROOM_DIVISOR: u64 = 10;
 
-/// The budget measures only the clients' sockets. Of the cgroup's other sockets, this much counts as
-/// the member's, for its peers and its backups.
+/// The budget measures only the clients' sockets. Of the cgroup's other sockets, this much counts
+/// as the member's, for its peers and its backups.
 const UNMEASURED_SOCKET_BYTES_MAX: u64 = 16 << 20;
 
 /// Takes measurements.

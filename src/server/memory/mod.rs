@@ -35,13 +35,14 @@ pub use self::measurement::{HEADROOM_DIVISOR, Meter};
 use self::measurement::{Measurement, Usage};
 pub use self::shares::Shares;
 
-/// The assumed peak growth of the process. With 200 MiB of room, the next measurement is due in 100 ms.
+/// The assumed peak growth of the process. With 200 MiB of room, the next measurement is due in 100
+/// ms.
 const GROWTH_BYTES_PER_MILLI: u64 = 2 << 20;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Returns a probe that tells the replay of the log when to defragment the store. A replay fragments
-/// the memory as the original writes did.
+/// Returns a probe that tells the replay of the log when to defragment the store. A replay
+/// fragments the memory as the original writes did.
 pub fn probe(meter: Arc<Meter>) -> MemoryProbe {
     let no_clients = Budget::unlimited();
     MemoryProbe(Arc::new(move || defragment::is_urgent(&meter.measure(&no_clients))))
@@ -62,8 +63,8 @@ pub fn warn_during_start(meter: Arc<Meter>) -> AbortOnDropHandle<()> {
     }))
 }
 
-/// Starts the memory control. Without a meter, it only enforces the client budget and the capacities
-/// of the other voters.
+/// Starts the memory control. Without a meter, it only enforces the client budget and the
+/// capacities of the other voters.
 pub fn start(
     meter: Option<Arc<Meter>>,
     service: &Service,

@@ -46,8 +46,8 @@ impl Shares {
         }
     }
 
-    /// Returns the quota and the history limit that this member reports to the other voters. Each has
-    /// a cap: the largest value that this member's memory allows.
+    /// Returns the quota and the history limit that this member reports to the other voters. Each
+    /// has a cap: the largest value that this member's memory allows.
     pub fn shared_settings(&self, config: &Config) -> MemberSettings {
         let quota = Setting {
             value: self.quota_bytes,
@@ -65,8 +65,8 @@ impl Shares {
 
     /// Returns the largest history that leaves half of a safe quota to the keys.
     ///
-    /// Only the memory counts. If a flag could raise this cap, then omitting that flag on one member
-    /// would shorten the history of all.
+    /// Only the memory counts. If a flag could raise this cap, then omitting that flag on one
+    /// member would shorten the history of all.
     fn history_cap_bytes(&self) -> u64 {
         (safe_quota_bytes(self.memory_bytes) / 2).max(HISTORY_BYTES_MIN.get())
     }

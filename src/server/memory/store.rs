@@ -1,7 +1,8 @@
 //! Reports how the memory divides, and the member's *capacity*: the largest store that it can hold.
 //!
 //! The lowest capacity among the voters caps the quota. With the default shares, it stays above the
-//! quota. It matters if an operator raises `--quota-bytes`, or lowers the limit of a running member.
+//! quota. It matters if an operator raises `--quota-bytes`, or lowers the limit of a running
+//! member.
 //!
 //! *Overhead* is measured memory that no estimate explains, such as fragmentation.
 
@@ -14,8 +15,8 @@ use tokio::sync::watch;
 
 use super::measurement::Measurement;
 
-/// A quarter of the limit is the *reserve*, for the log, the clients and the headroom. The store, its
-/// history and their overhead may take the rest.
+/// A quarter of the limit is the *reserve*, for the log, the clients and the headroom. The store,
+/// its history and their overhead may take the rest.
 const RESERVE_DIVISOR: u64 = 4;
 
 /// While all keys are deleted, the reserve may shrink to an eighth of the limit.
@@ -40,8 +41,8 @@ pub async fn report(service: Service, mut measurements: watch::Receiver<Measurem
     }
 }
 
-/// Divides the measured memory. If the estimates exceed it, the history gets less, because it shares
-/// values with the store.
+/// Divides the measured memory. If the estimates exceed it, the history gets less, because it
+/// shares values with the store.
 fn divide(measurement: &Measurement, data: &DataMemory) -> MemoryStatus {
     let usage = measurement.lowest();
     let mut left_bytes = usage.own_bytes;
@@ -63,7 +64,8 @@ fn divide(measurement: &Measurement, data: &DataMemory) -> MemoryStatus {
     }
 }
 
-/// Returns the overhead that counts against the store. It does not rise while a snapshot holds a copy.
+/// Returns the overhead that counts against the store. It does not rise while a snapshot holds a
+/// copy.
 fn store_overhead_bytes(measurement: &Measurement, data: &DataMemory, previous_bytes: u64) -> u64 {
     let data_bytes = data.store_bytes + data.history_bytes;
     let measured_bytes = measurement.heap_bytes.saturating_sub(data_bytes + data.log_bytes + measurement.clients_bytes);

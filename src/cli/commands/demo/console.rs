@@ -1,4 +1,5 @@
-//! A reverse proxy for the web console of `raftkv demo`, which keeps working whichever member fails.
+//! A reverse proxy for the web console of `raftkv demo`, which keeps working whichever member
+//! fails.
 //!
 //! The console draws each member's *position*: its role, its term and its log indexes.
 
