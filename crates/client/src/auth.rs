@@ -4,13 +4,12 @@
 //! and the retry is rejected, the result is [`Error::Unknown`].
 
 use hyper::Method;
+use raftkv_http_types::{Permission, Range, Role, User};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::permission::{Permission, Role, User};
-use crate::range::Range;
 use crate::request::{Request, encode};
 
 impl Client {

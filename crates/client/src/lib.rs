@@ -36,17 +36,13 @@ mod backup;
 mod credentials;
 mod error;
 mod etcd;
-mod field;
 mod http;
 mod keep_alive;
 mod lock;
-mod permission;
 mod pool;
-mod range;
 mod request;
 #[cfg(test)]
 mod tests;
-mod types;
 mod watch;
 
 use std::future::{Future, IntoFuture};
@@ -56,6 +52,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{IF_MATCH, IF_NONE_MATCH};
+pub use raftkv_http_types::{
+    Access, Change, Entry, Event, Field, FieldError, HistoryPage, Lease, Level, Lock, Member, OldestMoment, Page,
+    Permission, Range, Role, User,
+};
 pub use raftkv_tls::{ClientSettings, HandshakeFailure, KeyFiles, Secrets};
 use serde_json::Value;
 
@@ -63,21 +63,25 @@ pub use self::backup::Backup;
 pub use self::credentials::Credentials;
 pub use self::error::Error;
 pub use self::etcd::Etcd;
-pub use self::field::{Field, FieldError};
 pub use self::http::Client;
 pub use self::keep_alive::KeepAlive;
-pub use self::lock::Lock;
-pub use self::permission::{Access, Permission, Role, User};
 pub use self::pool::is_loopback;
-pub use self::range::Range;
 use self::request::Request;
-pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, OldestMoment, Page};
-pub use self::watch::{Event, Watch};
+pub use self::watch::Watch;
 
 /// Compiles the examples of the guide.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Guide;
+
+/// The value of a key, and the revision of its last write.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Found {
+    /// Arbitrary bytes.
+    pub value: Bytes,
+    /// Usable as the condition of a later write.
+    pub revision: u64,
+}
 
 /// A condition on the key that a write changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,24 +3,11 @@
 use std::time::Duration;
 
 use hyper::Method;
-use serde::Deserialize;
+use raftkv_http_types::Lock;
 
 use crate::error::Error;
 use crate::http::Client;
 use crate::request::{Request, encode};
-
-/// A lock that a lease holds. Revoke the lease to release it.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Lock {
-    /// The holder's key in the queue of the lock.
-    pub key: String,
-    /// How the holder describes itself, unless that is empty or not UTF-8.
-    pub value: Option<String>,
-    /// The lease of that key.
-    pub lease: u64,
-    /// The fencing token. Each later holder has a higher one.
-    pub token: u64,
-}
 
 impl Client {
     /// Acquires a lock for a lease, or returns `None` if other clients are still ahead after

@@ -7,12 +7,12 @@ use http_body_util::Collected;
 use hyper::header::{ETAG, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
+use raftkv_http_types::Range;
 use raftkv_tls::HandshakeFailure;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::range::Range;
 
 /// A request before it is sent. It lacks `Debug`, because its body may hold a password.
 #[derive(Default)]

@@ -6,33 +6,16 @@ use bytes::BytesMut;
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::Incoming;
-use serde::Deserialize;
+use raftkv_http_types::{Event, Range};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::http::{Client, Failures};
-use crate::range::Range;
 use crate::request::Request;
-use crate::types::Entry;
 
 /// The server sends something at least every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 const PAUSE: Duration = Duration::from_millis(200);
-
-/// A change of one key.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Event {
-    /// The revision of the change. All changes of a transaction share one.
-    pub revision: u64,
-    /// Whether the key was deleted or has expired.
-    #[serde(skip)]
-    pub is_delete: bool,
-    /// The key, with its new value unless it was deleted.
-    #[serde(flatten)]
-    pub entry: Entry,
-    /// The version before the change, if it was requested and the key existed.
-    pub prev: Option<Entry>,
-}
 
 /// The changes to a range, in order, without gaps or duplicates.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! `GET /v1/history`: the changes of a range with their time and user, from the newest to the
 //! oldest. Also resolves the moments that other reads accept.
 
-use raftkv_client::OldestMoment;
+use raftkv_http_types::OldestMoment;
 use raftkv_kv::moment::{self, Time};
 use raftkv_kv::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
-use raftkv_client::Lease;
+use raftkv_http_types::Lease;
 use raftkv_kv::{LeaseStatus, Revisioned};
 use serde_json::json;
 

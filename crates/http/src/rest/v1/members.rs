@@ -117,7 +117,7 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
 
 fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> Value {
     let Profile { name, client_urls, .. } = &status.profile;
-    json!(raftkv_client::Member {
+    json!(raftkv_http_types::Member {
         id: status.id,
         name: name.clone(),
         urls: status.urls.iter().map(ToString::to_string).collect(),

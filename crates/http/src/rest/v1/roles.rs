@@ -1,7 +1,7 @@
 //! `/v1/roles`: roles and their permissions.
 
 use hyper::Method;
-use raftkv_client::Range;
+use raftkv_http_types::Range;
 use raftkv_kv::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
 use serde::Deserialize;
 use serde_json::{Value, json};

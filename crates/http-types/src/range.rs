@@ -29,7 +29,7 @@ impl Range {
     }
 
     /// Returns the names and values that describe the range.
-    pub(crate) fn fields(&self) -> Vec<Field<'_>> {
+    pub fn fields(&self) -> Vec<Field<'_>> {
         match self {
             Range::Key(key) => vec![Field::new("key", key)],
             Range::Prefix(prefix) => vec![Field::new("prefix", prefix)],

@@ -9,8 +9,10 @@ use serde::{Serialize, Serializer};
 /// `{"key_base64": "/w=="}`.
 #[derive(Debug, Clone, Copy)]
 pub struct Field<'a> {
-    pub(crate) name: &'a str,
-    pub(crate) bytes: &'a [u8],
+    /// The name, without `_base64`.
+    pub name: &'a str,
+    /// The content, before any encoding.
+    pub bytes: &'a [u8],
 }
 
 /// Why the field with this name cannot be decoded.

@@ -1,18 +1,11 @@
-//! Request and response types. The server serializes the generic ones with borrowed entries.
+//! The bodies of responses.
+//!
+//! [`Page`] and [`Lease`] are generic over their items. A client deserializes owned [`Entry`]
+//! values, whereas the server serializes items that borrow their bytes.
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::field::{Field, FieldError};
-
-/// The value of a key, and the revision of its last write.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
-    /// Arbitrary bytes.
-    pub value: Bytes,
-    /// Usable as the condition of a later write.
-    pub revision: u64,
-}
 
 /// A key in a list.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -168,4 +161,32 @@ pub struct Member {
     /// Its `--leader-priority`. `None` unless the leader hears from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader_priority: Option<u8>,
+}
+
+/// A lock that a lease holds. Revoke the lease to release it.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Lock {
+    /// The holder's key in the queue of the lock.
+    pub key: String,
+    /// How the holder describes itself, unless that is empty or not UTF-8.
+    pub value: Option<String>,
+    /// The lease of that key.
+    pub lease: u64,
+    /// The fencing token. Each later holder has a higher one.
+    pub token: u64,
+}
+
+/// A change of one key.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Event {
+    /// The revision of the change. All changes of a transaction share one.
+    pub revision: u64,
+    /// Whether the key was deleted or has expired.
+    #[serde(skip)]
+    pub is_delete: bool,
+    /// The key, with its new value unless it was deleted.
+    #[serde(flatten)]
+    pub entry: Entry,
+    /// The version before the change, if it was requested and the key existed.
+    pub prev: Option<Entry>,
 }
