@@ -6,11 +6,9 @@
 //! the port's [memory budget](raftkv_budget).
 
 mod acceptor;
-mod authority;
 mod bind;
 mod connection;
 mod encrypted;
-pub mod http2;
 mod limits;
 mod open_connections;
 mod protocol;
@@ -27,7 +25,6 @@ pub use raftkv_tls::{
 };
 
 pub use self::acceptor::TLS_FIRST_BYTE;
-pub use self::authority::AuthorityFilter;
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
 pub use self::connection::Connection;
 pub use self::limits::PortLimits;

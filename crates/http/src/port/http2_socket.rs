@@ -14,9 +14,10 @@ use bytes::{Buf, BytesMut};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use raftkv_budget::Charge;
-use raftkv_net::{AuthorityFilter, Connection};
+use raftkv_net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 
+use super::authority::AuthorityFilter;
 use super::receive_buffer::ReceiveBuffer;
 use crate::request_body::Consumption;
 

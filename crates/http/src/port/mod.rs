@@ -1,8 +1,10 @@
 //! The client port. It detects each connection's protocol from its first bytes.
 
+mod authority;
 mod http1;
 mod http1_socket;
 mod http2;
+mod http2_frame;
 mod http2_socket;
 mod metrics;
 mod receive_buffer;

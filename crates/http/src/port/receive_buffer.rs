@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use raftkv_budget::{Account, Charge};
-use raftkv_net::http2::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
 
+use super::http2_frame::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
 use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 
 // RFC 9113, §4.1.

@@ -14,10 +14,10 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use httlib_huffman::DecoderSpeed;
-use http::uri::Authority;
+use hyper::http::uri::Authority;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::http2::{CONTINUATION, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
+use super::http2_frame::{CONTINUATION, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
 
 const PRIORITY_BYTES: usize = 5;
 
