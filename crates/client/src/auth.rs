@@ -5,8 +5,7 @@
 
 use hyper::Method;
 use raftkv_http_types::{Permission, Range, Role, User};
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::error::Error;
 use crate::http::Client;
@@ -100,12 +99,6 @@ impl Client {
 
     async fn change(&self, request: Request) -> Result<(), Error> {
         self.send(request.without_idempotency_key()).await.map(drop)
-    }
-
-    /// Sends a request, and returns one field of its JSON response.
-    pub(crate) async fn field<T: DeserializeOwned>(&self, request: Request, name: &str) -> Result<T, Error> {
-        let response: Value = self.send(request).await?.json()?;
-        T::deserialize(&response[name]).map_err(|error| Error::unexpected(&format!("{name}: {error}")))
     }
 }
 

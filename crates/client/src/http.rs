@@ -12,6 +12,8 @@ use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper_util::client::legacy::connect::capture_connection;
 use raftkv_tls::{ClientConfig, ClientSettings, HandshakeFailure};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::credentials::Credentials;
@@ -200,6 +202,12 @@ impl Client {
         }
         // If one attempt may have been applied, the others do not matter.
         Err(unknown.map(Error::Unknown).or(rejection).unwrap_or(last))
+    }
+
+    /// Sends a request, and returns one field of its JSON response.
+    pub(crate) async fn field<T: DeserializeOwned>(&self, request: Request, name: &str) -> Result<T, Error> {
+        let response: Value = self.send(request).await?.json()?;
+        T::deserialize(&response[name]).map_err(|error| Error::unexpected(&format!("{name}: {error}")))
     }
 
     /// Sends a request once, to one member.
