@@ -34,8 +34,11 @@ impl Client {
         for nth in 0..self.endpoints().len() {
             let connect_by = Instant::now() + self.connect_timeout(nth);
             let opening = self.open((first + nth) % self.endpoints().len(), &request, connect_by);
-            let silent = || Err(request.not_sent("request timed out"));
-            match timeout(IDLE_TIMEOUT, opening).await.unwrap_or_else(|_| silent()) {
+            let opened = match timeout(IDLE_TIMEOUT, opening).await {
+                Ok(opened) => opened.map_err(Error::from),
+                Err(_) => Err(request.not_sent("request timed out")),
+            };
+            match opened {
                 Ok((headers, body)) => {
                     let number = |name: &str| headers.get(name)?.to_str().ok()?.parse().ok();
                     let revision = number("x-raft-revision").unwrap_or(0);

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Full};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Collected, Full};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::capture_connection;
 use raftkv_tls::{ClientConfig, ClientSettings, HandshakeFailure};
 use serde::de::DeserializeOwned;
@@ -20,6 +22,7 @@ use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::pool::{Pool, is_https, parse_endpoints};
 use crate::request::{Request, Response, error_code, to_error};
+use crate::retry::{Failure, LastErrors};
 
 /// The server keeps a write's result for 60 s, so retries must stop after half of that.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -153,8 +156,7 @@ impl Client {
         let first = self.current();
         // A hung member must not use up the whole timeout.
         let share = self.timeout / self.endpoints.len() as u32;
-        let mut last = request.not_sent("request timed out");
-        let (mut unknown, mut rejection) = (None, None);
+        let mut last = LastErrors { unknown: None, rejection: None, other: request.not_sent("request timed out") };
         let mut failures = Failures::default();
         for nth in 0.. {
             let at = (first + nth) % self.endpoints.len();
@@ -164,34 +166,26 @@ impl Client {
                 request = request.header(X_LEADER_TIMEOUT.clone(), &format!("{}ms", time.as_millis() / 2));
             }
             let outcome = self.attempt(at, &request, self.connect_timeout(nth), Instant::now() + time).await;
-            if !outcome.as_ref().is_err_and(Error::allows_failover) {
+            let failure = match outcome {
+                Ok(response) => {
+                    self.current.store(at, Ordering::Relaxed);
+                    return Ok(response);
+                }
+                Err(failure) => failure,
+            };
+
+            let error = failure.error();
+            if !error.allows_failover() {
                 self.current.store(at, Ordering::Relaxed);
             }
-            let error = match outcome {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
-            if !failures.allow_retry(self, &error) {
-                // The first attempt may have been applied by a member with different limits, and a
-                // retry without a key may fail because of it.
-                let is_replayed =
-                    request.has_idempotency_key && matches!(error, Error::NotFound(_) | Error::Condition(_));
-                return match unknown {
-                    Some(why) if !is_replayed => Err(Error::Unknown(why)),
-                    _ => Err(error),
-                };
+            if !failures.allow_retry(self, error) {
+                return Err(last.after_final_error(&request, failure.into()));
             }
             if Instant::now() < deadline {
-                self.report(&failures, &error);
+                self.report(&failures, error);
             }
-            match error {
-                Error::Unknown(why) => unknown = Some(why),
-                // A connection error names its endpoint. A member's response explains more.
-                Error::NotApplied(why) if !why.contains(&self.endpoints[at]) => {
-                    rejection = Some(Error::NotApplied(why))
-                }
-                error => last = error,
-            }
+            last.record(failure);
+
             if (nth + 1) % self.endpoints.len() == 0 {
                 sleep(PAUSE).await;
             }
@@ -200,8 +194,7 @@ impl Client {
                 break;
             }
         }
-        // If one attempt may have been applied, the others do not matter.
-        Err(unknown.map(Error::Unknown).or(rejection).unwrap_or(last))
+        Err(last.after_timeout())
     }
 
     /// Sends a request, and returns one field of its JSON response.
@@ -212,12 +205,12 @@ impl Client {
 
     /// Sends a request once, to one member.
     pub(crate) async fn send_to(&self, endpoint: usize, request: Request) -> Result<Response, Error> {
-        self.attempt(endpoint, &request, self.timeout, Instant::now() + self.timeout).await
+        self.attempt(endpoint, &request, self.timeout, Instant::now() + self.timeout).await.map_err(Error::from)
     }
 
     /// Sends a slow request once, to the member that responded last.
     pub(crate) async fn send_long(&self, request: Request) -> Result<Response, Error> {
-        self.attempt(self.current(), &request, self.timeout, Instant::now() + LONG_TIMEOUT).await
+        self.attempt(self.current(), &request, self.timeout, Instant::now() + LONG_TIMEOUT).await.map_err(Error::from)
     }
 
     /// Returns the member that responded last.
@@ -240,14 +233,20 @@ impl Client {
         request: &Request,
         connect_timeout: Duration,
         deadline: Instant,
-    ) -> Result<Response, Error> {
+    ) -> Result<Response, Failure> {
         let connect_by = deadline.min(Instant::now() + connect_timeout);
         let response = async {
             let (headers, body) = self.open(endpoint, request, connect_by).await?;
-            Response::new(headers, body.collect().await.map_err(|error| request.lost(error.to_string()))?)
+            let body = read_body(request, body).await?;
+            Response::new(headers, body).map_err(Failure::Rejection)
         };
-        let late = || request.lost(format!("{}: request timed out", self.endpoints[endpoint]));
-        timeout_at(deadline, response).await.unwrap_or_else(|_| Err(late()))
+        match timeout_at(deadline, response).await {
+            Ok(outcome) => outcome,
+            Err(_) => {
+                let why = format!("{}: request timed out", self.endpoints[endpoint]);
+                Err(Failure::Connection(request.lost(why)))
+            }
+        }
     }
 
     /// Sends a request and returns a successful response before its body arrives. Sends nothing
@@ -257,8 +256,32 @@ impl Client {
         endpoint: usize,
         request: &Request,
         connect_by: Instant,
-    ) -> Result<(HeaderMap, Incoming), Error> {
+    ) -> Result<(HeaderMap, Incoming), Failure> {
         let endpoint = &self.endpoints[endpoint];
+        let response = self.exchange(endpoint, request, connect_by).await.map_err(Failure::Connection)?;
+        self.contact.has_response.store(true, Ordering::Relaxed);
+        let (head, body) = response.into_parts();
+        if head.status.is_success() {
+            return Ok((head.headers, body));
+        }
+
+        let body = read_body(request, body).await?.to_bytes();
+        let code = error_code(&head.headers);
+        if code == Some("unknown_path") {
+            // During a rolling upgrade, another member may know the request.
+            let why = format!("{endpoint} does not know this request; upgrade it");
+            return Err(Failure::Unsupported(request.not_sent(&why)));
+        }
+        Err(Failure::Rejection(to_error(request, head.status, code, &body)))
+    }
+
+    /// Sends a request, and waits for the head of the response, whatever its status.
+    async fn exchange(
+        &self,
+        endpoint: &str,
+        request: &Request,
+        connect_by: Instant,
+    ) -> Result<hyper::Response<Incoming>, Error> {
         let url = format!("{endpoint}{}", request.target);
         let mut sent = hyper::Request::new(Full::new(request.body.clone()));
         *sent.method_mut() = request.method.clone();
@@ -267,42 +290,41 @@ impl Client {
         if let Some(credentials) = &self.credentials {
             sent.headers_mut().insert(AUTHORIZATION, sensitive(&credentials.authorization())?);
         }
+
         self.contact.has_tried.store(true, Ordering::Relaxed);
         let connection = capture_connection(&mut sent);
         let mut response = pin!(self.pool.request(sent));
         let response = match timeout_at(connect_by, &mut response).await {
             Ok(response) => response,
+            // The connection is open, so the connect timeout no longer applies.
             Err(_) if connection.connection_metadata().is_some() => {
                 self.contact.has_response.store(true, Ordering::Relaxed);
                 response.await
             }
             Err(_) => return Err(request.not_sent(&format!("{endpoint}: connection timed out"))),
         };
-        let response = response.map_err(|error| {
-            if let Some(why) = raftkv_tls::explain(&error) {
-                let why = format!("{endpoint}: {why}");
-                // In TLS 1.3, the server rejects a certificate after the client has sent its request.
-                if error.is_connect() || raftkv_tls::is_rejection(&error) {
-                    self.contact.has_response.store(true, Ordering::Relaxed);
-                    return Error::Handshake(HandshakeFailure::of(&error), why);
-                }
-                return request.lost(why);
-            }
-            let why = format!("{endpoint}: {}", reason(&error));
-            if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
-        })?;
-        self.contact.has_response.store(true, Ordering::Relaxed);
-        let (parts, body) = response.into_parts();
-        if parts.status.is_success() {
-            return Ok((parts.headers, body));
-        }
-        let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
-        if error_code(&parts.headers) == Some("unknown_path") {
-            // During a rolling upgrade, another member may know the request.
-            return Err(request.not_sent(&format!("{endpoint} does not know this request; upgrade it")));
-        }
-        Err(to_error(request, parts.status, error_code(&parts.headers), &body))
+        response.map_err(|error| self.connection_error(endpoint, request, &error))
     }
+
+    /// Converts hyper's error into an error that says whether the request may have been applied.
+    fn connection_error(&self, endpoint: &str, request: &Request, error: &legacy::Error) -> Error {
+        if let Some(why) = raftkv_tls::explain(error) {
+            let why = format!("{endpoint}: {why}");
+            // In TLS 1.3, the server rejects a certificate after the client has sent its request.
+            if error.is_connect() || raftkv_tls::is_rejection(error) {
+                self.contact.has_response.store(true, Ordering::Relaxed);
+                return Error::Handshake(HandshakeFailure::of(error), why);
+            }
+            return request.lost(why);
+        }
+        let why = format!("{endpoint}: {}", root_cause(error));
+        if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
+    }
+}
+
+/// Reads the whole body of the response to `request`.
+async fn read_body(request: &Request, body: Incoming) -> Result<Collected<Bytes>, Failure> {
+    body.collect().await.map_err(|error| Failure::Connection(request.lost(error.to_string())))
 }
 
 /// The attempts that have failed in a row.
@@ -332,7 +354,7 @@ pub(crate) fn sensitive(text: &str) -> Result<HeaderValue, Error> {
 }
 
 /// Returns the root cause, which is the most specific.
-fn reason(error: &(dyn std::error::Error + 'static)) -> String {
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.last().unwrap_or(error).to_string()
 }

@@ -44,6 +44,7 @@ mod leases;
 mod lock;
 mod pool;
 mod request;
+mod retry;
 #[cfg(test)]
 mod tests;
 mod watch;

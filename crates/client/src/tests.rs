@@ -57,6 +57,16 @@ async fn busy_login_is_retried_and_wrong_one_is_not() {
     assert!(!format!("{client:?}{:?}", Credentials::Token("hidden".into())).contains("hidden"));
 }
 
+/// The member has no leader, and then dies in the middle of a response.
+#[tokio::test]
+async fn broken_response_does_not_hide_a_rejection() {
+    let rejection = "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n\r\nno leader".to_owned();
+    let broken = format!("{OK}content-length: 100\r\n\r\nthe start");
+    let (client, _) = member([rejection, broken]).await;
+    let error = client.timeout(Duration::from_secs(2)).get("k").await.unwrap_err();
+    assert_eq!(error.to_string(), "no leader");
+}
+
 /// The lost attempt may have deleted the user.
 #[tokio::test]
 async fn rejected_retry_of_user_change_is_unknown() {

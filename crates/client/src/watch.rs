@@ -83,8 +83,10 @@ impl Watch {
             };
             let connect_by = Instant::now() + self.client.connect_timeout(self.failures.count);
             let opening = self.client.open(self.endpoint, &request, connect_by);
-            let opened = timeout(IDLE_TIMEOUT, opening).await;
-            let opened = opened.unwrap_or_else(|_| Err(Error::NotApplied("request timed out".to_owned())));
+            let opened = match timeout(IDLE_TIMEOUT, opening).await {
+                Ok(opened) => opened.map_err(Error::from),
+                Err(_) => Err(Error::NotApplied("request timed out".to_owned())),
+            };
             let body = match opened {
                 Ok((_, body)) => body,
                 Err(error) if self.failures.allow_retry(&self.client, &error) => {

@@ -1,0 +1,78 @@
+//! Decides whether the client retries a request, and which error it reports when it gives up.
+//!
+//! An *attempt* sends the request to one endpoint. A *round* is one attempt at each endpoint.
+
+use crate::error::Error;
+use crate::request::Request;
+
+/// Why one attempt failed.
+pub(crate) enum Failure {
+    /// The request could not be sent, or no complete response arrived.
+    Connection(Error),
+    /// The member runs an older version, which does not know the request.
+    Unsupported(Error),
+    /// The member, or a proxy in front of it, responded with an error.
+    Rejection(Error),
+}
+
+impl Failure {
+    pub fn error(&self) -> &Error {
+        match self {
+            Failure::Connection(error) | Failure::Unsupported(error) | Failure::Rejection(error) => error,
+        }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Connection(error) | Failure::Unsupported(error) | Failure::Rejection(error) => error,
+        }
+    }
+}
+
+/// The latest error of each kind among the attempts of one request, in the order of precedence.
+///
+/// For example, one member responds with "no leader", and the next two refuse the connection. The
+/// caller gets "no leader", because a rejection explains more than a connection error.
+pub(crate) struct LastErrors {
+    /// An attempt that may have been applied.
+    pub unknown: Option<Error>,
+    /// A member's reason for not serving the request.
+    pub rejection: Option<Error>,
+    /// Any other error, typically from the connection.
+    pub other: Error,
+}
+
+impl LastErrors {
+    pub fn record(&mut self, failure: Failure) {
+        if let Error::Unknown(_) = failure.error() {
+            self.unknown = Some(failure.into());
+        } else if let Failure::Rejection(error @ Error::NotApplied(_)) = failure {
+            self.rejection = Some(error);
+        } else {
+            self.other = failure.into();
+        }
+    }
+
+    /// Returns the error to report when no time is left for another attempt.
+    pub fn after_timeout(self) -> Error {
+        if let Some(unknown) = self.unknown {
+            return unknown;
+        }
+        self.rejection.unwrap_or(self.other)
+    }
+
+    /// Returns the error to report when an attempt has failed with an `error` that no retry can fix.
+    ///
+    /// If an earlier attempt may have been applied, the outcome usually stays unknown. For example,
+    /// a retry of "delete this user" fails precisely because the first attempt succeeded. Or the
+    /// first attempt reached a member with higher limits.
+    pub fn after_final_error(self, request: &Request, error: Error) -> Error {
+        let Some(unknown) = self.unknown else { return error };
+        // These two errors come from the store, which gives the same result to all attempts that
+        // share an idempotency key.
+        let is_from_store = matches!(error, Error::NotFound(_) | Error::Condition(_));
+        if request.has_idempotency_key && is_from_store { error } else { unknown }
+    }
+}
