@@ -30,9 +30,10 @@ impl Client {
     pub async fn backup(&self) -> Result<Backup, Error> {
         let request = Request::new(Method::GET, "/v1/backup");
         let first = self.current();
+        let connect_timeout = self.attempts().connect_timeout;
         let mut last = None;
         for nth in 0..self.endpoints().len() {
-            let connect_by = Instant::now() + self.connect_timeout(nth);
+            let connect_by = Instant::now() + connect_timeout;
             let opening = self.open((first + nth) % self.endpoints().len(), &request, connect_by);
             let opened = match timeout(IDLE_TIMEOUT, opening).await {
                 Ok(opened) => opened.map_err(Error::from),

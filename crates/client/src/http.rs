@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper_util::client::legacy;
 use hyper_util::client::legacy::connect::capture_connection;
+use raftkv_base::hex;
 use raftkv_tls::{ClientConfig, ClientSettings, HandshakeFailure};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -22,7 +23,7 @@ use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::pool::{Pool, is_https, parse_endpoints};
 use crate::request::{Request, Response, error_code, to_error};
-use crate::retry::{Failure, LastErrors};
+use crate::retry::{Attempts, Failure, LastErrors};
 
 /// The server keeps a write's result for 60 s, so retries must stop after half of that.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -32,8 +33,6 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_millis(100);
 /// No attempt starts with less time left, unless the whole timeout is short.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
-/// How long to wait for a connection before trying the next member.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
 static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout");
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -130,8 +129,8 @@ impl Client {
     }
 
     /// Reports the error after one failed attempt at each endpoint.
-    pub(crate) fn report(&self, failures: &Failures, error: &Error) {
-        if failures.count == self.endpoints.len() {
+    pub(crate) fn report(&self, attempts: &Attempts, error: &Error) {
+        if attempts.failed == self.endpoints.len() {
             (self.on_retry.0)(error);
         }
     }
@@ -157,15 +156,15 @@ impl Client {
         // A hung member must not use up the whole timeout.
         let share = self.timeout / self.endpoints.len() as u32;
         let mut last = LastErrors { unknown: None, rejection: None, other: request.not_sent("request timed out") };
-        let mut failures = Failures::default();
-        for nth in 0.. {
-            let at = (first + nth) % self.endpoints.len();
+        let mut attempts = self.attempts();
+        loop {
+            let at = (first + attempts.failed) % self.endpoints.len();
             let time = share.min(deadline - Instant::now());
             if request.needs_leader {
                 // The member must report a missing leader before the attempt times out.
                 request = request.header(X_LEADER_TIMEOUT.clone(), &format!("{}ms", time.as_millis() / 2));
             }
-            let outcome = self.attempt(at, &request, self.connect_timeout(nth), Instant::now() + time).await;
+            let outcome = self.attempt(at, &request, attempts.connect_timeout, Instant::now() + time).await;
             let failure = match outcome {
                 Ok(response) => {
                     self.current.store(at, Ordering::Relaxed);
@@ -178,15 +177,16 @@ impl Client {
             if !error.allows_failover() {
                 self.current.store(at, Ordering::Relaxed);
             }
-            if !failures.allow_retry(self, error) {
+            attempts.record_failure(error);
+            if !attempts.may_retry(error) {
                 return Err(last.after_final_error(&request, failure.into()));
             }
             if Instant::now() < deadline {
-                self.report(&failures, error);
+                self.report(&attempts, error);
             }
             last.record(failure);
 
-            if (nth + 1) % self.endpoints.len() == 0 {
+            if attempts.is_round_complete() {
                 sleep(PAUSE).await;
             }
             // An attempt without time for a response would make the outcome unknown.
@@ -218,15 +218,12 @@ impl Client {
         self.current.load(Ordering::Relaxed)
     }
 
-    /// Returns the connect timeout after `failures` attempts. It doubles with each round, so that
-    /// slow members are reached too.
-    pub(crate) fn connect_timeout(&self, failures: usize) -> Duration {
-        match self.endpoints.len() {
-            1 => self.timeout,
-            members => CONNECT_TIMEOUT * (1 << (failures / members).min(8)),
-        }
+    /// Returns the retry state for a new request.
+    pub(crate) fn attempts(&self) -> Attempts {
+        Attempts::new(self.endpoints.len(), self.timeout)
     }
 
+    /// Sends a request to one member, and reads the whole response.
     async fn attempt(
         &self,
         endpoint: usize,
@@ -327,24 +324,6 @@ async fn read_body(request: &Request, body: Incoming) -> Result<Collected<Bytes>
     body.collect().await.map_err(|error| Failure::Connection(request.lost(error.to_string())))
 }
 
-/// The attempts that have failed in a row.
-#[derive(Debug, Default)]
-pub(crate) struct Failures {
-    pub count: usize,
-    /// How many of the latest ones failed in the TLS handshake.
-    handshakes: usize,
-}
-
-impl Failures {
-    /// Counts a failure, and returns whether another attempt can succeed. A failed handshake
-    /// repeats itself, so it is final once it has happened at every endpoint.
-    pub fn allow_retry(&mut self, client: &Client, error: &Error) -> bool {
-        self.count += 1;
-        self.handshakes = if matches!(error, Error::Handshake(..)) { self.handshakes + 1 } else { 0 };
-        error.allows_failover() && self.handshakes < client.endpoints.len()
-    }
-}
-
 /// Returns a header value that debug output hides.
 pub(crate) fn sensitive(text: &str) -> Result<HeaderValue, Error> {
     let invalid = |_| Error::Unauthenticated("the token has invalid characters".to_owned());
@@ -362,6 +341,6 @@ fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
 fn random_key() -> Result<HeaderValue, Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| Error::NotApplied(format!("no random numbers: {error}")))?;
-    let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let text = hex(&bytes);
     Ok(HeaderValue::from_str(&text).expect("digits are a header value"))
 }

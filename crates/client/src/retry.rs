@@ -2,8 +2,66 @@
 //!
 //! An *attempt* sends the request to one endpoint. A *round* is one attempt at each endpoint.
 
+use std::time::Duration;
+
+use raftkv_base::Backoff;
+
 use crate::error::Error;
 use crate::request::Request;
+
+/// How long the first round waits for a connection before it tries the next member.
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT_MAX: Duration = CONNECT_TIMEOUT_MIN.saturating_mul(256);
+
+/// Counts the attempts that have failed in a row.
+#[derive(Debug)]
+pub(crate) struct Attempts {
+    pub failed: usize,
+    /// How many of the latest attempts failed in the TLS handshake.
+    failed_handshakes: usize,
+    /// The number of endpoints, which is the length of a round.
+    endpoints: usize,
+    /// The connect timeout of the next attempt. It starts short, so that the client skips a dead
+    /// machine quickly. It doubles with each round, so that the client reaches slow members too.
+    pub connect_timeout: Duration,
+    backoff: Backoff,
+}
+
+impl Attempts {
+    pub fn new(endpoints: usize, request_timeout: Duration) -> Self {
+        let mut backoff = if endpoints == 1 {
+            // There is no other member to try, so the connection may take the whole timeout.
+            Backoff::new(request_timeout, request_timeout)
+        } else {
+            Backoff::new(CONNECT_TIMEOUT_MIN, CONNECT_TIMEOUT_MAX)
+        };
+        let connect_timeout = backoff.next_delay();
+        Attempts { failed: 0, failed_handshakes: 0, endpoints, connect_timeout, backoff }
+    }
+
+    pub fn record_failure(&mut self, error: &Error) {
+        self.failed += 1;
+        if let Error::Handshake(..) = error {
+            self.failed_handshakes += 1;
+        } else {
+            self.failed_handshakes = 0;
+        }
+        if self.is_round_complete() {
+            self.connect_timeout = self.backoff.next_delay();
+        }
+    }
+
+    /// Returns whether the latest failure was the last attempt of a round.
+    pub fn is_round_complete(&self) -> bool {
+        self.failed.is_multiple_of(self.endpoints)
+    }
+
+    /// Returns whether another attempt can succeed after `error`. A failed handshake would fail
+    /// again, so it is final once it has happened at every endpoint.
+    pub fn may_retry(&self, error: &Error) -> bool {
+        error.allows_failover() && self.failed_handshakes < self.endpoints
+    }
+}
 
 /// Why one attempt failed.
 pub(crate) enum Failure {

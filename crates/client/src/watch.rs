@@ -10,8 +10,9 @@ use raftkv_http_types::{Event, Range};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
-use crate::http::{Client, Failures};
+use crate::http::Client;
 use crate::request::Request;
+use crate::retry::Attempts;
 
 /// The server sends something at least every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -26,7 +27,7 @@ pub struct Watch {
     last_event_id: Option<String>,
     endpoint: usize,
     /// Consecutive failed attempts to open a stream.
-    failures: Failures,
+    attempts: Attempts,
     stream: Option<Incoming>,
     received: BytesMut,
     /// The length of the part of `received` in which no message ends.
@@ -42,7 +43,7 @@ impl Client {
             revision,
             last_event_id: None,
             endpoint: self.current(),
-            failures: Failures::default(),
+            attempts: self.attempts(),
             stream: None,
             received: BytesMut::new(),
             scanned: 0,
@@ -72,36 +73,55 @@ impl Watch {
         }
     }
 
-    /// Receives some bytes. Returns false if the connection is lost.
+    /// Receives some bytes, and connects first if necessary. Returns false if the member is
+    /// unreachable or the connection is lost.
     async fn receive(&mut self) -> Result<bool, Error> {
         if self.stream.is_none() {
-            let request = Request::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
-            let request = match (&self.last_event_id, self.revision) {
-                (Some(id), _) => request.parameter("last_event_id", id),
-                (None, Some(revision)) => request.parameter("revision", &revision.to_string()),
-                (None, None) => request,
-            };
-            let connect_by = Instant::now() + self.client.connect_timeout(self.failures.count);
-            let opening = self.client.open(self.endpoint, &request, connect_by);
-            let opened = match timeout(IDLE_TIMEOUT, opening).await {
-                Ok(opened) => opened.map_err(Error::from),
-                Err(_) => Err(Error::NotApplied("request timed out".to_owned())),
-            };
-            let body = match opened {
-                Ok((_, body)) => body,
-                Err(error) if self.failures.allow_retry(&self.client, &error) => {
-                    self.client.report(&self.failures, &error);
-                    return Ok(false);
-                }
-                Err(error) => return Err(error),
-            };
-            self.failures = Failures::default();
-            self.stream = Some(body);
+            self.stream = self.connect().await?;
         }
-        let stream = self.stream.as_mut().expect("it was just opened");
-        let Ok(Some(Ok(frame))) = timeout(IDLE_TIMEOUT, stream.frame()).await else { return Ok(false) };
-        self.received.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
-        Ok(true)
+        let Some(stream) = &mut self.stream else { return Ok(false) };
+        match timeout(IDLE_TIMEOUT, stream.frame()).await {
+            Ok(Some(Ok(frame))) => {
+                if let Some(data) = frame.data_ref() {
+                    self.received.extend_from_slice(data);
+                }
+                Ok(true)
+            }
+            // The stream has failed, has ended, or has timed out.
+            Ok(Some(Err(_)) | None) | Err(_) => Ok(false),
+        }
+    }
+
+    /// Opens a stream that resumes after the last event. Returns `None` if the watch should try the
+    /// next member.
+    async fn connect(&mut self) -> Result<Option<Incoming>, Error> {
+        let request = Request::new(Method::GET, "/v1/watch").range(&self.range).parameter("prev", "true");
+        let request = match (&self.last_event_id, self.revision) {
+            (Some(id), _) => request.parameter("last_event_id", id),
+            (None, Some(revision)) => request.parameter("revision", &revision.to_string()),
+            (None, None) => request,
+        };
+        let connect_by = Instant::now() + self.attempts.connect_timeout;
+        let opening = self.client.open(self.endpoint, &request, connect_by);
+        let opened = match timeout(IDLE_TIMEOUT, opening).await {
+            Ok(opened) => opened.map_err(Error::from),
+            Err(_) => Err(Error::NotApplied("request timed out".to_owned())),
+        };
+
+        match opened {
+            Ok((_headers, body)) => {
+                self.attempts = self.client.attempts();
+                Ok(Some(body))
+            }
+            Err(error) => {
+                self.attempts.record_failure(&error);
+                if !self.attempts.may_retry(&error) {
+                    return Err(error);
+                }
+                self.client.report(&self.attempts, &error);
+                Ok(None)
+            }
+        }
     }
 
     /// Takes a message, which ends with an empty line.
