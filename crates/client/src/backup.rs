@@ -27,6 +27,12 @@ pub struct Backup {
 
 impl Client {
     /// Requests a backup from each member in turn, until one sends it.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Unauthenticated`] or [`Error::Forbidden`] as soon as a member rejects the
+    /// credentials. Otherwise the error of the last member, typically [`Error::NotApplied`] because
+    /// that member is unreachable or already sends a backup.
     pub async fn backup(&self) -> Result<Backup, Error> {
         let request = Request::new(Method::GET, "/v1/backup");
         let first = self.current();
@@ -55,6 +61,11 @@ impl Client {
 
 impl Backup {
     /// Returns the next part of the file, or `None` at its end.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotApplied`] if the connection breaks, or stays idle for 30 s. Discard the parts
+    /// that have arrived, and request a new backup.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         let broken = |why: String| Error::NotApplied(format!("the backup was interrupted: {why}"));
         let idle = |_| broken(format!("no data for {} s", IDLE_TIMEOUT.as_secs()));

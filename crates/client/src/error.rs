@@ -3,6 +3,18 @@
 use raftkv_tls::HandshakeFailure;
 
 /// Why a request failed.
+///
+/// # Common errors
+///
+/// Each method documents its own errors. In addition, any request can fail with these:
+///
+/// - [`Error::NotApplied`] if no member serves the request within the timeout, for example because
+///   the cluster has no leader or the store is full.
+/// - [`Error::Unknown`] if a write gets no definite response, or if a response cannot be parsed.
+/// - [`Error::Handshake`] if the TLS handshake fails at every endpoint.
+/// - [`Error::Unauthenticated`] or [`Error::Forbidden`] if the credentials do not permit the
+///   request.
+/// - [`Error::Rejected`] if an argument is invalid or exceeds a limit, such as an empty key.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An endpoint is not a valid URL.

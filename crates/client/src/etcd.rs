@@ -26,6 +26,11 @@ pub struct Etcd {
 
 impl Client {
     /// Returns a gRPC client for the same endpoints. Logs in if there is a password.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Unauthenticated`] if the user name or the password is wrong.
+    /// - The [common errors](Error#common-errors).
     pub async fn etcd(mut self) -> Result<Etcd, Error> {
         self.check_handshake().await?;
         let credentials = self.credentials.take();
@@ -60,11 +65,21 @@ impl Etcd {
     }
 
     /// Reads a key or a range.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the revision is compacted or in the future.
+    /// - The [common errors](Error#common-errors).
     pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
         self.call("/etcdserverpb.KV/Range", request).await
     }
 
-    /// Deletes a key or a range. After any error, the keys may have been deleted.
+    /// Deletes a key or a range.
+    ///
+    /// # Errors
+    ///
+    /// The [common errors](Error#common-errors). The call is retried like a read, so the keys may
+    /// have been deleted after any error, even [`Error::NotApplied`].
     pub async fn delete_range(&self, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         self.call("/etcdserverpb.KV/DeleteRange", request).await
     }

@@ -71,13 +71,23 @@ impl Client {
     /// Returns a client for a cluster. `endpoints` is a comma-separated list of member URLs.
     ///
     /// For `https://`, the client trusts the system's CAs. A URL without a scheme means `http://`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidEndpoint`] if a URL is invalid, or the list mixes `http://` and
+    ///   `https://`.
+    /// - [`Error::InvalidTls`] if the system's CAs are needed and cannot be loaded.
     pub fn new(endpoints: &str) -> Result<Self, Error> {
         Client::build(parse_endpoints(endpoints, "http")?, &ClientSettings::default())
     }
 
     /// Like [`Client::new`], with your own certificates. A URL without a scheme means `https://`.
     ///
-    /// `http://` is an error if `tls` has a secret, a CA or a certificate.
+    /// # Errors
+    ///
+    /// - [`Error::InvalidEndpoint`] as for [`Client::new`], and for `http://` if `tls` has a
+    ///   secret, a CA or a certificate.
+    /// - [`Error::InvalidTls`] if a certificate or a key cannot be read or used.
     pub fn with_tls(endpoints: &str, tls: &ClientSettings) -> Result<Self, Error> {
         let endpoints = parse_endpoints(endpoints, "https")?;
         if !is_https(&endpoints[0]) && (tls.secrets.is_some() || tls.ca.is_some() || tls.identity.is_some()) {

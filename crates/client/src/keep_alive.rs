@@ -14,6 +14,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Client {
     /// Renews a lease, and returns a future that keeps renewing it. See [`KeepAlive::until_lost`].
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Client::renew`] if the first renewal fails. The future returns later errors.
     pub async fn keep_alive(&self, lease: u64) -> Result<impl Future<Output = Error>, Error> {
         let keep_alive = KeepAlive::start(self.renew(lease)).await?;
         let renew = move |timeout| async move { self.clone().timeout(timeout).on_retry(|_| {}).renew(lease).await };
@@ -32,6 +36,10 @@ pub struct KeepAlive {
 
 impl KeepAlive {
     /// Sends a renewal, which returns the TTL of the lease.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `renewal`, without a retry.
     pub async fn start(renewal: impl Future<Output = Result<Duration, Error>>) -> Result<Self, Error> {
         let sent = Instant::now();
         let ttl = renewal.await?;

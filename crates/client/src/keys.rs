@@ -86,23 +86,44 @@ impl Request {
 }
 
 impl Client {
-    /// Sets a key.
+    /// Sets a key. Awaiting the result sends the write, and returns its revision.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Condition`] if the condition of [`Put::when`] does not hold.
+    /// - [`Error::NotFound`] if the lease of [`Put::lease`] does not exist.
+    /// - [`Error::Rejected`] if the value is too large, or has both a TTL and a lease.
+    /// - The [common errors](Error#common-errors).
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put<'_> {
         Put { client: self, request: Request::key(Method::PUT, key.as_ref()).body(value.into()) }
     }
 
     /// Returns the value of a key, or `None` if it does not exist.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
         self.read(Request::key(Method::GET, key.as_ref())).await
     }
 
     /// Returns the value that a key had at a moment: a revision, an RFC 3339 time, or a duration
-    /// ago such as `10m`. Fails with [`Error::Compacted`] if the history begins later.
+    /// ago such as `10m`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Compacted`] if the history begins after the moment.
+    /// - [`Error::Rejected`] if the moment is malformed or in the future.
+    /// - The [common errors](Error#common-errors).
     pub async fn get_at(&self, key: impl AsRef<[u8]>, moment: impl ToString) -> Result<Option<Found>, Error> {
         self.read(Request::key(Method::GET, key.as_ref()).parameter("at", &moment.to_string())).await
     }
 
     /// Returns one member's local value, which may be stale.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
         self.read(Request::key(Method::GET, key.as_ref()).consistency("stale")).await
     }
@@ -116,6 +137,11 @@ impl Client {
     }
 
     /// Deletes a key. Returns whether it existed.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Condition`] if the condition does not hold.
+    /// - The [common errors](Error#common-errors).
     pub async fn delete(&self, key: impl AsRef<[u8]>, condition: Option<Condition>) -> Result<bool, Error> {
         let mut request = Request::key(Method::DELETE, key.as_ref());
         if let Some(condition) = condition {
@@ -128,17 +154,32 @@ impl Client {
         }
     }
 
-    /// Deletes a range atomically. Returns the number of deleted keys. An empty prefix is rejected.
+    /// Deletes a range atomically. Returns the number of deleted keys.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the prefix or the start is empty. Use [`Client::delete_all`]
+    ///   instead.
+    /// - The [common errors](Error#common-errors).
     pub async fn delete_range(&self, range: &Range) -> Result<u64, Error> {
         self.field(Request::new(Method::DELETE, "/v1/kv").range(range), "deleted").await
     }
 
     /// Deletes every key of the store. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
     pub async fn delete_all(&self) -> Result<u64, Error> {
         self.field(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true"), "deleted").await
     }
 
     /// Adds to a number, and returns the new one. A missing key counts as 0.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the value is not an integer, or the sum overflows.
+    /// - The [common errors](Error#common-errors).
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
         let response = self.send(Request::key(Method::POST, key.as_ref()).parameter("add", &by.to_string())).await?;
         let text = std::str::from_utf8(&response.body).ok();
@@ -148,6 +189,12 @@ impl Client {
     /// Returns a page of up to `limit` keys, at most 10,000, with their values unless `keys_only`
     /// is set. The next page starts with the page's `cursor`. `at` is a moment as for
     /// [`Client::get_at`], or `None` for now.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Compacted`] if the history no longer has `at`, or the revision of the first page.
+    /// - [`Error::Rejected`] if `limit` is 0, or `at` or `cursor` is invalid.
+    /// - The [common errors](Error#common-errors).
     pub async fn list(
         &self,
         range: &Range,
@@ -163,6 +210,12 @@ impl Client {
 
     /// Returns a page of up to `limit` changes, at most 10,000. `since` is a moment as for
     /// [`Client::get_at`]. The next page starts with the page's `cursor`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Compacted`] if the history no longer reaches back to `since`, or to the cursor.
+    /// - [`Error::Rejected`] if `limit` is out of range, or `since` or `cursor` is invalid.
+    /// - The [common errors](Error#common-errors).
     pub async fn history(
         &self,
         range: &Range,
@@ -175,17 +228,34 @@ impl Client {
     }
 
     /// Returns the number of keys in a range.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
     pub async fn count(&self, range: &Range) -> Result<u64, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("count_only", "true");
         self.field(request, "count").await
     }
 
     /// Runs a transaction, in the JSON format of `POST /v1/txn`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the transaction is malformed or too large, or an `add` fails. A
+    ///   false condition is not an error: the result then has `"succeeded": false`.
+    /// - [`Error::NotFound`] if a put names a lease that does not exist.
+    /// - The [common errors](Error#common-errors).
     pub async fn txn(&self, txn: &Value) -> Result<Value, Error> {
         self.send(Request::new(Method::POST, "/v1/txn").json(txn)).await?.json()
     }
 
     /// Discards the history before a revision.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Compacted`] if the history is already compacted that far.
+    /// - [`Error::Rejected`] if the revision is in the future.
+    /// - The [common errors](Error#common-errors).
     pub async fn compact(&self, revision: u64) -> Result<(), Error> {
         let request = Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
         self.send(request).await.map(drop)
@@ -193,6 +263,11 @@ impl Client {
 
     /// Returns a page of one level under a prefix, like the entries of a directory. It has up to
     /// `limit` names, at most 1,000.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if `limit` is out of range, or `cursor` is invalid.
+    /// - The [common errors](Error#common-errors).
     pub async fn browse(&self, prefix: &[u8], limit: usize, cursor: Option<&str>) -> Result<Level, Error> {
         let request =
             Request::new(Method::GET, "/v1/browse").parameter("prefix", prefix).parameter("limit", &limit.to_string());
@@ -200,6 +275,11 @@ impl Client {
     }
 
     /// Raises the store's revision to at least `revision`, and compacts the history before it.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if `revision` exceeds the server's limit for a bump.
+    /// - The [common errors](Error#common-errors).
     pub async fn bump_revision(&self, revision: u64) -> Result<(), Error> {
         let request = Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
         self.send(request.parameter("bump", "true")).await.map(drop)

@@ -16,6 +16,11 @@ impl Client {
     /// Unless `wait` is zero, the lease then stays in the queue, and the next call keeps its
     /// position. `wait` must be shorter than the request timeout divided by the number of
     /// endpoints.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the lease does not exist, or ends during the wait.
+    /// - The [common errors](Error#common-errors).
     pub async fn lock(&self, name: &str, lease: u64, value: &str, wait: Duration) -> Result<Option<Lock>, Error> {
         let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name))).without_idempotency_key();
         let request = request.parameter("lease", &lease.to_string()).parameter("value", value);
@@ -26,7 +31,12 @@ impl Client {
         }
     }
 
-    /// Returns the holder of a lock. Fails with [`Error::NotFound`] if the lock is free.
+    /// Returns the holder of a lock.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the lock is free.
+    /// - The [common errors](Error#common-errors).
     pub async fn lock_holder(&self, name: &str) -> Result<Lock, Error> {
         self.send(Request::new(Method::GET, &format!("/v1/locks/{}", encode(name)))).await?.json()
     }

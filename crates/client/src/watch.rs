@@ -54,8 +54,15 @@ impl Client {
 impl Watch {
     /// Waits for the next change. Retries indefinitely while no member is reachable.
     ///
-    /// An error means that the changes since the last event are no longer known, or that the
-    /// members reject this client.
+    /// # Errors
+    ///
+    /// - [`Error::Compacted`] if the history no longer has the next change. Read the keys again,
+    ///   and start a new watch.
+    /// - [`Error::Handshake`], [`Error::Unauthenticated`] or [`Error::Forbidden`] if the members
+    ///   reject this client when it connects.
+    /// - [`Error::Rejected`] if the user loses the permission during the watch, or the cluster was
+    ///   re-created.
+    /// - [`Error::Unknown`] if an event cannot be parsed.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             while let Some(message) = self.take_message() {

@@ -40,6 +40,10 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the bytes of a field that is given as text or as base64, or `None` if it is absent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the field is given in both forms, or if its base64 is invalid.
     pub fn decode(
         name: &'static str,
         text: Option<String>,

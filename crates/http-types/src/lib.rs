@@ -7,7 +7,7 @@
 //! `crates/http/src/rest/v1/openapi.json` records them, and a test compares the server's responses
 //! with that file.
 
-#![warn(missing_docs)]
+#![warn(missing_docs, clippy::missing_errors_doc)]
 
 mod field;
 mod permission;
