@@ -59,7 +59,7 @@ impl Client {
     /// - [`Error::NotFound`] if the user does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn user(&self, name: &str) -> Result<User, Error> {
-        self.send(user(Method::GET, name, "")).await?.json()
+        self.send(user_request(Method::GET, name, "")).await?.json()
     }
 
     /// Adds a user. Without a password, only a client certificate identifies it.
@@ -76,7 +76,7 @@ impl Client {
         self.change(Request::new(Method::POST, "/v1/users").json(&body)).await
     }
 
-    /// Deletes a user, and ends its tokens.
+    /// Deletes a user, and revokes its tokens.
     ///
     /// # Errors
     ///
@@ -84,17 +84,17 @@ impl Client {
     /// - [`Error::Rejected`] for the user `root` while authentication is enabled.
     /// - The [common errors](Error#common-errors).
     pub async fn delete_user(&self, name: &str) -> Result<(), Error> {
-        self.change(user(Method::DELETE, name, "")).await
+        self.change(user_request(Method::DELETE, name, "")).await
     }
 
-    /// Changes the password of a user, and ends its tokens.
+    /// Changes the password of a user, and revokes its tokens.
     ///
     /// # Errors
     ///
     /// - [`Error::NotFound`] if the user does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn set_password(&self, name: &str, password: &str) -> Result<(), Error> {
-        self.change(user(Method::PUT, name, "/password").json(&json!({ "password": password }))).await
+        self.change(user_request(Method::PUT, name, "/password").json(&json!({ "password": password }))).await
     }
 
     /// Gives a role to a user.
@@ -104,7 +104,7 @@ impl Client {
     /// - [`Error::NotFound`] if the user or the role does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn grant_role(&self, name: &str, role: &str) -> Result<(), Error> {
-        self.change(user(Method::PUT, name, &format!("/roles/{}", encode(role)))).await
+        self.change(user_request(Method::PUT, name, &format!("/roles/{}", encode(role)))).await
     }
 
     /// Takes a role from a user.
@@ -116,7 +116,7 @@ impl Client {
     ///   enabled.
     /// - The [common errors](Error#common-errors).
     pub async fn revoke_role(&self, name: &str, role: &str) -> Result<(), Error> {
-        self.change(user(Method::DELETE, name, &format!("/roles/{}", encode(role)))).await
+        self.change(user_request(Method::DELETE, name, &format!("/roles/{}", encode(role)))).await
     }
 
     /// Returns all roles.
@@ -135,7 +135,7 @@ impl Client {
     /// - [`Error::NotFound`] if the role does not exist.
     /// - The [common errors](Error#common-errors).
     pub async fn role(&self, name: &str) -> Result<Role, Error> {
-        self.send(role(Method::GET, name, "")).await?.json()
+        self.send(role_request(Method::GET, name, "")).await?.json()
     }
 
     /// Adds a role without permissions.
@@ -156,7 +156,7 @@ impl Client {
     /// - [`Error::Rejected`] for the role `root` while authentication is enabled.
     /// - The [common errors](Error#common-errors).
     pub async fn delete_role(&self, name: &str) -> Result<(), Error> {
-        self.change(role(Method::DELETE, name, "")).await
+        self.change(role_request(Method::DELETE, name, "")).await
     }
 
     /// Gives a permission to a role. It replaces an earlier one for exactly the same keys.
@@ -167,7 +167,7 @@ impl Client {
     /// - [`Error::Rejected`] if the range is empty.
     /// - The [common errors](Error#common-errors).
     pub async fn grant_permission(&self, name: &str, permission: &Permission) -> Result<(), Error> {
-        self.change(role(Method::POST, name, "/permissions").json(&json!(permission))).await
+        self.change(role_request(Method::POST, name, "/permissions").json(&json!(permission))).await
     }
 
     /// Takes the permission for exactly these keys from a role.
@@ -178,7 +178,7 @@ impl Client {
     ///   keys.
     /// - The [common errors](Error#common-errors).
     pub async fn revoke_permission(&self, name: &str, keys: &Range) -> Result<(), Error> {
-        self.change(role(Method::DELETE, name, "/permissions").range(keys)).await
+        self.change(role_request(Method::DELETE, name, "/permissions").range(keys)).await
     }
 
     async fn change(&self, request: Request) -> Result<(), Error> {
@@ -186,10 +186,10 @@ impl Client {
     }
 }
 
-fn user(method: Method, name: &str, rest: &str) -> Request {
+fn user_request(method: Method, name: &str, rest: &str) -> Request {
     Request::new(method, &format!("/v1/users/{}{rest}", encode(name)))
 }
 
-fn role(method: Method, name: &str, rest: &str) -> Request {
+fn role_request(method: Method, name: &str, rest: &str) -> Request {
     Request::new(method, &format!("/v1/roles/{}{rest}", encode(name)))
 }

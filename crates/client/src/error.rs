@@ -62,6 +62,17 @@ impl Error {
 
     /// Whether another member may serve the request.
     pub(crate) fn allows_failover(&self) -> bool {
-        matches!(self, Error::NotApplied(_) | Error::Unknown(_) | Error::Handshake(..))
+        match self {
+            Error::NotApplied(_) | Error::Unknown(_) | Error::Handshake(..) => true,
+            Error::InvalidEndpoint(_)
+            | Error::InvalidTls(_)
+            | Error::Unauthenticated(_)
+            | Error::AuthDisabled(_)
+            | Error::Forbidden(_)
+            | Error::NotFound(_)
+            | Error::Condition(_)
+            | Error::Compacted(_)
+            | Error::Rejected(_) => false,
+        }
     }
 }

@@ -12,11 +12,12 @@ use raftkv_etcd_proto::etcdserverpb::{
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::http::{Client, sensitive};
-use crate::pool::Pool;
+use crate::pool::{HttpVersion, Pool};
 use crate::request::Request;
 
-/// The length of the prefix of a gRPC message: whether it is compressed, and its length.
+/// A gRPC message starts with a compression flag of 1 byte and a length of 4 bytes.
 const PREFIX_BYTES: usize = 5;
+const UNCOMPRESSED: u8 = 0;
 
 /// A client for the gRPC API of etcd or raftkv. It lacks `Debug`, because it holds a token.
 pub struct Etcd {
@@ -34,7 +35,7 @@ impl Client {
     pub async fn etcd(mut self) -> Result<Etcd, Error> {
         self.check_handshake().await?;
         let credentials = self.credentials.take();
-        self.pool = Pool::new(self.tls().cloned(), true);
+        self.pool = Pool::new(self.tls().cloned(), HttpVersion::Http2);
         let mut etcd = Etcd { client: self, token: None };
         etcd.token = match credentials {
             Some(Credentials::Password { user, password }) => etcd.authenticate(user, password).await?,
@@ -44,7 +45,8 @@ impl Client {
         Ok(etcd)
     }
 
-    /// Fails if the handshake fails at every endpoint. The HTTP/2 library would hide the reason.
+    /// Fails if the TLS handshake fails at every endpoint. The check uses HTTP/1, because the
+    /// HTTP/2 library would hide the reason.
     async fn check_handshake(&self) -> Result<(), Error> {
         let mut outcome = Ok(());
         for endpoint in 0..self.endpoints().len() {
@@ -93,9 +95,10 @@ impl Etcd {
         }
     }
 
+    /// Makes a unary gRPC call, with retries and failover.
     async fn call<R: Message + Default>(&self, path: &str, message: &impl Message) -> Result<R, Error> {
         let length = u32::try_from(message.encoded_len()).expect("a request is small");
-        let body = Bytes::from([&[0], &length.to_be_bytes()[..], &message.encode_to_vec()].concat());
+        let body = Bytes::from([&[UNCOMPRESSED], &length.to_be_bytes()[..], &message.encode_to_vec()].concat());
         let request = Request::new(Method::POST, path).reads().body(body);
         let mut request = request.header(CONTENT_TYPE, "application/grpc").header(TE, "trailers");
         if let Some(token) = &self.token {

@@ -1,4 +1,7 @@
-//! Sends requests, with retries and failover between members.
+//! The [`Client`]: its settings, and how it sends a request with retries and failover.
+//!
+//! The operations are in the other files, such as `keys.rs`. Each builds a [`Request`], and most
+//! pass it to [`Client::send`].
 
 use std::fmt;
 use std::pin::pin;
@@ -21,16 +24,17 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::pool::{Pool, is_https, parse_endpoints};
+use crate::pool::{HttpVersion, Pool, is_https, parse_endpoints};
 use crate::request::{Request, Response, error_code, to_error};
 use crate::retry::{Attempts, Failure, LastErrors};
 
-/// The server keeps a write's result for 60 s, so retries must stop after half of that.
+/// The server recognizes a retried write for 60 s. Retries stop after half of that time, so that a
+/// delayed retry is not applied twice.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Timeout for a request whose duration depends on the size of the store.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Pause after each member was tried once.
-const PAUSE: Duration = Duration::from_millis(100);
+const ROUND_PAUSE: Duration = Duration::from_millis(100);
 /// No attempt starts with less time left, unless the whole timeout is short.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
@@ -43,7 +47,7 @@ pub struct Client {
     pub(crate) pool: Pool,
     pub(crate) credentials: Option<Credentials>,
     endpoints: Arc<[String]>,
-    /// The member that responded last.
+    /// The index of the endpoint that responded last. The next request starts there.
     current: Arc<AtomicUsize>,
     contact: Arc<Contact>,
     timeout: Duration,
@@ -54,7 +58,7 @@ pub struct Client {
 #[derive(Debug, Default)]
 struct Contact {
     has_tried: AtomicBool,
-    /// A failed TLS handshake or a connection that stays open counts, because a server is there.
+    /// Whether a server was found. A failed TLS handshake or an open but silent connection counts.
     has_response: AtomicBool,
 }
 
@@ -100,9 +104,9 @@ impl Client {
     }
 
     fn build(endpoints: Vec<String>, tls: &ClientSettings) -> Result<Self, Error> {
-        let tls = is_https(&endpoints[0]).then(|| tls.config()).transpose()?;
+        let tls = if is_https(&endpoints[0]) { Some(tls.config()?) } else { None };
         Ok(Client {
-            pool: Pool::new(tls, false),
+            pool: Pool::new(tls, HttpVersion::Http1),
             credentials: None,
             endpoints: endpoints.into(),
             current: Arc::default(),
@@ -138,8 +142,8 @@ impl Client {
         Client { on_retry: RetryCallback(Arc::new(callback)), ..self }
     }
 
-    /// Reports the error after one failed attempt at each endpoint.
-    pub(crate) fn report(&self, attempts: &Attempts, error: &Error) {
+    /// Calls the retry callback if the first round of attempts has just failed.
+    pub(crate) fn report_outage(&self, attempts: &Attempts, error: &Error) {
         if attempts.failed == self.endpoints.len() {
             (self.on_retry.0)(error);
         }
@@ -160,24 +164,25 @@ impl Client {
     pub(crate) async fn send(&self, mut request: Request) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
         if request.has_idempotency_key {
-            request.headers.insert(&IDEMPOTENCY_KEY, random_key()?);
+            request.headers.insert(&IDEMPOTENCY_KEY, random_idempotency_key()?);
         }
+
         let first = self.current();
         // A hung member must not use up the whole timeout.
-        let share = self.timeout / self.endpoints.len() as u32;
+        let time_per_endpoint = self.timeout / self.endpoints.len() as u32;
         let mut last = LastErrors { unknown: None, rejection: None, other: request.not_sent("request timed out") };
         let mut attempts = self.attempts();
         loop {
-            let at = (first + attempts.failed) % self.endpoints.len();
-            let time = share.min(deadline - Instant::now());
+            let endpoint = (first + attempts.failed) % self.endpoints.len();
+            let time = time_per_endpoint.min(deadline - Instant::now());
             if request.needs_leader {
                 // The member must report a missing leader before the attempt times out.
                 request = request.header(X_LEADER_TIMEOUT.clone(), &format!("{}ms", time.as_millis() / 2));
             }
-            let outcome = self.attempt(at, &request, attempts.connect_timeout, Instant::now() + time).await;
+            let outcome = self.attempt(endpoint, &request, attempts.connect_timeout, Instant::now() + time).await;
             let failure = match outcome {
                 Ok(response) => {
-                    self.current.store(at, Ordering::Relaxed);
+                    self.current.store(endpoint, Ordering::Relaxed);
                     return Ok(response);
                 }
                 Err(failure) => failure,
@@ -185,22 +190,22 @@ impl Client {
 
             let error = failure.error();
             if !error.allows_failover() {
-                self.current.store(at, Ordering::Relaxed);
+                self.current.store(endpoint, Ordering::Relaxed);
             }
             attempts.record_failure(error);
             if !attempts.may_retry(error) {
                 return Err(last.after_final_error(&request, failure.into()));
             }
             if Instant::now() < deadline {
-                self.report(&attempts, error);
+                self.report_outage(&attempts, error);
             }
             last.record(failure);
 
             if attempts.is_round_complete() {
-                sleep(PAUSE).await;
+                sleep(ROUND_PAUSE).await;
             }
             // An attempt without time for a response would make the outcome unknown.
-            if Instant::now() + ATTEMPT_TIME_MIN.min(share / 8) >= deadline {
+            if Instant::now() + ATTEMPT_TIME_MIN.min(time_per_endpoint / 8) >= deadline {
                 break;
             }
         }
@@ -342,13 +347,13 @@ pub(crate) fn sensitive(text: &str) -> Result<HeaderValue, Error> {
     Ok(value)
 }
 
-/// Returns the root cause, which is the most specific.
+/// Returns the message of the innermost error, which is the most specific.
 fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
     causes.last().unwrap_or(error).to_string()
 }
 
-fn random_key() -> Result<HeaderValue, Error> {
+fn random_idempotency_key() -> Result<HeaderValue, Error> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|error| Error::NotApplied(format!("no random numbers: {error}")))?;
     let text = hex(&bytes);

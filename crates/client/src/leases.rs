@@ -20,7 +20,7 @@ impl Client {
         self.field(Request::new(Method::POST, "/v1/leases").ttl(ttl), "lease").await
     }
 
-    /// Renews a lease for its full TTL, and returns that.
+    /// Renews a lease for its full TTL, and returns the TTL.
     ///
     /// # Errors
     ///

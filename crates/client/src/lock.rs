@@ -11,7 +11,7 @@ use crate::request::{Request, encode};
 
 impl Client {
     /// Acquires a lock for a lease, or returns `None` if other clients are still ahead after
-    /// `wait`. Other clients see `value` as the description of this one.
+    /// `wait`. `value` describes the holder to other clients, for example by its host name.
     ///
     /// Unless `wait` is zero, the lease then stays in the queue, and the next call keeps its
     /// position. `wait` must be shorter than the request timeout divided by the number of
@@ -23,11 +23,14 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn lock(&self, name: &str, lease: u64, value: &str, wait: Duration) -> Result<Option<Lock>, Error> {
         let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name))).without_idempotency_key();
-        let request = request.parameter("lease", &lease.to_string()).parameter("value", value);
-        let wait = (wait.as_millis() > 0).then(|| format!("{}ms", wait.as_millis()));
-        match self.send(request.optional("wait", wait.as_deref())).await {
+        let mut request = request.parameter("lease", &lease.to_string()).parameter("value", value);
+        if wait.as_millis() > 0 {
+            request = request.parameter("wait", &format!("{}ms", wait.as_millis()));
+        }
+        match self.send(request).await {
+            Ok(response) => Ok(Some(response.json()?)),
             Err(Error::Condition(_)) => Ok(None),
-            response => response?.json().map(Some),
+            Err(error) => Err(error),
         }
     }
 

@@ -17,8 +17,16 @@ use crate::error::Error;
 /// The port of an endpoint that is only a host name.
 const DEFAULT_PORT: u16 = 9121;
 
-/// Timeout for all addresses of one host name together. A lost packet costs 1 s.
+/// The connect timeout for all addresses of one host name together. It leaves time for TCP to
+/// resend a lost SYN, which takes 1 s.
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The client uses HTTP/1 for the HTTP API, and HTTP/2 for gRPC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HttpVersion {
+    Http1,
+    Http2,
+}
 
 /// Open connections. Either all of them use TLS, or none does.
 #[derive(Debug, Clone)]
@@ -28,13 +36,16 @@ pub(crate) enum Pool {
 }
 
 impl Pool {
-    pub fn new(tls: Option<ClientConfig>, is_http2: bool) -> Self {
+    pub fn new(tls: Option<ClientConfig>, version: HttpVersion) -> Self {
+        let is_http2 = version == HttpVersion::Http2;
         let mut builder = legacy::Client::builder(TokioExecutor::new());
         builder.http2_only(is_http2);
+
         let mut tcp = HttpConnector::new();
         tcp.set_connect_timeout(Some(HOST_CONNECT_TIMEOUT));
         // Otherwise the first request would wait for the acknowledgment of the TLS handshake.
         tcp.set_nodelay(true);
+
         let Some(mut config) = tls else { return Pool::Plain(builder.build(tcp)) };
         tcp.enforce_http(false);
         config.alpn_protocols = vec![if is_http2 { "h2" } else { "http/1.1" }.into()];
@@ -58,26 +69,12 @@ impl Pool {
     }
 }
 
-/// Parses a comma-separated list of URLs. A URL without a scheme gets the `default` one.
-pub(crate) fn parse_endpoints(list: &str, default: &str) -> Result<Vec<String>, Error> {
-    let parse = |endpoint: &str| {
-        let url = endpoint.trim();
-        let url = if url.contains("://") { url.to_owned() } else { format!("{default}://{url}") };
-        let uri = url.trim_end_matches('/').parse::<Uri>().unwrap_or_default();
-        match (uri.scheme_str(), uri.authority(), uri.path()) {
-            (_, Some(authority), _) if authority.as_str().contains('@') => {
-                Err(Error::InvalidEndpoint("an endpoint must not contain a user or a password".to_owned()))
-            }
-            (_, Some(authority), "/") if !endpoint.contains("://") && authority.as_str() == authority.host() => {
-                Ok(format!("{default}://{authority}:{DEFAULT_PORT}"))
-            }
-            (Some(scheme @ ("http" | "https")), Some(authority), "/") => Ok(format!("{scheme}://{authority}")),
-            _ => Err(Error::InvalidEndpoint(format!(
-                "{endpoint:?} is not a valid endpoint; use a URL like {default}://127.0.0.1:9121"
-            ))),
-        }
-    };
-    let urls: Vec<String> = list.split(',').map(parse).collect::<Result<_, _>>()?;
+/// Parses a comma-separated list of URLs, which must all have the same scheme.
+pub(crate) fn parse_endpoints(list: &str, default_scheme: &str) -> Result<Vec<String>, Error> {
+    let mut urls = Vec::new();
+    for endpoint in list.split(',') {
+        urls.push(parse_endpoint(endpoint, default_scheme)?);
+    }
     if urls.iter().any(|url| is_https(url) != is_https(&urls[0])) {
         let why = format!("{list:?} mixes https:// and http://, so a failover would drop TLS; use one scheme");
         return Err(Error::InvalidEndpoint(why));
@@ -85,14 +82,46 @@ pub(crate) fn parse_endpoints(list: &str, default: &str) -> Result<Vec<String>, 
     Ok(urls)
 }
 
+/// Completes an endpoint to a URL. For example, `kv1` becomes `http://kv1:9121`. An endpoint with a
+/// scheme keeps the default port of that scheme.
+fn parse_endpoint(endpoint: &str, default_scheme: &str) -> Result<String, Error> {
+    let invalid = || {
+        let why = format!("{endpoint:?} is not a valid endpoint; use a URL like {default_scheme}://127.0.0.1:9121");
+        Error::InvalidEndpoint(why)
+    };
+    let trimmed = endpoint.trim();
+    let has_scheme = trimmed.contains("://");
+    let url = if has_scheme { trimmed.to_owned() } else { format!("{default_scheme}://{trimmed}") };
+    let uri: Uri = url.trim_end_matches('/').parse().map_err(|_| invalid())?;
+
+    let authority = uri.authority().ok_or_else(invalid)?;
+    if authority.as_str().contains('@') {
+        return Err(Error::InvalidEndpoint("an endpoint must not contain a user or a password".to_owned()));
+    }
+    let Some(scheme @ ("http" | "https")) = uri.scheme_str() else { return Err(invalid()) };
+    if uri.path() != "/" {
+        return Err(invalid());
+    }
+
+    let has_port = authority.as_str() != authority.host();
+    if has_scheme || has_port {
+        Ok(format!("{scheme}://{authority}"))
+    } else {
+        Ok(format!("{scheme}://{authority}:{DEFAULT_PORT}"))
+    }
+}
+
 /// Returns whether all endpoints in a comma-separated list are on this machine.
 pub fn is_loopback(endpoints: &str) -> bool {
-    let is_local = |host: &str| {
-        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
-    };
-    let is_local = |url: &String| url.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_local));
-    parse_endpoints(endpoints, "http").is_ok_and(|urls| urls.iter().all(is_local))
+    let Ok(urls) = parse_endpoints(endpoints, "http") else { return false };
+    urls.iter().all(|url| is_loopback_url(url))
+}
+
+fn is_loopback_url(url: &str) -> bool {
+    let Ok(uri) = url.parse::<Uri>() else { return false };
+    let Some(host) = uri.host() else { return false };
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
 pub(crate) fn is_https(url: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Requests, and what their responses mean.
+//! Builds the client's requests, and converts error responses into [`Error`]s.
 
 use std::fmt::{Display, Write};
 
@@ -18,9 +18,12 @@ use crate::error::Error;
 #[derive(Default)]
 pub(crate) struct Request {
     pub method: Method,
+    /// The path and the query.
     pub target: String,
     pub headers: HeaderMap,
     pub body: Bytes,
+    /// Whether the request may change the store, so that a lost response leaves its outcome
+    /// unknown.
     writes: bool,
     /// Whether the server recognizes a retry by its `Idempotency-Key`.
     pub has_idempotency_key: bool,
@@ -75,8 +78,10 @@ impl Request {
 
     /// Adds a parameter if it has a value.
     pub fn optional(self, name: &str, value: Option<&str>) -> Self {
-        let Some(value) = value else { return self };
-        self.parameter(name, value)
+        match value {
+            Some(value) => self.parameter(name, value),
+            None => self,
+        }
     }
 
     pub fn consistency(self, consistency: &str) -> Self {
@@ -112,12 +117,12 @@ impl Request {
         Request { writes: false, ..self.without_idempotency_key() }
     }
 
-    /// The member did not get the request.
+    /// Returns the error for a request that the member did not get.
     pub fn not_sent(&self, why: &str) -> Error {
         Error::NotApplied(format!("{}: {why}", if self.writes { "not applied" } else { "not read" }))
     }
 
-    /// The member may have received the request, but no response arrived.
+    /// Returns the error for a request that the member may have received, but did not respond to.
     pub fn lost(&self, why: String) -> Error {
         if self.writes { Error::Unknown(why) } else { self.not_sent(&why) }
     }
@@ -138,9 +143,13 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
     let problem: Value = serde_json::from_slice(body).unwrap_or_default();
     // etcd names the field `message`.
     let detail = problem["detail"].as_str().or(problem["message"].as_str());
-    let why = detail.map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
-    // A proxy may send any 5xx after the member has applied the write.
-    let is_not_applied = code.is_some_and(|code| code != "outcome_unknown");
+    let why = match detail {
+        Some(detail) => detail.to_owned(),
+        None => String::from_utf8_lossy(body).trim().to_owned(),
+    };
+
+    // A 5xx without an error code comes from a proxy, perhaps after the member applied the write.
+    let may_be_applied = request.writes && matches!(code, None | Some("outcome_unknown"));
     match status {
         StatusCode::BAD_REQUEST if code == Some("tls_required") => tls_required(),
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
@@ -155,7 +164,7 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
         StatusCode::GONE if code == Some("compacted") => Error::Compacted(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
         // `Error::Unknown` adds this prefix itself.
-        _ if status.is_server_error() && request.writes && !is_not_applied => {
+        _ if status.is_server_error() && may_be_applied => {
             Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned())
         }
         // A retry may succeed.
@@ -165,20 +174,28 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
     }
 }
 
-/// Converts the status of a failed gRPC call into an [`Error`]. All calls are reads.
+/// Returns the error of a gRPC call, or `None` if `metadata` has no error status. All calls count
+/// as reads, so no outcome is unknown.
 fn grpc_error(metadata: &HeaderMap) -> Option<Error> {
+    const OK: &[u8] = b"0";
+    const INVALID_ARGUMENT: &[u8] = b"3";
+    const DEADLINE_EXCEEDED: &[u8] = b"4";
+    const PERMISSION_DENIED: &[u8] = b"7";
+    const RESOURCE_EXHAUSTED: &[u8] = b"8";
+    const FAILED_PRECONDITION: &[u8] = b"9";
+    const UNAVAILABLE: &[u8] = b"14";
+    const UNAUTHENTICATED: &[u8] = b"16";
+
     let code = metadata.get("grpc-status")?;
     let message = metadata.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
     let why = percent_decode(message).decode_utf8_lossy().into_owned();
     Some(match code.as_bytes() {
-        b"0" => return None,
-        b"9" if error_code(metadata) == Some("tls_required") => tls_required(),
-        // InvalidArgument and FailedPrecondition.
-        b"3" | b"9" => from_etcd_message(why),
-        b"16" => Error::Unauthenticated(why),
-        b"7" => Error::Forbidden(why),
-        // DeadlineExceeded, ResourceExhausted and Unavailable.
-        b"4" | b"8" | b"14" => Error::NotApplied(why),
+        OK => return None,
+        FAILED_PRECONDITION if error_code(metadata) == Some("tls_required") => tls_required(),
+        INVALID_ARGUMENT | FAILED_PRECONDITION => from_etcd_message(why),
+        UNAUTHENTICATED => Error::Unauthenticated(why),
+        PERMISSION_DENIED => Error::Forbidden(why),
+        DEADLINE_EXCEEDED | RESOURCE_EXHAUSTED | UNAVAILABLE => Error::NotApplied(why),
         _ => Error::Rejected(why),
     })
 }
@@ -194,7 +211,8 @@ fn from_etcd_message(message: String) -> Error {
     }
 }
 
-/// Omits the server's advice to use `https://`, which is not enough for a client without the CA.
+/// Returns the error for a plaintext request to a TLS port. The message omits the server's advice
+/// to use `https://`, which is not enough for a client without the CA.
 fn tls_required() -> Error {
     Error::Handshake(HandshakeFailure::TlsRequired, "this port requires TLS".to_owned())
 }

@@ -1,4 +1,7 @@
 //! Watches keys, and resumes on another member if the connection fails.
+//!
+//! The member sends server-sent events. Each *message* consists of lines such as `event: put`, `id:
+//! …` and `data: …`. After a failover, the next member continues after the last ID.
 
 use std::time::Duration;
 
@@ -14,15 +17,16 @@ use crate::http::Client;
 use crate::request::Request;
 use crate::retry::Attempts;
 
-/// The server sends something at least every 10 s.
+/// A stream that is silent for this long is dead: the server sends progress events every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
-const PAUSE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// The changes to a range, in order, without gaps or duplicates.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
     range: Range,
+    /// The revision at which the watch starts, until it has a `last_event_id`.
     revision: Option<u64>,
     last_event_id: Option<String>,
     endpoint: usize,
@@ -30,7 +34,7 @@ pub struct Watch {
     attempts: Attempts,
     stream: Option<Incoming>,
     received: BytesMut,
-    /// The length of the part of `received` in which no message ends.
+    /// How many bytes of `received` were already searched for the end of a message.
     scanned: usize,
 }
 
@@ -66,16 +70,17 @@ impl Watch {
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             while let Some(message) = self.take_message() {
-                if let Some(event) = self.read(&message)? {
+                if let Some(event) = self.handle_message(&message)? {
                     return Ok(event);
                 }
             }
-            if !self.receive().await? {
+            let is_connected = self.receive().await?;
+            if !is_connected {
                 self.stream = None;
                 self.received.clear();
                 self.scanned = 0;
                 self.endpoint = (self.endpoint + 1) % self.client.endpoints().len();
-                sleep(PAUSE).await;
+                sleep(RECONNECT_DELAY).await;
             }
         }
     }
@@ -125,7 +130,7 @@ impl Watch {
                 if !self.attempts.may_retry(&error) {
                     return Err(error);
                 }
-                self.client.report(&self.attempts, &error);
+                self.client.report_outage(&self.attempts, &error);
                 Ok(None)
             }
         }
@@ -145,13 +150,14 @@ impl Watch {
         Some(String::from_utf8_lossy(&message).into_owned())
     }
 
-    /// Returns the event in a message, if any.
-    fn read(&mut self, message: &str) -> Result<Option<Event>, Error> {
+    /// Records the message's ID, and returns its change. A progress message has none.
+    fn handle_message(&mut self, message: &str) -> Result<Option<Event>, Error> {
         let field = |name: &str| message.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         if let Some(id) = field("id") {
             self.last_event_id = Some(id.to_owned());
         }
-        let (kind, data) = (field("event").unwrap_or_default(), field("data").unwrap_or_default());
+        let kind = field("event").unwrap_or_default();
+        let data = field("data").unwrap_or_default();
         match kind {
             "put" | "delete" => {
                 let event: Event = serde_json::from_str(data).map_err(|error| Error::unexpected(&error.to_string()))?;

@@ -36,13 +36,15 @@ pub struct Permission {
 
 /// What a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 pub enum Access {
     /// Get, list and watch.
+    #[serde(rename = "read")]
     Read,
     /// Put and delete.
+    #[serde(rename = "write")]
     Write,
     /// Both.
+    #[serde(rename = "readwrite")]
     ReadWrite,
 }
 

@@ -64,7 +64,8 @@ pub struct Page<E = Entry> {
     pub cursor: Option<String>,
 }
 
-/// A part of one level of keys. Its entries have no values.
+/// A page of the names directly under a prefix, like a directory listing. Its entries have no
+/// values.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Level {
     /// The common prefixes of the keys that have a further `/`, each with that slash.
@@ -82,7 +83,8 @@ pub struct HistoryPage {
     pub oldest: OldestMoment,
     /// The changes of this page.
     pub changes: Vec<Change>,
-    /// How much the history can grow before it drops a change after `since`.
+    /// How much the history can grow before it drops a change that is newer than the `since` of the
+    /// request.
     pub room_bytes: u64,
     /// The size of the largest value that the member accepts.
     pub value_bytes_max: usize,
@@ -145,16 +147,18 @@ pub struct Member {
     pub urls: Vec<String>,
     /// Where clients reach the member.
     pub client_urls: Vec<String>,
-    /// The fingerprints of its secrets, starting with the one that signs. Empty if it has none, or
-    /// if the responding member cannot reach it.
+    /// The fingerprints of the member's secrets, starting with the signing secret. Empty if the
+    /// member has no secret, or if the responding member cannot reach it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
     /// False for a learner.
     pub votes: bool,
     /// Whether this is the leader.
     pub leads: bool,
-    /// Whether the leader has heard from it recently. Without a leader and in a stale list: whether
-    /// it is connected to the responding member, which reports `None` for itself.
+    /// Whether the leader has heard from the member recently.
+    ///
+    /// Without a leader, or in a stale list, this says whether the member is connected to the
+    /// responding member. The responding member then reports `None` for itself.
     pub up: Option<bool>,
     /// Its lag behind the leader, in log entries. `None` if no leader responds.
     pub behind: Option<u64>,
