@@ -30,10 +30,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failed read barrier.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A period in which the member is available, or is not.
+/// A span of time in which the member's availability does not change.
 #[derive(Debug, Clone)]
 pub struct Period {
     pub is_available: bool,
+    /// Cancelled when the availability changes.
     pub ended: CancellationToken,
 }
 
@@ -46,6 +47,7 @@ impl Period {
     }
 }
 
+/// Tells the front ends whether the member is available.
 #[derive(Debug)]
 pub struct Availability {
     period: watch::Sender<Period>,
@@ -54,7 +56,7 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Follows a member that has just started, until its log stops.
+    /// Spawns a task that tracks the availability of a member that has just started.
     pub fn track(service: Service) -> Arc<Self> {
         let availability = Availability::new();
         let tracked = availability.clone();
@@ -63,7 +65,8 @@ impl Availability {
     }
 
     pub(crate) fn new() -> Arc<Self> {
-        // Requests wait for the first election as for any other.
+        // A member starts as available, so that requests wait for the first election instead of
+        // failing.
         let period = watch::Sender::new(Period { is_available: true, ended: CancellationToken::new() });
         Arc::new(Availability { period, caught_up_once: CancellationToken::new() })
     }
@@ -82,14 +85,10 @@ impl Availability {
         self.caught_up_once.cancelled().await;
     }
 
-    async fn run(&self, service: &Service) -> Option<()> {
+    /// Starts a new period whenever the availability changes. Returns when the log stops.
+    async fn run(&self, service: &Service) {
         let mut leadership = service.watch_leadership();
-        let catch_up = async || {
-            while service.caught_up().await.is_err() {
-                sleep(RETRY_DELAY).await;
-            }
-        };
-        let mut is_available = timeout(GRACE, catch_up()).await.is_ok();
+        let mut is_available = timeout(GRACE, until_caught_up(service)).await.is_ok();
         loop {
             if !is_available {
                 warn!(
@@ -97,29 +96,44 @@ impl Availability {
                      fail over"
                 );
                 self.begin_period(false);
-                catch_up().await;
+                until_caught_up(service).await;
                 info!("caught up with the cluster: serving all clients");
                 self.begin_period(true);
             }
             self.caught_up_once.cancel();
+
             let has_lost_leader = tokio::select! {
                 biased;
-                lost = leadership.wait_for(|now| now.leader == 0) => lost.map(|_| true).ok()?,
+                lost = leadership.wait_for(|now| now.leader == 0) => match lost {
+                    Ok(_) => true,
+                    Err(_log_stopped) => return,
+                },
                 () = until_behind(service) => false,
             };
-            is_available = match has_lost_leader {
-                true => timeout(GRACE, leadership.wait_for(|now| now.leader != 0)).await.is_ok(),
-                false => timeout(GRACE, catch_up()).await.is_ok(),
+            is_available = if has_lost_leader {
+                timeout(GRACE, leadership.wait_for(|now| now.leader != 0)).await.is_ok()
+            } else {
+                timeout(GRACE, until_caught_up(service)).await.is_ok()
             };
         }
     }
 
     fn begin_period(&self, is_available: bool) {
-        self.period.send_replace(Period { is_available, ended: CancellationToken::new() }).ended.cancel();
+        let previous = self.period.send_replace(Period { is_available, ended: CancellationToken::new() });
+        previous.ended.cancel();
     }
 }
 
-/// Waits until a read barrier fails. A member with a full or hung disk still hears its leader.
+/// Waits until a read barrier succeeds, which means that the member has applied every acknowledged
+/// write.
+async fn until_caught_up(service: &Service) {
+    while service.caught_up().await.is_err() {
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Waits until a read barrier fails. Watching the leader is not enough, because a member with a
+/// full or hung disk still gets heartbeats.
 async fn until_behind(service: &Service) {
     loop {
         sleep(CHECK_INTERVAL).await;

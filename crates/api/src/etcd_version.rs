@@ -6,7 +6,8 @@ use std::str::FromStr;
 /// The newest version of etcd whose API raftkv serves.
 pub const ETCD_VERSION: &str = "3.7.0";
 
-/// A version without a suffix, because Patroni accepts only digits and dots.
+/// A version such as `3.5.13`. It has no suffix like `-raftkv`, because Patroni, a client of etcd,
+/// accepts only digits and dots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EtcdVersion {
     pub major: u32,

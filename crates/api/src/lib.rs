@@ -54,8 +54,9 @@ impl Api {
     /// Identifies a connection's client by its certificate.
     pub fn caller(&self, protocol: &'static str, connection: &Connection) -> io::Result<Caller> {
         let name = connection.client_name();
-        let login = name.filter(|_| self.limits.allows_certificate_login).map(Login::certificate);
+        let login = if self.limits.allows_certificate_login { name.map(Login::certificate) } else { None };
         let account = connection.account().clone();
+        // Whether the client may use the store while authentication is off.
         let has_open_access = name.is_some() || connection.is_exempt() || !self.limits.requires_certificate;
         Ok(Caller { protocol, address: connection.peer_addr()?, account, login, has_open_access })
     }
@@ -68,7 +69,8 @@ impl Api {
     /// Waits for an election in progress. Returns `false` if this member knows no leader, and has
     /// become unavailable.
     pub async fn wait_for_leader(&self) -> bool {
-        let (mut leadership, period) = (self.service.watch_leadership(), self.availability.period());
+        let mut leadership = self.service.watch_leadership();
+        let period = self.availability.period();
         tokio::select! {
             biased;
             elected = leadership.wait_for(|now| now.leader != 0) => elected.is_ok(),
@@ -107,7 +109,7 @@ pub struct Limits {
     pub allows_redis_flush: bool,
     /// Whether Redis clients may run Lua scripts: `--redis-scripts`.
     pub allows_redis_scripts: bool,
-    /// The size of an etcd transaction: `--max-txn-ops`.
+    /// The maximum number of operations in an etcd transaction: `--max-txn-ops`.
     pub txn_ops_max: usize,
     /// The version that etcd clients see: `--etcd-version`.
     pub etcd_version: EtcdVersion,

@@ -1,5 +1,7 @@
-//! etcd's metrics, for existing dashboards and alerts. Each is a value that raftkv measures anyway.
-//! A metric without a counterpart is absent.
+//! Exports metrics under etcd's names, so that existing dashboards and alerts keep working.
+//!
+//! With `--etcd-metrics`, each scrape calls [`sample`], which copies values that raftkv measures
+//! anyway. An etcd metric without a counterpart in raftkv is absent.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -20,9 +22,10 @@ pub fn sample(to: &mut Registry, api: &Api) {
 }
 
 fn sample_member(to: &mut Registry, api: &Api) {
-    let (id, version) = (api.service.id(), api.limits.etcd_version);
+    let id = api.service.id();
+    let version = api.limits.etcd_version;
     for (name, value) in [
-        ("server_id", hex(id)),
+        ("server_id", id_label(id)),
         ("server_version", version.to_string()),
         ("cluster_version", format!("{}.{}", version.major, version.minor)),
     ] {
@@ -59,22 +62,32 @@ fn sample_log(to: &mut Registry, log: &log::Metrics) {
 fn sample_peers(to: &mut Registry, log: &log::Metrics, id: u64) {
     let peers = log.peer_round_trips.lock().clone();
     let mut relabel = |name, help, label, counters: &Family<Peer, Counter>| {
-        let series = |&peer: &u64| Some((vec![(label, hex(peer))], counters.get(&Peer { peer })?.clone()));
-        family(to, name, help, peers.keys().filter_map(series));
+        let mut series = Vec::new();
+        for &peer in peers.keys() {
+            if let Some(counter) = counters.get(&Peer { peer }) {
+                series.push((vec![(label, id_label(peer))], counter.clone()));
+            }
+        }
+        family(to, name, help, series);
     };
     relabel("peer_sent_bytes", "Bytes sent to a peer", "To", &log.peer_sent_bytes);
     relabel("peer_received_bytes", "Bytes received from a peer", "From", &log.peer_received_bytes);
     relabel("peer_sent_failures", "Messages dropped for a slow or unreachable peer", "To", &log.peer_dropped_messages);
 
-    let active = peers.keys().filter_map(|&peer| {
-        Some((vec![("Local", hex(id)), ("Remote", hex(peer))], log.peer_up.get(&Peer { peer })?.clone()))
-    });
+    let mut active = Vec::new();
+    for &peer in peers.keys() {
+        if let Some(is_up) = log.peer_up.get(&Peer { peer }) {
+            let labels = vec![("Local", id_label(id)), ("Remote", id_label(peer))];
+            active.push((labels, is_up.clone()));
+        }
+    }
     family(to, "active_peers", "1 while this member is connected to a peer", active);
-    let round_trips = peers.into_iter().map(|(peer, histogram)| (vec![("To", hex(peer))], histogram));
+
+    let round_trips = peers.into_iter().map(|(peer, histogram)| (vec![("To", id_label(peer))], histogram));
     family(to, "peer_round_trip_time_seconds", "Round trips of the probes", round_trips);
 }
 
 /// Formats a member ID as etcd does.
-fn hex(id: u64) -> String {
+fn id_label(id: u64) -> String {
     format!("{id:x}")
 }

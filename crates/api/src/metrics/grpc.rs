@@ -48,6 +48,7 @@ impl GrpcMetrics {
         self.0.get(path)
     }
 
+    /// Adds the current values to the registry of one scrape.
     pub(super) fn sample(&self, to: &mut Registry) {
         let methods = || self.0.values();
         let mut by_method = |name, help, count: fn(&GrpcMethod) -> &Counter| {
@@ -82,6 +83,7 @@ pub struct GrpcMethod {
     pub received_bytes: Counter,
     pub sent: Counter,
     pub sent_bytes: Counter,
+    /// The calls that have ended, indexed by their status code.
     handled: [Counter; CODES.len()],
     latency: Option<Histogram>,
 }
@@ -109,7 +111,8 @@ impl GrpcMethod {
         vec![("grpc_method", method.into()), ("grpc_service", service.into()), ("grpc_type", self.kind.into())]
     }
 
-    /// Includes zeros, because `rate` misses the first increase of a new series.
+    /// Returns the number of ended calls for each status code. Zeros are included, because PromQL's
+    /// `rate` misses the first increase of a new series.
     fn by_code(&self) -> impl Iterator<Item = (Labels, Counter)> {
         let labels = CODES.iter().map(|&code| [vec![("grpc_code", code.into())], self.labels()].concat());
         labels.zip(self.handled.clone())

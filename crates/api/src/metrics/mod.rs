@@ -85,7 +85,7 @@ impl Metrics {
         Metrics { grpc: Some(GrpcMetrics::new(methods)), ..self }
     }
 
-    /// Records when a certificate ends.
+    /// Records when a certificate expires.
     pub fn record_expiry(&self, certificate: &'static str, unix_seconds: i64) {
         self.certificate_expiry.get_or_create(&[("certificate", certificate)]).set(unix_seconds);
     }
@@ -99,7 +99,7 @@ impl Metrics {
 /// Returns the body of `/metrics`. Values that other parts of the server keep are sampled now.
 pub fn scrape(api: &Api) -> String {
     let mut sampled = Registry::default();
-    // It has the name that etcd tools expect.
+    // etcd tools expect this metric, so it is exported even without `--etcd-metrics`.
     let has_leader = api.metrics.log.raft_leader.get() != 0;
     gauge(&mut sampled, "etcd_server_has_leader", "1 if this member knows a leader", has_leader);
     if let Some(grpc) = &api.metrics.grpc {
@@ -167,7 +167,9 @@ fn to_text_format(registry: &Registry) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut lines = open_metrics.split_inclusive('\n').peekable();
     while let Some(line) = lines.next() {
-        if let Some(name) = lines.peek().and_then(|next| next.strip_prefix("# TYPE ")?.strip_suffix(" counter\n")) {
+        // A `HELP` line belongs to a counter if the `TYPE` line after it says so.
+        let counter_name = lines.peek().and_then(|next| next.strip_prefix("# TYPE ")?.strip_suffix(" counter\n"));
+        if let Some(name) = counter_name {
             let total = format!("{name}_total");
             text += &line.replacen(name, &total, 1);
             text += &format!("# TYPE {total} counter\n");

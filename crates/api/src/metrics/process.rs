@@ -33,7 +33,7 @@ pub fn sample(to: &mut Registry) {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProcessMemory {
     pub resident_bytes: u64,
-    /// The part of that which no file backs. Outside of Linux, it is all of it.
+    /// The resident memory that no file backs. Outside of Linux, this equals `resident_bytes`.
     pub anonymous_bytes: u64,
 }
 

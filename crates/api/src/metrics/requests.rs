@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use strum::{IntoStaticStr, VariantArray};
+use strum::VariantArray;
 
 /// The front end that serves a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum Protocol {
     Http,
     /// gRPC and the JSON gateway.
@@ -23,9 +22,19 @@ pub enum Protocol {
     Redis,
 }
 
+impl Protocol {
+    /// Returns the value of the label `protocol`.
+    fn label(self) -> &'static str {
+        match self {
+            Protocol::Http => "http",
+            Protocol::Etcd => "etcd",
+            Protocol::Redis => "redis",
+        }
+    }
+}
+
 /// What a request does, in the same terms for all protocols.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum Operation {
     Get,
     List,
@@ -43,9 +52,41 @@ pub enum Operation {
     Other,
 }
 
+impl Operation {
+    /// Returns the value of the label `operation`.
+    fn label(self) -> &'static str {
+        match self {
+            Operation::Get => "get",
+            Operation::List => "list",
+            Operation::Put => "put",
+            Operation::Delete => "delete",
+            Operation::Txn => "txn",
+            Operation::Lease => "lease",
+            Operation::Watch => "watch",
+            Operation::Lock => "lock",
+            Operation::Compact => "compact",
+            Operation::Backup => "backup",
+            Operation::Members => "members",
+            Operation::Auth => "auth",
+            Operation::Status => "status",
+            Operation::Other => "other",
+        }
+    }
+
+    /// Returns whether the operation has a latency histogram.
+    fn is_timed(self) -> bool {
+        match self {
+            Self::Get | Self::List | Self::Put | Self::Delete | Self::Txn | Self::Lease => true,
+            // These wait by design.
+            Self::Watch | Self::Lock => false,
+            // These say nothing about the latency of the store.
+            Self::Compact | Self::Backup | Self::Members | Self::Auth | Self::Status | Self::Other => false,
+        }
+    }
+}
+
 /// How a request has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum Outcome {
     /// Includes a missing key and a condition that does not hold.
     Ok,
@@ -59,6 +100,19 @@ pub enum Outcome {
     Canceled,
 }
 
+impl Outcome {
+    /// Returns the value of the label `outcome`.
+    fn label(self) -> &'static str {
+        match self {
+            Outcome::Ok => "ok",
+            Outcome::ClientError => "client_error",
+            Outcome::ServerError => "server_error",
+            Outcome::Unknown => "unknown",
+            Outcome::Canceled => "canceled",
+        }
+    }
+}
+
 impl From<raftkv_kv::Outcome> for Outcome {
     fn from(outcome: raftkv_kv::Outcome) -> Self {
         match outcome {
@@ -66,13 +120,6 @@ impl From<raftkv_kv::Outcome> for Outcome {
             raftkv_kv::Outcome::Unavailable => Outcome::ServerError,
             raftkv_kv::Outcome::Unknown => Outcome::Unknown,
         }
-    }
-}
-
-impl Operation {
-    /// The other operations wait by design, or say nothing about the latency of the store.
-    fn is_timed(self) -> bool {
-        matches!(self, Self::Get | Self::List | Self::Put | Self::Delete | Self::Txn | Self::Lease)
     }
 }
 
@@ -102,29 +149,77 @@ impl Requests {
 
     /// Returns the number of finished requests of a protocol.
     pub fn total(&self, protocol: Protocol) -> u64 {
-        self.0[protocol as usize].iter().flat_map(|row| &row.outcomes).map(|count| count.load(Relaxed)).sum()
+        self.0[protocol as usize].iter().map(Row::total).sum()
     }
 
-    /// Returns the rows that have counted a request, with their labels.
-    fn used_rows(&self) -> impl Iterator<Item = ([(&'static str, &'static str); 2], Operation, &Row)> {
-        let rows = Protocol::VARIANTS.iter().zip(&*self.0).flat_map(|(&protocol, rows)| {
-            let labels =
-                move |operation: Operation| [("protocol", <&str>::from(protocol)), ("operation", operation.into())];
-            Operation::VARIANTS.iter().zip(rows).map(move |(&operation, row)| (labels(operation), operation, row))
-        });
-        rows.filter(|(.., row)| row.outcomes.iter().any(|count| count.load(Relaxed) > 0))
+    fn row(&self, protocol: Protocol, operation: Operation) -> &Row {
+        &self.0[protocol as usize][operation as usize]
+    }
+
+    /// Returns the combinations that have had a request. Only these are exported.
+    fn used_rows(&self) -> Vec<(Protocol, Operation)> {
+        let mut used = Vec::new();
+        for &protocol in Protocol::VARIANTS {
+            for &operation in Operation::VARIANTS {
+                if self.row(protocol, operation).total() > 0 {
+                    used.push((protocol, operation));
+                }
+            }
+        }
+        used
+    }
+
+    fn encode_counts(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let mut family = encoder.encode_descriptor("requests", "Client requests.", None, MetricType::Counter)?;
+        for (protocol, operation) in self.used_rows() {
+            // Zeros are included, because PromQL's `rate` misses the first increase of a new series.
+            for &outcome in Outcome::VARIANTS {
+                let count = self.row(protocol, operation).outcomes[outcome as usize].load(Relaxed);
+                let labels =
+                    [("protocol", protocol.label()), ("operation", operation.label()), ("outcome", outcome.label())];
+                family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn encode_latencies(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let help = "Time until the response to a request for keys or leases is ready.";
+        let mut family = encoder.encode_descriptor("request_duration_seconds", help, None, MetricType::Histogram)?;
+        for (protocol, operation) in self.used_rows() {
+            if !operation.is_timed() {
+                continue;
+            }
+            let row = self.row(protocol, operation);
+            let bounds_seconds = BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::MAX]);
+            let counts = row.buckets.iter().map(|count| count.load(Relaxed));
+            let buckets: Vec<_> = bounds_seconds.zip(counts).collect();
+            let count = buckets.iter().map(|(_bound, count)| count).sum();
+            let sum_seconds = row.sum_nanos.load(Relaxed) as f64 / 1e9;
+
+            let labels = [("protocol", protocol.label()), ("operation", operation.label())];
+            family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum_seconds, count, &buckets, None)?;
+        }
+        Ok(())
     }
 }
 
 impl Row {
+    fn total(&self) -> u64 {
+        self.outcomes.iter().map(|count| count.load(Relaxed)).sum()
+    }
+
+    /// Adds a request to the latency histogram.
     fn observe(&self, duration: Duration) {
         let nanos = duration.as_nanos() as u64;
-        self.buckets[BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos)].fetch_add(1, Relaxed);
+        let bucket = BOUNDS_MICROS.partition_point(|bound| bound * 1000 < nanos);
+        self.buckets[bucket].fetch_add(1, Relaxed);
         self.sum_nanos.fetch_add(nanos, Relaxed);
     }
 }
 
-/// A request in progress. It is counted when dropped, so also if it is aborted.
+/// A request in progress. Dropping the measurement counts the request, so aborted requests count
+/// too.
 #[derive(Debug)]
 pub struct Measurement<'a> {
     requests: &'a Requests,
@@ -136,7 +231,8 @@ pub struct Measurement<'a> {
 }
 
 impl Measurement<'_> {
-    /// Sets the outcome, unless a step that knew more has already done so.
+    /// Sets the outcome. The first call wins, so a handler can report a more exact outcome than the
+    /// dispatcher later derives from the status.
     pub fn conclude(&mut self, outcome: Outcome) {
         if self.outcome == Outcome::Canceled {
             self.outcome = outcome;
@@ -156,9 +252,10 @@ impl Measurement<'_> {
 
 impl Drop for Measurement<'_> {
     fn drop(&mut self) {
-        let row = &self.requests.0[self.protocol as usize][self.operation as usize];
+        let row = self.requests.row(self.protocol, self.operation);
         row.outcomes[self.outcome as usize].fetch_add(1, Relaxed);
-        // The client decides how long these take: a wrong password takes a second.
+        // Client errors and canceled requests are not timed, because a client could distort the
+        // histogram with them. For example, a wrong password takes a second.
         if let Some(started) = self.started
             && self.operation.is_timed()
             && !matches!(self.outcome, Outcome::ClientError | Outcome::Canceled)
@@ -170,23 +267,8 @@ impl Drop for Measurement<'_> {
 
 impl Collector for Requests {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let mut family = encoder.encode_descriptor("requests", "Client requests.", None, MetricType::Counter)?;
-        for ([protocol, operation], _, row) in self.used_rows() {
-            // Zeros too, because `rate` misses the first increase of a new series.
-            for (&outcome, count) in Outcome::VARIANTS.iter().zip(&row.outcomes) {
-                let labels = [protocol, operation, ("outcome", outcome.into())];
-                family.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count.load(Relaxed), None)?;
-            }
-        }
-        let help = "Time until the response to a request for keys or leases is ready.";
-        let mut family = encoder.encode_descriptor("request_duration_seconds", help, None, MetricType::Histogram)?;
-        for (labels, _, row) in self.used_rows().filter(|(_, operation, _)| operation.is_timed()) {
-            let bounds = BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::MAX]);
-            let buckets: Vec<_> = bounds.zip(row.buckets.iter().map(|count| count.load(Relaxed))).collect();
-            let (sum, count) = (row.sum_nanos.load(Relaxed) as f64 / 1e9, buckets.iter().map(|(_, count)| count).sum());
-            family.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
-        }
-        Ok(())
+        self.encode_counts(&mut encoder)?;
+        self.encode_latencies(&mut encoder)
     }
 }
 

@@ -18,7 +18,8 @@ pub fn family<M: Metric + TypedMetric>(
     to.register(name, help, Series(Vec::from_iter(series)));
 }
 
-/// The library's `Family` only holds metrics that it has created itself.
+/// Existing metrics, each with its labels. The `Family` of `prometheus_client` cannot replace this
+/// type, because it only holds metrics that it has created itself.
 #[derive(Debug)]
 struct Series<M>(Vec<(Labels, M)>);
 
