@@ -66,7 +66,7 @@ impl Client {
     }
 
     /// Returns the caller of a request if it has what the route needs. Call this before reading the body.
-    pub async fn admit(
+    pub async fn authorize(
         &self,
         authorization: Option<Authorization>,
         need: Requirement<'_>,

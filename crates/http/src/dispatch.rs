@@ -47,7 +47,7 @@ pub async fn http(
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
     // A published container port forwards local connections to an address that is not loopback.
-    let mut admitted = admit(client, &headers, &uri, client.is_local || is_from_browser(&headers));
+    let mut admitted = check_head(client, &headers, &uri, client.is_local || is_from_browser(&headers));
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let mut measurement = match &gateway_call {
         Some(call) => client.api.measure(Protocol::Etcd, call.operation()),
@@ -57,7 +57,7 @@ pub async fn http(
     // The gateway has no preconditions, and must not ignore one.
     if gateway_call.is_some()
         && admitted.is_ok()
-        && let Err(rejection) = conditions.end()
+        && let Err(rejection) = conditions.reject_unused()
     {
         admitted = Err(rejection);
     }
@@ -118,7 +118,7 @@ pub async fn grpc(
         client.api.measure(Protocol::Etcd, method.map_or(Operation::Other, |method| method.operation));
     // gRPC clients put arbitrary names in `:authority`, so it is not checked. DNS rebinding still
     // fails, because a browser sends `Origin` with every request that has a body.
-    let response = match admit(client, request.headers(), request.uri(), false) {
+    let response = match check_head(client, request.headers(), request.uri(), false) {
         Ok(_) => grpc::respond(client, method, request, &mut measurement).await,
         Err(rejection) => grpc::reject(client, request.into_body(), grpc::status(rejection), &mut measurement).await,
     };
@@ -131,7 +131,12 @@ pub fn header_bytes(headers: &HeaderMap) -> usize {
 }
 
 /// Checks the header limits and the origin. Returns the origin if the response needs CORS headers.
-fn admit(client: &Client, headers: &HeaderMap, uri: &Uri, check_host: bool) -> Result<Option<HeaderValue>, ApiError> {
+fn check_head(
+    client: &Client,
+    headers: &HeaderMap,
+    uri: &Uri,
+    check_host: bool,
+) -> Result<Option<HeaderValue>, ApiError> {
     if headers.len() > HEADERS_MAX || header_bytes(headers) > HEADER_BYTES_MAX {
         let reason = format!("more than {HEADERS_MAX} headers, or more than {HEADER_BYTES_MAX} bytes of headers");
         return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason));

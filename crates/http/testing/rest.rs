@@ -36,7 +36,7 @@ pub fn target(bytes: &[u8]) {
     }
     let query = uri.query();
     let parse = || Parameters::parse(query);
-    match (parse().and_then(Parameters::only_consistency), parse().and_then(|parameters| parameters.end())) {
+    match (parse().and_then(Parameters::only_consistency), parse().and_then(|parameters| parameters.reject_unused())) {
         (Ok(_), Err(rejection)) | (Err(rejection), Ok(())) => one_line(&rejection),
         (Err(rejection), Err(other)) => {
             one_line(&rejection);

@@ -42,9 +42,9 @@ pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Opt
 }
 
 /// Returns whether this is a gateway request whose responses the client may leave unread.
-pub fn may_wait(request: &Request<RequestBody>) -> bool {
+pub fn may_stay_unread(request: &Request<RequestBody>) -> bool {
     let call = recognize(request.method(), request.uri().path(), request.headers());
-    call.and_then(|call| call.method).is_some_and(Method::may_wait)
+    call.and_then(|call| call.method).is_some_and(Method::may_stay_unread)
 }
 
 /// Serves a call. A client-streaming one takes the `body`.
@@ -60,7 +60,7 @@ pub async fn respond(
         return builder.content(StatusCode::NOT_FOUND, TEXT, "Not Found\n");
     };
     let counter = CallCounter::start(client, method);
-    let etcd = match method.admit(client, authorization).await {
+    let etcd = match method.authorize(client, authorization).await {
         Ok(etcd) => etcd,
         Err(error) => return failure(method, &counter.reject(error), builder, measurement),
     };

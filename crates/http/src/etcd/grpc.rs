@@ -43,7 +43,7 @@ pub async fn respond(
     let mut headers = head.headers;
     let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
     let counter = CallCounter::start(client, method);
-    let etcd = match method.admit(client, Authorization::of_grpc(&mut headers)).await {
+    let etcd = match method.authorize(client, Authorization::of_grpc(&mut headers)).await {
         Ok(etcd) => etcd,
         Err(status) => return reject(client, body, counter.reject(status), measurement).await,
     };

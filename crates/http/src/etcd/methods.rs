@@ -130,7 +130,7 @@ impl Method {
     }
 
     /// Applies the method's access rule, before any request is read.
-    pub(super) async fn admit(
+    pub(super) async fn authorize(
         &self,
         client: &Arc<Client>,
         authorization: Option<Authorization>,
@@ -140,8 +140,8 @@ impl Method {
             Rule::PerRequest => {
                 client.identify(authorization).await.inspect(|caller| client.api.session(caller).claim_connection())
             }
-            Rule::User => client.admit(authorization, Requirement::User).await,
-            Rule::Root => client.admit(authorization, Requirement::Root).await,
+            Rule::User => client.authorize(authorization, Requirement::User).await,
+            Rule::Root => client.authorize(authorization, Requirement::Root).await,
         };
         Ok(Etcd::new(client, caller.map_err(error::status)?.into_owned()))
     }
@@ -169,7 +169,7 @@ impl Method {
 
     /// Returns whether a client may leave the responses unread. Disconnecting it would also end its
     /// other calls. An unread backup would block all others.
-    pub fn may_wait(&self) -> bool {
+    pub fn may_stay_unread(&self) -> bool {
         self.is_server_streaming && self.name() != "Snapshot"
     }
 }

@@ -40,7 +40,8 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
     let service = service_fn(|request: Request<Incoming>| async {
         let request = request.map(|body| RequestBody::new(body, None));
         client.is_waiting.store(false, Ordering::Relaxed);
-        let write_timeout = if gateway::may_wait(&request) { limits.pause_timeout } else { limits.net.write_timeout };
+        let write_timeout =
+            if gateway::may_stay_unread(&request) { limits.pause_timeout } else { limits.net.write_timeout };
         connection.lock().set_write_timeout(write_timeout);
         let (mut response, is_unread) = dispatch::http(client, events, request).await;
         if is_unread {

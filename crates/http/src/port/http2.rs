@@ -98,22 +98,22 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
         let stream = Stream::begin(&activity, client.account(), &request);
         // Boxed, because hyper and tokio move this large future several times.
         Box::pin(async move {
-            let (may_wait, response) = if request.method() == Method::CONNECT {
+            let (may_stay_unread, response) = if request.method() == Method::CONNECT {
                 // hyper keeps the body of a CONNECT, where nothing charges it. So it must not wait.
                 let rejection = ApiError::new(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
                 (false, ResponseBuilder::new(request.into_parts().0.headers).rejection(&rejection))
             } else if is_grpc {
                 let method = etcd::Method::of_grpc(request.uri().path());
-                (method.is_some_and(etcd::Method::may_wait), dispatch::grpc(&client, method, request).await)
+                (method.is_some_and(etcd::Method::may_stay_unread), dispatch::grpc(&client, method, request).await)
             } else {
-                let may_wait = gateway::may_wait(&request);
+                let may_stay_unread = gateway::may_stay_unread(&request);
                 // Boxed, or the task of every gRPC call would be as large as this future.
                 let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
                 // HTTP/2 forbids this header.
                 response.headers_mut().remove(CONNECTION);
-                (may_wait, response)
+                (may_stay_unread, response)
             };
-            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
+            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_stay_unread }))
         })
     });
     let mut served = pin!(builder(limits).serve_connection(socket.io(), service));
@@ -204,7 +204,12 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
                 }
                 false => ResponseBuilder::new(headers).rejection(&rejection),
             };
-            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait: false }))
+            Ok::<_, Infallible>(response.map(|body| Chunks {
+                body,
+                rest: Bytes::new(),
+                stream,
+                may_stay_unread: false,
+            }))
         }
     });
     let _charge = account.charge(CONNECTION_BYTES);
@@ -289,7 +294,7 @@ struct Chunks<B> {
     rest: Bytes,
     stream: Stream,
     /// Whether the client may leave the response unread without being disconnected.
-    may_wait: bool,
+    may_stay_unread: bool,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for Chunks<B> {
@@ -308,7 +313,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Chunks<B> {
                 None => return Poll::Ready(None),
             }
         }
-        if !this.may_wait {
+        if !this.may_stay_unread {
             this.stream.offer();
         }
         let chunk = this.rest.split_to(this.rest.len().min(CHUNK_BYTES_MAX));

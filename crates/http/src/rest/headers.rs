@@ -1,7 +1,8 @@
 //! The headers that change what a request means.
 //!
-//! A handler consumes the conditions that it supports. [`Headers::end`] then rejects the others, so
-//! that none is silently ignored.
+//! A *condition* is a header that the client relies on, such as `If-Match` or `Idempotency-Key`. A
+//! handler consumes the conditions that it supports. [`Headers::reject_unused`] then rejects the
+//! others, so that none is silently ignored.
 
 use hyper::header::{ACCEPT, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
@@ -11,6 +12,9 @@ use crate::error::ApiError;
 
 /// Longest `Idempotency-Key`, in bytes.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+
+/// The version that the store compares for a key that does not exist.
+const MISSING_KEY_VERSION: u64 = 0;
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout");
@@ -23,7 +27,8 @@ pub struct Headers {
     pub last_event_id: Option<HeaderValue>,
     pub leader_timeout: Option<HeaderValue>,
     /// A read's `If-None-Match`: the ETags that the client has cached.
-    known: Option<HeaderValue>,
+    cached_etags: Option<HeaderValue>,
+    /// The conditions that no handler has consumed yet.
     conditions: Vec<(HeaderName, HeaderValue)>,
     is_read: bool,
 }
@@ -32,13 +37,12 @@ pub struct Headers {
 #[derive(Debug, Default)]
 pub struct Preconditions<'k> {
     pub compares: Vec<Compare<'k>>,
-    /// The idempotency key.
-    pub once: Option<Vec<u8>>,
+    pub idempotency_key: Option<Vec<u8>>,
 }
 
 impl Preconditions<'_> {
     pub fn is_unconditional(&self) -> bool {
-        self.compares.is_empty() && self.once.is_none()
+        self.compares.is_empty() && self.idempotency_key.is_none()
     }
 }
 
@@ -48,7 +52,7 @@ impl Headers {
         let conditions = headers.iter().filter(|(name, value)| is_condition(name, value, is_read));
         Headers {
             conditions: conditions.map(|(name, value)| (name.clone(), value.clone())).collect(),
-            known: headers.remove(IF_NONE_MATCH).filter(|_| is_read),
+            cached_etags: if is_read { headers.remove(IF_NONE_MATCH) } else { None },
             accept: headers.remove(ACCEPT),
             last_event_id: headers.remove(&LAST_EVENT_ID),
             leader_timeout: headers.remove(&X_LEADER_TIMEOUT),
@@ -63,8 +67,10 @@ impl Headers {
 
     /// Returns whether the client has cached the value with this ETag.
     pub fn has_etag(&self, revision: u64) -> bool {
-        let Some(known) = self.known.as_ref().and_then(|known| known.to_str().ok()) else { return false };
-        known.trim() == "*" || known.split(',').any(|tag| parse_tag(tag) == Some(revision))
+        let Some(cached_etags) = self.cached_etags.as_ref().and_then(|header| header.to_str().ok()) else {
+            return false;
+        };
+        cached_etags.trim() == "*" || cached_etags.split(',').any(|tag| parse_etag(tag) == Some(revision))
     }
 
     /// Returns whether the request has an `Idempotency-Key`.
@@ -73,31 +79,28 @@ impl Headers {
     }
 
     /// Consumes the preconditions for writing `key`.
-    pub fn when<'k>(&mut self, key: &'k [u8]) -> Result<Preconditions<'k>, ApiError> {
+    pub fn preconditions<'k>(&mut self, key: &'k [u8]) -> Result<Preconditions<'k>, ApiError> {
         let mut compares = Vec::new();
-        for (name, same, other) in
-            [(IF_MATCH, Relation::Equal, Relation::NotEqual), (IF_NONE_MATCH, Relation::NotEqual, Relation::Equal)]
-        {
-            let Some(value) = self.condition(&name) else { continue };
-            let text = value.to_str().unwrap_or_default().trim();
-            let (relation, operand) = match parse_tag(text) {
-                Some(revision) => (same, Operand::ModRevision(revision)),
-                // Any version of the key. A missing one has version 0.
-                None if text == "*" => (other, Operand::Version(0)),
-                None => {
-                    let reason =
-                        "not applied: If-Match and If-None-Match accept * or one ETag of this key, such as \"7\"";
-                    return Err(ApiError::bad_request(reason));
-                }
+        if let Some(header) = self.take_condition(&IF_MATCH) {
+            let (relation, operand) = match EtagPattern::parse(&header)? {
+                EtagPattern::Revision(revision) => (Relation::Equal, Operand::ModRevision(revision)),
+                EtagPattern::Any => (Relation::NotEqual, Operand::Version(MISSING_KEY_VERSION)),
             };
             compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
         }
-        Ok(Preconditions { compares, once: self.once()? })
+        if let Some(header) = self.take_condition(&IF_NONE_MATCH) {
+            let (relation, operand) = match EtagPattern::parse(&header)? {
+                EtagPattern::Revision(revision) => (Relation::NotEqual, Operand::ModRevision(revision)),
+                EtagPattern::Any => (Relation::Equal, Operand::Version(MISSING_KEY_VERSION)),
+            };
+            compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
+        }
+        Ok(Preconditions { compares, idempotency_key: self.idempotency_key()? })
     }
 
     /// Consumes the `Idempotency-Key`.
-    pub fn once(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
-        let Some(id) = self.condition(&IDEMPOTENCY_KEY) else { return Ok(None) };
+    pub fn idempotency_key(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
+        let Some(id) = self.take_condition(&IDEMPOTENCY_KEY) else { return Ok(None) };
         if (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic) {
             return Ok(Some(id.as_bytes().to_vec()));
         }
@@ -111,18 +114,40 @@ impl Headers {
         self.conditions.extract_if(.., |(name, value)| *name == IF_MATCH && *value == "*").count() > 0
     }
 
-    fn condition(&mut self, name: &HeaderName) -> Option<HeaderValue> {
+    fn take_condition(&mut self, name: &HeaderName) -> Option<HeaderValue> {
         let index = self.conditions.iter().position(|(other, _)| other == name)?;
         Some(self.conditions.swap_remove(index).1)
     }
 
     /// Rejects the conditions that no handler consumed.
-    pub fn end(&self) -> Result<(), ApiError> {
+    pub fn reject_unused(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.conditions.first() else { return Ok(()) };
         let outcome = if self.is_read { "not read" } else { "not applied" };
         let status = if *name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
         let reason = format!("{outcome}: the header {name} is duplicated or unsupported for this request; omit it");
         Err(ApiError::new(status, reason))
+    }
+}
+
+/// The value of `If-Match` or `If-None-Match` in a write.
+enum EtagPattern {
+    /// `*`, which matches if the key exists.
+    Any,
+    /// An ETag, which matches if the last write of the key had this revision.
+    Revision(u64),
+}
+
+impl EtagPattern {
+    fn parse(header: &HeaderValue) -> Result<Self, ApiError> {
+        let text = header.to_str().unwrap_or_default().trim();
+        if text == "*" {
+            return Ok(EtagPattern::Any);
+        }
+        let Some(revision) = parse_etag(text) else {
+            let reason = "not applied: If-Match and If-None-Match accept * or one ETag of this key, such as \"7\"";
+            return Err(ApiError::bad_request(reason));
+        };
+        Ok(EtagPattern::Revision(revision))
     }
 }
 
@@ -141,8 +166,9 @@ fn is_condition(name: &HeaderName, value: &HeaderValue, is_read: bool) -> bool {
     }
 }
 
-/// Parses an ETag, which is never 0. Proxies mark it as weak when they compress a response.
-fn parse_tag(tag: &str) -> Option<u64> {
+/// Returns the revision in an ETag, which is never 0. A weak ETag such as `W/"7"` counts too,
+/// because proxies add that prefix when they compress a response.
+fn parse_etag(tag: &str) -> Option<u64> {
     let tag = tag.trim();
     let tag = tag.strip_prefix("W/").unwrap_or(tag);
     let unquoted = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));

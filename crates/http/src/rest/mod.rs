@@ -81,7 +81,7 @@ pub(super) async fn respond(
         }
         match is_public(method, uri.path()) {
             true => Ok(Cow::Borrowed(&client.caller)),
-            false => client.admit(authorization, Requirement::User).await.map_err(failed),
+            false => client.authorize(authorization, Requirement::User).await.map_err(failed),
         }
     };
     let mut caller = None;

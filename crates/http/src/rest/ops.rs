@@ -66,7 +66,7 @@ fn to_response(result: Result<Content, ApiError>, builder: ResponseBuilder) -> H
 }
 
 async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: Service) -> Result<Content, ApiError> {
-    request.headers.end()?;
+    request.headers.reject_unused()?;
     if service == Service::Status {
         return Ok((StatusCode::OK, JSON, status(request.client, kv).await?));
     }

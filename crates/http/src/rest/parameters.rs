@@ -90,7 +90,7 @@ impl<'a> Parameters<'a> {
     /// Consumes `consistency=` and rejects all other parameters.
     pub fn only_consistency(mut self) -> Result<Consistency, ApiError> {
         let consistency = self.consistency()?;
-        self.end().map(|()| consistency)
+        self.reject_unused().map(|()| consistency)
     }
 
     /// Consumes a range, if there is one: `prefix=`, or `start=` and `end=`, or `key=`.
@@ -99,7 +99,7 @@ impl<'a> Parameters<'a> {
     }
 
     /// Rejects the parameters that no handler consumed.
-    pub fn end(&self) -> Result<(), ApiError> {
+    pub fn reject_unused(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.rest.first() else { return Ok(()) };
         let advice = match self.accepted.as_deref().unwrap_or_default() {
             [] => "this request has none, and a question mark in a key is %3F".to_owned(),
@@ -144,9 +144,9 @@ mod tests {
         let mut parameters = Parameters::parse(Some("prefix=a%2Fb+c%2B&limit=5&keys_only&ttl=2m")).unwrap();
         assert_eq!(parameters.range().unwrap(), Some(KeyRange::Prefix(b"a/b c+"[..].into())));
         assert_eq!((parameters.number("limit").unwrap(), parameters.flag("keys_only").unwrap()), (Some(5), true));
-        assert!(parameters.end().unwrap_err().line().contains("'ttl'"));
+        assert!(parameters.reject_unused().unwrap_err().line().contains("'ttl'"));
         assert_eq!(parameters.millis("ttl").unwrap(), Some(120_000));
-        assert!(parameters.end().is_ok());
+        assert!(parameters.reject_unused().is_ok());
     }
 
     #[test]
@@ -166,7 +166,7 @@ mod tests {
             let rejection = consistency(Some(query)).unwrap_err();
             assert!(rejection.line().contains(named), "{query}: {}", rejection.line());
         }
-        assert!(Parameters::parse(Some("consistency=stale")).unwrap().end().is_err());
+        assert!(Parameters::parse(Some("consistency=stale")).unwrap().reject_unused().is_err());
     }
 
     #[test]

@@ -61,15 +61,15 @@ pub fn reject(api: &Api, method: &Method, builder: ResponseBuilder, rejection: A
 
 async fn put(request: &mut HttpRequest<'_>, kv: Session<'_>, key: &[u8]) -> Result<Header, ApiError> {
     let HttpRequest { client, uri, headers, body, .. } = request;
-    Parameters::parse(uri.query())?.end()?;
-    let when = headers.when(key)?;
-    headers.end()?;
+    Parameters::parse(uri.query())?.reject_unused()?;
+    let preconditions = headers.preconditions(key)?;
+    headers.reject_unused()?;
     let value = body::value(client, body).await?;
-    if when.is_unconditional() {
+    if preconditions.is_unconditional() {
         // The hot path: it avoids allocating a transaction.
         return kv.put(key, &value.bytes).await.map(|done| done.header).map_err(ApiError::write);
     }
-    v1::write(kv, key, &value.bytes, LeaseOption::None, when).await
+    v1::write(kv, key, &value.bytes, LeaseOption::None, preconditions).await
 }
 
 async fn get(
@@ -78,7 +78,7 @@ async fn get(
     key: &[u8],
 ) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
     let consistency = Parameters::parse(request.uri.query())?.only_consistency()?;
-    request.headers.end()?;
+    request.headers.reject_unused()?;
     kv.get(key, None, consistency).await.map_err(ApiError::read)
 }
 
@@ -103,8 +103,8 @@ fn done(api: &Api, builder: ResponseBuilder, header: Header) -> HttpResponse {
 
 /// `POST` adds a member or changes its URLs. `DELETE` removes it.
 async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]) -> Result<Header, ApiError> {
-    Parameters::parse(request.uri.query())?.end()?;
-    request.headers.end()?;
+    Parameters::parse(request.uri.query())?.reject_unused()?;
+    request.headers.reject_unused()?;
     let change = if request.method == Method::POST {
         let usage =
             "not applied: POST /{id} adds the member with that numeric ID; POST /v1/kv/{key}?add=1 adds to a number";

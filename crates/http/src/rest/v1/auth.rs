@@ -30,12 +30,12 @@ pub async fn status(mut request: Request<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => {
             let consistency = request.parameters.consistency()?;
-            request.end()?;
+            request.reject_unused()?;
             let Revisioned { header, value } = request.kv.auth_status(consistency).await.map_err(ApiError::read)?;
             Ok(Success::json(header, &json!({ "enabled": value.is_enabled })))
         }
         Method::PUT => {
-            request.end()?;
+            request.reject_unused()?;
             let AuthSetting { enabled } = read_json(&mut request, r#"{"enabled": true}"#).await?;
             change(&request, if enabled { AuthChange::Enable } else { AuthChange::Disable }).await
         }
@@ -45,7 +45,7 @@ pub async fn status(mut request: Request<'_>) -> HandlerResult {
 
 /// Logs in, or logs out.
 pub async fn tokens(mut request: Request<'_>) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     if request.method == Method::DELETE {
         return Ok(Success::done(request.kv.log_out().await.map_err(ApiError::write)?.header));
     } else if request.method != Method::POST {

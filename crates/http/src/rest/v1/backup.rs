@@ -9,7 +9,7 @@ use crate::response::{BYTES, ResponseBody, StreamAborted};
 
 /// Streams the file. On failure, the client sees a broken connection.
 pub async fn get(request: Request<'_>) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     let Revisioned { header, value: backup } = request.kv.backup().await.map_err(ApiError::read)?;
     let (about_bytes, mut parts) = (Some(backup.about_bytes), backup.parts());
     let parts = poll_fn(move |cx| parts.poll_recv(cx)).map_err(|error| StreamAborted(error.to_string()));

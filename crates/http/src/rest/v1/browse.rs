@@ -84,7 +84,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     };
     let wants_preview = parameters.flag("preview")?;
     let mut consistency = parameters.consistency()?;
-    parameters.end()?;
+    parameters.reject_unused()?;
 
     let kv = request.kv;
     let all = KeyRange::Prefix(prefix[..].into());

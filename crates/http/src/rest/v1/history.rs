@@ -69,7 +69,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             (since.unwrap_or(0), HistoryCursor { revision: at.unwrap_or(i64::MAX as u64), skip: usize::MAX })
         }
     };
-    request.end()?;
+    request.reject_unused()?;
     let query = HistoryQuery { keys, after, before, limit: limit as usize };
     let Revisioned { header, value: (page, oldest) } =
         request.kv.history(query, consistency).await.map_err(ApiError::read)?;

@@ -33,7 +33,7 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
 async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let consistency = request.parameters.consistency()?;
     let revision = request.revision(&KeyRange::One(key.into())).await?;
-    request.end()?;
+    request.reject_unused()?;
     let Revisioned { header, value } = request.kv.get(key, revision, consistency).await.map_err(ApiError::read)?;
     let found = value.ok_or_else(|| missing(header))?;
     let etag = found.revisions.modify;
@@ -48,16 +48,16 @@ async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let ttl_millis = request.parameters.millis("ttl")?;
     let lease = request.parameters.number("lease")?;
-    let when = request.headers.when(key)?;
-    request.end()?;
-    let attach = attach(ttl_millis, lease)?;
+    let preconditions = request.headers.preconditions(key)?;
+    request.reject_unused()?;
+    let lease_option = lease_option(ttl_millis, lease)?;
     let value = body::value(request.client, request.body).await?;
-    let header = write(request.kv, key, &value.bytes, attach, when).await?;
+    let header = write(request.kv, key, &value.bytes, lease_option, preconditions).await?;
     Ok(Success { etag: Some(header.revision), ..Success::done(header) })
 }
 
 /// Combines the mutually exclusive `ttl` and `lease` options of a put.
-pub fn attach(ttl_millis: Option<u64>, lease: Option<u64>) -> Result<LeaseOption, ApiError> {
+pub fn lease_option(ttl_millis: Option<u64>, lease: Option<u64>) -> Result<LeaseOption, ApiError> {
     match (ttl_millis, lease) {
         (None, None | Some(0)) => Ok(LeaseOption::None),
         (Some(ttl_millis), None) => Ok(LeaseOption::TtlMillis(ttl_millis)),
@@ -72,17 +72,17 @@ pub async fn write(
     key: &[u8],
     value: &[u8],
     lease: LeaseOption,
-    when: Preconditions<'_>,
+    preconditions: Preconditions<'_>,
 ) -> Result<Header, ApiError> {
     let put = Op::Put { key: key.into(), value: Some(value.into()), lease, prev: false };
-    transact(kv, key, when, put).await.map(|done| done.header)
+    transact(kv, key, preconditions, put).await.map(|done| done.header)
 }
 
 async fn delete(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
-    let when = request.headers.when(key)?;
-    request.end()?;
+    let preconditions = request.headers.preconditions(key)?;
+    request.reject_unused()?;
     let delete = Op::Delete { keys: KeyRange::One(key.into()), prev: false };
-    let Revisioned { header, value } = transact(request.kv, key, when, delete).await?;
+    let Revisioned { header, value } = transact(request.kv, key, preconditions, delete).await?;
     match value {
         OpResult::Deleted { count: 0, .. } => Err(missing(header)),
         _ => Ok(Success::done(header)),
@@ -95,10 +95,11 @@ fn missing(header: Header) -> ApiError {
 
 async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let by = request.parameters.signed("add")?;
-    let when = request.headers.when(key)?;
-    request.end()?;
+    let preconditions = request.headers.preconditions(key)?;
+    request.reject_unused()?;
     let by = by.ok_or_else(|| ApiError::bad_request("POST adds to a number: use ?add=1"))?;
-    let Revisioned { header, value } = transact(request.kv, key, when, Op::Add { key: key.into(), by }).await?;
+    let Revisioned { header, value } =
+        transact(request.kv, key, preconditions, Op::Add { key: key.into(), by }).await?;
     let OpResult::Added { number } = value else { unreachable!("the operation adds") };
     let content = Content::Value(number.to_string().into());
     Ok(Success { etag: Some(header.revision), ..Success::new(StatusCode::OK, header, content) })
@@ -113,10 +114,11 @@ async fn delete_range(mut request: Request<'_>) -> HandlerResult {
         Some(b"true") => true,
         Some(_) => return Err(ApiError::bad_request("all= must be true or false")),
     };
-    let when = Preconditions { once: request.headers.once()?, ..Preconditions::default() };
-    request.end()?;
+    let preconditions =
+        Preconditions { idempotency_key: request.headers.idempotency_key()?, ..Preconditions::default() };
+    request.reject_unused()?;
     let delete = Op::Delete { keys: keys_to_delete(range, all)?, prev: false };
-    let Revisioned { header, value } = transact(request.kv, b"", when, delete).await?;
+    let Revisioned { header, value } = transact(request.kv, b"", preconditions, delete).await?;
     let OpResult::Deleted { count, .. } = value else { unreachable!("the operation deletes") };
     Ok(Success::json(header, &serde_json::json!({ "revision": header.revision, "deleted": count })))
 }
@@ -138,12 +140,12 @@ pub fn keys_to_delete(range: Option<KeyRange<'static>>, all: bool) -> Result<Key
 async fn transact(
     kv: Session<'_>,
     key: &[u8],
-    when: Preconditions<'_>,
+    preconditions: Preconditions<'_>,
     op: Op<'_>,
 ) -> Result<Revisioned<OpResult>, ApiError> {
-    let txn = vec![Block { when: when.compares, then: vec![op], or_else: Vec::new() }];
+    let txn = vec![Block { when: preconditions.compares, then: vec![op], or_else: Vec::new() }];
     let Revisioned { header, value: mut result } =
-        kv.transact(txn, when.once.as_deref()).await.map_err(ApiError::write)?;
+        kv.transact(txn, preconditions.idempotency_key.as_deref()).await.map_err(ApiError::write)?;
     match result.results.pop() {
         Some(value) => Ok(Revisioned { header, value }),
         None => {

@@ -21,7 +21,7 @@ pub async fn all(request: Request<'_>) -> HandlerResult {
 }
 
 async fn list(request: Request<'_>) -> HandlerResult {
-    request.parameters.end()?;
+    request.parameters.reject_unused()?;
     let leases = request.kv.leases().await.map_err(ApiError::read)?;
     Success::large_json(leases.header, &BTreeMap::from([("leases", leases.value)]), request.client)
 }
@@ -29,10 +29,11 @@ async fn list(request: Request<'_>) -> HandlerResult {
 async fn grant(mut request: Request<'_>) -> HandlerResult {
     let ttl_millis = request.parameters.millis("ttl")?;
     let id = request.parameters.number("id")?;
-    let once = request.headers.once()?;
-    request.end()?;
+    let idempotency_key = request.headers.idempotency_key()?;
+    request.reject_unused()?;
     let ttl_millis = ttl_millis.ok_or_else(|| ApiError::bad_request("specify the lease TTL: ?ttl=30s"))?;
-    let lease = request.kv.grant(id.unwrap_or(0), ttl_millis, once.as_deref()).await.map_err(ApiError::write)?;
+    let lease =
+        request.kv.grant(id.unwrap_or(0), ttl_millis, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
     let json = json!({ "lease": lease.value, "ttl_ms": ttl_millis });
     Ok(Success { status: StatusCode::CREATED, ..Success::json(lease.header, &json) })
 }
@@ -43,9 +44,9 @@ pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
         Ok(id) if has_only_digits && id != 0 => id,
         _ => return Err(ApiError::bad_request("a lease ID must be a positive integer")),
     };
-    let once = request.headers.once()?;
+    let idempotency_key = request.headers.idempotency_key()?;
     let ttl_only = is_read(request.method) && request.parameters.flag("ttl_only")?;
-    request.end()?;
+    request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value: lease } = request.kv.lease(id, !ttl_only).await.map_err(ApiError::read)?;
@@ -56,11 +57,11 @@ pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
             Success::large_json(header, &lease, request.client)
         }
         Method::POST => {
-            let renewed = request.kv.renew(id, once.as_deref()).await.map_err(ApiError::write)?;
+            let renewed = request.kv.renew(id, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
             Ok(Success::json(renewed.header, &json!({ "lease": id, "ttl_ms": renewed.value })))
         }
         Method::DELETE => {
-            let revoked = request.kv.revoke(id, once.as_deref()).await.map_err(ApiError::write)?;
+            let revoked = request.kv.revoke(id, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
             Ok(Success::done(revoked.header))
         }
         _ => Err(ApiError::method("GET, HEAD, POST, DELETE")),

@@ -31,7 +31,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         parameters.bytes("at");
     }
     let revision = request.revision(&keys).await?;
-    request.parameters.end()?;
+    request.parameters.reject_unused()?;
     let query = |limit| Query { revision, limit, keys_only, count: true, ..Query::new(keys.clone()) };
     if count_only {
         let Revisioned { header, value: list } =

@@ -34,7 +34,7 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
 }
 
 async fn holder(request: Request<'_>, name: &[u8]) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     let Revisioned { header, value } = request.kv.holder(name).await.map_err(ApiError::read)?;
     let holder = value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "the lock is free").header(header))?;
     let revisions = holder.found.revisions;
@@ -70,7 +70,7 @@ async fn release(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
 /// Consumes `lease=`, and rejects all other parameters.
 fn lease(request: &mut Request<'_>) -> Result<u64, ApiError> {
     let lease = request.parameters.number("lease")?.filter(|lease| *lease != 0);
-    request.end()?;
+    request.reject_unused()?;
     lease.ok_or_else(|| ApiError::bad_request("not applied: lease= is missing; get one with POST /v1/leases?ttl=15s"))
 }
 

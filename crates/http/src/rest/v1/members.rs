@@ -31,21 +31,21 @@ async fn list(mut request: Request<'_>) -> HandlerResult {
 
 /// Reports each member's role and log position.
 pub async fn positions(request: Request<'_>) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     let Revisioned { header, value } = request.kv.positions().await.map_err(ApiError::read)?;
     Ok(Success::json(header, &json!({ "positions": value })))
 }
 
 /// Responds once all members have verified themselves. A finding is a result, not an error.
 pub async fn verify(request: Request<'_>) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     let Revisioned { header, value } = request.kv.verify().await.map_err(ApiError::write)?;
     Ok(Success::json(header, &value))
 }
 
 /// Describes the cluster to a member that was started with `--join` and this client URL.
 pub async fn discover(request: Request<'_>) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     let Revisioned { header, value } = request.kv.discovery_report().await.map_err(ApiError::read)?;
     Ok(Success::json(header, &value))
 }
@@ -53,8 +53,8 @@ pub async fn discover(request: Request<'_>) -> HandlerResult {
 /// Adds a member whose ID the cluster chooses.
 async fn add(mut request: Request<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
-    request.headers.once()?;
-    request.end()?;
+    request.headers.idempotency_key()?;
+    request.reject_unused()?;
     let urls = read_urls(request.client, request.body).await?;
     let join_request = JoinRequest { urls, stays_learner, ..JoinRequest::default() };
     let membership = request.kv.membership().await.map_err(ApiError::write)?;
@@ -68,7 +68,7 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
     let (id, action) = path.split_once('/').map_or((path, None), |(id, action)| (id, Some(action)));
     let id = member_id(id.as_bytes(), "a member ID must be a positive integer")?;
     // Membership changes are idempotent, so the idempotency key is not needed.
-    request.headers.once()?;
+    request.headers.idempotency_key()?;
     let change = match *request.method {
         Method::POST if action == Some("promote") => Change::Promote(id),
         Method::POST if action == Some("lead") => Change::Lead(id),
@@ -84,7 +84,7 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
         Method::DELETE => Change::Remove(id),
         _ => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
     };
-    request.end()?;
+    request.reject_unused()?;
     let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let changed = membership.reconfigure(change).await.map_err(ApiError::change)?;
     Ok(Success::done(changed.header))
@@ -93,7 +93,7 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
 /// Adds a member or changes its URLs. With `If-Match: *`, the member must exist.
 async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
     let must_exist = request.headers.must_exist();
-    request.end()?;
+    request.reject_unused()?;
     let member = Member { id, urls: read_urls(request.client, request.body).await? };
     let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let changed = if must_exist {
@@ -111,7 +111,7 @@ async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
 
 async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMember>>, ApiError> {
     let consistency = request.parameters.consistency()?;
-    request.end()?;
+    request.reject_unused()?;
     request.kv.members(consistency).await.map_err(ApiError::read)
 }
 

@@ -158,22 +158,23 @@ async fn openapi(request: Request<'_>) -> HandlerResult {
 async fn compact(mut request: Request<'_>) -> HandlerResult {
     let bump = request.parameters.flag("bump")?;
     let revision = request.parameters.number("revision")?;
-    let once = request.headers.once()?;
-    request.end()?;
+    let idempotency_key = request.headers.idempotency_key()?;
+    request.reject_unused()?;
     let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
     if bump && revision > BUMPED_REVISION_MAX {
         return Err(ApiError::bad_request(format!("not applied: a bump is limited to revision {BUMPED_REVISION_MAX}")));
     }
     let kv = request.kv;
-    let once = once.as_deref();
-    let compacted = if bump { kv.bump(revision, once).await } else { kv.compact(revision, once).await };
+    let idempotency_key = idempotency_key.as_deref();
+    let compacted =
+        if bump { kv.bump(revision, idempotency_key).await } else { kv.compact(revision, idempotency_key).await };
     Ok(Success::done(compacted.map_err(ApiError::write)?.header))
 }
 
 impl Request<'_> {
     /// Rejects the parameters and conditions that the handler did not consume.
-    fn end(&self) -> Result<(), ApiError> {
-        self.parameters.end()?;
-        self.headers.end()
+    fn reject_unused(&self) -> Result<(), ApiError> {
+        self.parameters.reject_unused()?;
+        self.headers.reject_unused()
     }
 }

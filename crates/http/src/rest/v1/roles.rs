@@ -33,7 +33,7 @@ struct Permission {
 }
 
 pub async fn all(mut request: Request<'_>) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value: roles } = request.kv.roles().await.map_err(ApiError::read)?;
@@ -58,7 +58,7 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
 }
 
 async fn one(request: Request<'_>, role: String) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value } = request.kv.role(&role).await.map_err(ApiError::read)?;
@@ -72,7 +72,7 @@ async fn one(request: Request<'_>, role: String) -> HandlerResult {
 async fn permissions(mut request: Request<'_>, role: String) -> HandlerResult {
     match *request.method {
         Method::POST => {
-            request.end()?;
+            request.reject_unused()?;
             let form = r#"{"access": "read", "prefix": "…"}; the access may also be write or readwrite"#;
             let permission: Permission = read_json(&mut request, form).await?;
             let keys = range([
@@ -85,7 +85,7 @@ async fn permissions(mut request: Request<'_>, role: String) -> HandlerResult {
         }
         Method::DELETE => {
             let keys = bounds(request.parameters.range()?)?;
-            request.end()?;
+            request.reject_unused()?;
             change(&request, AuthChange::RevokePermission { role, keys }).await
         }
         _ => Err(ApiError::method("POST, DELETE")),

@@ -55,7 +55,7 @@ fn find(path: &str) -> Option<&'static Route> {
 pub(super) async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
     if is_read(request.method) {
         // Only write handlers consume conditions.
-        request.headers.end()?;
+        request.headers.reject_unused()?;
     }
     if let Some(key) = path.strip_prefix(KEY) {
         return keys::respond(request, key).await;

@@ -13,7 +13,7 @@ use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Que
 use serde::{Deserialize, Serialize};
 
 use super::fields::{self, Field, JsonEntry, bytes};
-use super::keys::{attach, keys_to_delete};
+use super::keys::{keys_to_delete, lease_option};
 use super::{HandlerResult, Request, Success};
 use crate::error::ApiError;
 use crate::rest::parameters::{parse_millis, range};
@@ -115,8 +115,8 @@ struct Append {
 }
 
 pub async fn post(mut request: Request<'_>) -> HandlerResult {
-    let once = request.headers.once()?;
-    request.end()?;
+    let idempotency_key = request.headers.idempotency_key()?;
+    request.reject_unused()?;
     let too_large =
         || ApiError::too_large("a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes");
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
@@ -132,7 +132,7 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
         return Err(ApiError::too_large(&reason));
     }
     let Revisioned { header, value: result } =
-        request.kv.transact(blocks, once.as_deref()).await.map_err(ApiError::write)?;
+        request.kv.transact(blocks, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
     let response = TxnResponse { revision: Some(header.revision), ..TxnResponse::new(&result) };
     Success::large_json(header, &response, request.client)
 }
@@ -217,7 +217,7 @@ impl Put {
     fn read(self) -> Result<kv::Op<'static>, ApiError> {
         let invalid_ttl = || ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d");
         let ttl = self.ttl.map(|ttl| parse_millis(&ttl).ok_or_else(invalid_ttl));
-        let lease = match attach(ttl.transpose()?, self.lease)? {
+        let lease = match lease_option(ttl.transpose()?, self.lease)? {
             LeaseOption::None if self.keep_ttl => LeaseOption::Keep { must_exist: false },
             _ if self.keep_ttl => return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease")),
             lease => lease,

@@ -23,7 +23,7 @@ struct NewPassword {
 }
 
 pub async fn all(mut request: Request<'_>) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value: users } = request.kv.users().await.map_err(ApiError::read)?;
@@ -50,7 +50,7 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
 }
 
 async fn one(request: Request<'_>, user: String) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     match *request.method {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value } = request.kv.user(&user).await.map_err(ApiError::read)?;
@@ -62,7 +62,7 @@ async fn one(request: Request<'_>, user: String) -> HandlerResult {
 }
 
 async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     if request.method != Method::PUT {
         return Err(ApiError::method("PUT"));
     }
@@ -72,7 +72,7 @@ async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
 }
 
 async fn role(request: Request<'_>, user: String, role: String) -> HandlerResult {
-    request.end()?;
+    request.reject_unused()?;
     match *request.method {
         Method::PUT => change(&request, AuthChange::GrantRole { user, role }).await,
         Method::DELETE => change(&request, AuthChange::RevokeRole { user, role }).await,

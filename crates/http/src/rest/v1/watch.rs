@@ -33,7 +33,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let prev = parameters.flag("prev")?;
     let wait_millis = parameters.millis("wait")?;
     let last = parameters.bytes("last_event_id");
-    parameters.end()?;
+    parameters.reject_unused()?;
     let period = request.api.availability.period();
     if !period.is_available {
         return Err(no_leader());
