@@ -67,7 +67,8 @@ pub async fn read_framed(
     }
     reserve(&mut charge, capacity).await?;
     let mut timeout = BodyTimeout { limits: &client.api.limits, timer: None };
-    let (mut whole, mut chunks) = (Bytes::new(), Vec::new());
+    let mut whole = Bytes::new();
+    let mut chunks = Vec::new();
     while let Some(frame) = timeout.next(body).await? {
         // Trailers have no meaning here.
         let Ok(chunk) = frame.into_data() else { continue };

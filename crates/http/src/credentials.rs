@@ -44,7 +44,8 @@ impl Authorization {
         match self {
             Authorization::Basic(text) => {
                 let mut parts = text.splitn(2, |byte| *byte == b':');
-                let (user, password) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+                let user = parts.next().unwrap_or_default();
+                let password = parts.next().unwrap_or_default();
                 Credentials::Password { user, password, last }
             }
             Authorization::Token(header, offset) => Credentials::Token(&header.as_bytes()[*offset..]),

@@ -102,7 +102,8 @@ impl Call<'_> {
         self.check_leader().await?;
         let Input::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
         let requests = std::mem::replace(requests, empty().boxed());
-        let (encoding, account) = (self.encoding, self.etcd.caller.account.clone());
+        let encoding = self.encoding;
+        let account = self.etcd.caller.account.clone();
         let charge = account.charge(0);
         let requests = requests.then(move |queued| {
             let mut charge = account.charge_request();
@@ -167,7 +168,8 @@ async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
 /// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their lists
 /// joined. The length comes first, so the range is read twice.
 async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messages<Bytes>, Status> {
-    let (mut length, mut measured) = (first.encoded_len(), rest.clone());
+    let mut length = first.encoded_len();
+    let mut measured = rest.clone();
     while let Some(part) = next_part(&mut measured).await {
         length += part?.encoded_len();
     }
@@ -192,7 +194,8 @@ fn long_json_range(
         let mut start = serde_json::to_string(&first).expect("a message can be written as JSON");
         start.replace_range(start.len() - 1.., r#","kvs":["#);
         yield start.into();
-        let (mut separator, mut more) = ("", false);
+        let mut separator = "";
+        let mut more = false;
         while let Some(part) = next_part(&mut rest).await {
             let RangeResponse { kvs, more: is_cut_short, .. } = part?;
             more = is_cut_short;

@@ -24,8 +24,8 @@ pub fn query(request: &RangeRequest) -> Result<Query<'static>, Status> {
         return Err(error::invalid("key is not provided"));
     }
     let invalid = |_| error::invalid("invalid sort option");
-    let (order, target) = (SortOrder::try_from(request.sort_order), SortTarget::try_from(request.sort_target));
-    let (order, target) = (order.map_err(invalid)?, target.map_err(invalid)?);
+    let order = SortOrder::try_from(request.sort_order).map_err(invalid)?;
+    let target = SortTarget::try_from(request.sort_target).map_err(invalid)?;
     let by = match target {
         SortTarget::Key => OrderBy::Key,
         SortTarget::Version => OrderBy::Version,

@@ -130,11 +130,13 @@ impl Encoding {
     /// A task reads the body even while the call is busy. Many small frames would take far more
     /// memory in h2. The account bounds the queue.
     pub fn split(self, client: &Client, mut body: RequestBody) -> Messages<Queued<Bytes>> {
-        let (api, account) = (client.api.clone(), client.account().clone());
+        let api = client.api.clone();
+        let account = client.account().clone();
         let (queue, mut requests) = mpsc::unbounded_channel();
         let reading = AbortOnDropHandle::new(tokio::spawn(async move {
             let read = async {
-                let (mut buffer, mut charge) = (BytesMut::new(), account.charge(STREAM_BYTES));
+                let mut buffer = BytesMut::new();
+                let mut charge = account.charge(STREAM_BYTES);
                 let mut splitter = Splitter::default();
                 while let Some(frame) = body.frame().await.filter(|_| !account.is_evicted()) {
                     let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;

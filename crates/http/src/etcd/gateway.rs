@@ -64,7 +64,8 @@ pub async fn respond(
         Ok(etcd) => etcd,
         Err(error) => return failure(method, &counter.reject(error), builder, measurement),
     };
-    let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
+    let request_bytes_max = method.request_bytes_max();
+    let mut buffered = None;
     let input = match body.take_if(|_| method.is_client_streaming) {
         Some(body) => Input::Stream(Encoding::Json.split(client, body)),
         None => {
@@ -123,7 +124,8 @@ async fn with_first_line(mut lines: Messages<Bytes>) -> Result<Reply, Status> {
 
 /// Returns the last line of a stream that has failed.
 fn error_line(error: &Status) -> Bytes {
-    let (status, code) = (http_status(error.code()), error.code() as i32);
+    let status = http_status(error.code());
+    let code = error.code() as i32;
     let line = json!({ "error": {
         "grpc_code": code, "http_code": status.as_u16(), "http_status": status.canonical_reason(),
         "code": code, "message": error.message(),

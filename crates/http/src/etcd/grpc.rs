@@ -47,7 +47,8 @@ pub async fn respond(
         Ok(etcd) => etcd,
         Err(status) => return reject(client, body, counter.reject(status), measurement).await,
     };
-    let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
+    let request_bytes_max = method.request_bytes_max();
+    let mut buffered = None;
     let input = if method.is_client_streaming {
         Input::Stream(Encoding::Grpc.split(client, body))
     } else {
@@ -84,7 +85,8 @@ pub async fn respond(
 
 /// Returns the frames of a response stream. The last one has the status.
 fn frames(mut responses: Messages<Bytes>, account: Account) -> BoxStream<'static, Result<Frame<Bytes>, StreamAborted>> {
-    let (mut next, mut has_ended) = (None, false);
+    let mut next = None;
+    let mut has_ended = false;
     Box::pin(stream::poll_fn(move |cx| {
         let mut small = Vec::new();
         while next.is_none() && !has_ended && small.len() < FRAME_BYTES {

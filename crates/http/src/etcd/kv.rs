@@ -27,14 +27,17 @@ impl Etcd {
     }
 
     pub async fn range(self, request: RangeRequest) -> Result<RangeResult, Status> {
-        let (kv, query, consistency) = (self.kv(), query(&request)?, consistency(&request));
+        let kv = self.kv();
+        let query = query(&request)?;
+        let consistency = consistency(&request);
         if query.order != Order::default() || request.range_end.is_empty() {
             let Revisioned { header, value } = kv.range(query, consistency).await.map_err(error::of)?;
             return Ok(RangeResult { first: range_response(self.header(header), value.page), rest: None });
         }
         loop {
             let Revisioned { header, value: list } = kv.list(query.clone(), consistency).await.map_err(error::of)?;
-            let (mut page, mut rest) = (list.page, None);
+            let mut page = list.page;
+            let mut rest = None;
             if rest_after(query.clone(), &page).is_some() {
                 // The list must not hold its first page while it waits for the memory of the
                 // others.

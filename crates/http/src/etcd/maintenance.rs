@@ -46,7 +46,8 @@ impl Etcd {
     pub async fn status(self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.api.service.status().await.map_err(error::status)?;
         // etcdctl divides by the size.
-        let (node, size) = (status.node, self.api.service.size_bytes().max(1).cast_signed());
+        let node = status.node;
+        let size = self.api.service.size_bytes().max(1).cast_signed();
         let errors = [(node.leader == 0, "etcdserver: no leader"), (self.api.service.is_full(), "NOSPACE")];
         Ok(StatusResponse {
             header: self.header(self.api.service.position()),
@@ -93,14 +94,17 @@ impl Etcd {
     /// by its SHA-256.
     pub async fn snapshot(self, _: SnapshotRequest) -> Result<Messages<SnapshotResponse>, Status> {
         let backup = self.kv().backup().await.map_err(error::of)?.value;
-        let (about_bytes, mut parts) = (backup.about_bytes, backup.parts());
+        let about_bytes = backup.about_bytes;
+        let mut parts = backup.parts();
         let failed = |error: std::io::Error| match error.downcast() {
             Ok(denial) => error::status(denial),
             Err(other) => Status::internal(other.to_string()),
         };
         let version = self.api.limits.etcd_version.without_patch().to_string();
         Ok(Box::pin(try_stream! {
-            let (mut hash, mut sent_bytes, mut is_padded) = (Sha256::new(), 0, false);
+            let mut hash = Sha256::new();
+            let mut sent_bytes = 0;
+            let mut is_padded = false;
             while !is_padded {
                 let part = parts.recv().await.transpose().map_err(failed)?;
                 is_padded = part.is_none();

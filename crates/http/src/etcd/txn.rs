@@ -48,7 +48,8 @@ fn add_block<'a>(txn: &'a TxnRequest, blocks: &mut Vec<Block<'a>>) -> Result<u32
         when.extend(convert_compare(compare)?);
     }
     let mut ops = |list: &'a [RequestOp]| list.iter().map(|op| self::op(op, blocks)).collect::<Result<Vec<_>, _>>();
-    let (then, or_else) = (ops(&txn.success)?, ops(&txn.failure)?);
+    let then = ops(&txn.success)?;
+    let or_else = ops(&txn.failure)?;
     blocks[index] = Block { when, then, or_else };
     Ok(index as u32)
 }

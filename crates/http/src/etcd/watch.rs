@@ -134,7 +134,8 @@ impl WatchStream {
 
     /// Waits for a request or a change, and handles it.
     async fn wait(&mut self) -> Result<Option<WatchResponse>, Status> {
-        let (client, requests) = (&self.etcd.client, &mut self.requests);
+        let client = &self.etcd.client;
+        let requests = &mut self.requests;
         let request = async {
             match requests {
                 Some(requests) => requests.next().await,
@@ -189,7 +190,8 @@ impl WatchStream {
         }
         let revision = arrived_at.unwrap_or_else(|| self.etcd.api.service.position().revision);
         let created = WatchResponse { created: true, ..self.response(-1, revision) };
-        let (key, range_end) = (std::mem::take(&mut request.key), std::mem::take(&mut request.range_end));
+        let key = std::mem::take(&mut request.key);
+        let range_end = std::mem::take(&mut request.range_end);
         let ends_early = !matches!(range_end[..], [] | [0]) && range_end <= key;
         let rejection = match request.start_revision {
             ..0 => Some("etcdserver: mvcc: required revision has been compacted"),
@@ -317,7 +319,9 @@ impl WatchStream {
         let watch = self.watches.get_mut(&id).expect("the caller has found it");
         let was_fragmented = self.fragmented.take().is_some();
         let mut last = self.progress.as_ref().map_or(u64::MAX, |progress| progress.revision);
-        let (mut events, mut charge, mut bytes) = (Vec::new(), self.etcd.caller.account.charge(0), 0);
+        let mut events = Vec::new();
+        let mut charge = self.etcd.caller.account.charge(0);
+        let mut bytes = 0;
         // Clients resume after the header's revision, so it must be the last event's.
         let mut revision = watch.watcher.position().revision;
         if was_fragmented {

@@ -145,7 +145,8 @@ impl<'a> HeaderBlock<'a> {
 
     /// Returns the block as one frame with a valid authority, or `None` to leave it unchanged.
     fn rewrite(&self) -> Option<Vec<u8>> {
-        let (mut first, flags) = (self.payloads[0], self.head.flags);
+        let mut first = self.payloads[0];
+        let flags = self.head.flags;
         if flags & PADDED != 0 {
             let padding = usize::from(*first.split_off_first()?);
             first = &first[..first.len().checked_sub(padding)?];

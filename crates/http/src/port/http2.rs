@@ -90,9 +90,11 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
     // The events for a paused watcher may fill the socket. `Activity` times the other responses.
     connection.set_write_timeout(limits.pause_timeout);
     let socket = Socket::new(connection);
-    let (activity, consumption) = (Arc::<Activity>::default(), socket.consumption());
+    let activity = Arc::<Activity>::default();
+    let consumption = socket.consumption();
     let service = service_fn(|request: Request<Incoming>| {
-        let (client, events) = (client.clone(), events.clone());
+        let client = client.clone();
+        let events = events.clone();
         let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));
         let is_grpc = grpc::is_grpc(request.headers());
         let stream = Stream::begin(&activity, client.account(), &request);
@@ -118,7 +120,8 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
     });
     let mut served = pin!(builder(limits).serve_connection(socket.io(), service));
     let every = |time| interval_at(Instant::now() + time, time);
-    let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
+    let mut idle = every(limits.header_timeout);
+    let mut stuck = every(limits.net.write_timeout);
     let mut is_closing = false;
     loop {
         let should_close = tokio::select! {
@@ -185,7 +188,8 @@ async fn drive(
 pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionRejection) {
     let account = connection.account().clone();
     let socket = Socket::new(connection);
-    let (activity, consumption) = (Arc::<Activity>::default(), socket.consumption());
+    let activity = Arc::<Activity>::default();
+    let consumption = socket.consumption();
     let service = service_fn(|request: Request<Incoming>| {
         let api = api.clone();
         let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));

@@ -138,7 +138,8 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let (mut shared, len) = (self.0.lock(), slices.iter().map(|slice| slice.len()).sum::<usize>());
+        let mut shared = self.0.lock();
+        let len = slices.iter().map(|slice| slice.len()).sum::<usize>();
         if shared.unsent.len() + len > UNSENT_BYTES_MAX {
             ready!(shared.poll_write_unsent(cx))?;
         }

@@ -64,7 +64,8 @@ pub async fn serve(
     tls: Tls,
     stop: CancellationToken,
 ) {
-    let (limits, open) = (api.limits.net.clone(), api.metrics.client_connections.clone());
+    let limits = api.limits.net.clone();
+    let open = api.metrics.client_connections.clone();
     let port = Port { api, options: Arc::new(options), events: Arc::default() };
     raftkv_net::serve(listeners, tls, port, limits, open, stop).await;
 }

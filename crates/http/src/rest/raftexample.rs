@@ -29,7 +29,8 @@ pub async fn respond(
     key: &[u8],
     builder: ResponseBuilder,
 ) -> HttpResponse {
-    let (api, method) = (&request.client.api, request.method);
+    let api = &request.client.api;
+    let method = request.method;
     let rejection = match *method {
         Method::PUT => match put(&mut request, kv, key).await {
             Ok(header) => return done(api, builder.revision(header.revision), header),

@@ -72,7 +72,8 @@ pub async fn read_json<T: DeserializeOwned>(request: &mut Request<'_>, form: &st
     let too_large = || ApiError::too_large(&format!("the body exceeds {UNAUTHENTICATED_BYTES_MAX} bytes"));
     let text = body::read(request.client, request.body, UNAUTHENTICATED_BYTES_MAX, too_large).await?;
     serde_json::from_slice(&text.bytes).map_err(|error| {
-        let (line, column) = (error.line(), error.column());
+        let line = error.line();
+        let column = error.column();
         ApiError::bad_request(format!("not applied: invalid body at line {line}, column {column}; send {form}"))
     })
 }

@@ -11,7 +11,8 @@ use crate::response::{BYTES, ResponseBody, StreamAborted};
 pub async fn get(request: Request<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value: backup } = request.kv.backup().await.map_err(ApiError::read)?;
-    let (about_bytes, mut parts) = (Some(backup.about_bytes), backup.parts());
+    let about_bytes = Some(backup.about_bytes);
+    let mut parts = backup.parts();
     let parts = poll_fn(move |cx| parts.poll_recv(cx)).map_err(|error| StreamAborted(error.to_string()));
     Ok(Success { about_bytes, ..Success::stream(header, BYTES, ResponseBody::stream(parts)) })
 }

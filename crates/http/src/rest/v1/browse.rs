@@ -91,7 +91,9 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let end = all.end();
     let from = |start: &[u8]| KeyRange::Span { start: start.to_vec().into(), end: end.clone().map(Into::into) };
     let mut start = next_key.max(prefix.clone());
-    let (mut groups, mut entries, mut batches) = (Vec::new(), Vec::new(), 0);
+    let mut groups = Vec::new();
+    let mut entries = Vec::new();
+    let mut batches = 0;
     let (header, has_more) = 'page: loop {
         let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(from(&start)) };
         let batch = kv.list(query, consistency).await.map_err(ApiError::read)?;

@@ -102,7 +102,8 @@ impl SharedEvents {
             Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),
         };
         let events = Encoded { text: text.into(), revision };
-        let (keys, next) = (watcher.keys().clone(), watcher.position());
+        let keys = watcher.keys().clone();
+        let next = watcher.position();
         if may_share {
             self.0.lock().keep(Part { keys, format, from, next, events: events.clone() });
         }

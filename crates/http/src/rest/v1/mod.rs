@@ -117,7 +117,8 @@ pub async fn respond(
     builder: ResponseBuilder,
 ) -> HttpResponse {
     let HttpRequest { client, method, uri, headers, body } = request;
-    let (api, path) = (&*client.api, &uri.path()[PREFIX.len()..]);
+    let api = &*client.api;
+    let path = &uri.path()[PREFIX.len()..];
     let is_idempotent = headers.is_idempotent();
     let is_event_source = path == "watch" && headers.accept.as_ref() == Some(&EVENTS);
     let result = match kv.and_then(|kv| Ok((kv, Parameters::parse(uri.query())?))) {

@@ -86,7 +86,8 @@ impl Reader {
 
     /// Returns an event with the position at which the client can resume.
     fn progress(&mut self) -> String {
-        let (id, seen) = (id(self.watcher.position(), self.cluster_id), self.watcher.seen());
+        let id = id(self.watcher.position(), self.cluster_id);
+        let seen = self.watcher.seen();
         format!("event: progress\nid: {id}\ndata: {{\"revision\":{seen}}}\n\n")
     }
 }
@@ -106,7 +107,8 @@ async fn wait(mut reader: Reader, time: Duration, header: Header) -> HandlerResu
             if reader.period.ended.is_cancelled() {
                 return Err(no_leader());
             }
-            let (next, revision) = (reader.watcher.position(), reader.watcher.seen());
+            let next = reader.watcher.position();
+            let revision = reader.watcher.seen();
             break Encoded { text: encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision };
         }
     };
