@@ -18,7 +18,7 @@ use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
-use hyper::{Method, Request, StatusCode};
+use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use raftkv_api::{Api, Limits};
 use raftkv_budget::{Account, Charge};
@@ -34,8 +34,8 @@ use crate::client::Client;
 use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::error::{ApiError, X_ERROR_CODE};
 use crate::etcd::{self, gateway, grpc};
-use crate::request_body::RequestBody;
-use crate::response::ResponseBuilder;
+use crate::request_body::{Consumption, RequestBody};
+use crate::response::{HttpResponse, ResponseBuilder};
 use crate::rest::SharedEvents;
 
 /// The least number of streams that a connection may open, and the most that it may cancel at once.
@@ -85,19 +85,19 @@ fn builder(limits: &Limits) -> Builder<TokioExecutor> {
     http
 }
 
+/// Serves requests until the connection ends. Closes it if it is idle, if the client leaves a
+/// response unread, or if the server stops.
 pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connection: Connection) {
     let limits = &client.api.limits;
     // The events for a paused watcher may fill the socket. `Activity` times the other responses.
     connection.set_write_timeout(limits.pause_timeout);
-    let socket = Socket::new(connection);
-    let activity = Arc::<Activity>::default();
-    let consumption = socket.consumption();
+    let connection = Http2Connection::new(connection);
+    let Http2Connection { socket, activity, .. } = &connection;
     let service = service_fn(|request: Request<Incoming>| {
         let client = client.clone();
         let events = events.clone();
-        let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));
+        let (request, stream) = connection.begin_request(request);
         let is_grpc = grpc::is_grpc(request.headers());
-        let stream = Stream::begin(&activity, client.account(), &request);
         // Boxed, because hyper and tokio move this large future several times.
         Box::pin(async move {
             let (may_stay_unread, response) = if request.method() == Method::CONNECT {
@@ -126,7 +126,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
     loop {
         let should_close = tokio::select! {
             biased;
-            outcome = drive(served.as_mut(), &socket, &activity) => {
+            outcome = connection.drive(served.as_mut()) => {
                 if let Err(error) = outcome {
                     debug!(%error, "client connection failed");
                     if error.downcast::<hyper::Error>().is_ok_and(|error| error.is_timeout()) {
@@ -160,54 +160,16 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
     }
 }
 
-/// Drives a connection until it ends, and writes the responses that are ready together at once.
-async fn drive(
-    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
-    socket: &Socket,
-    activity: &Activity,
-) -> io::Result<()> {
-    let mut has_yielded = false;
-    poll_fn(|cx| {
-        // A response wakes this task, and tokio would run it next. After a yield, it runs behind the
-        // other requests that the same commit has completed.
-        if !std::mem::take(&mut has_yielded) && activity.streams.load(Ordering::Relaxed) > 1 {
-            has_yielded = true;
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        if let Poll::Ready(outcome) = connection.as_mut().poll(cx) {
-            return Poll::Ready(outcome.map_err(io::Error::other));
-        }
-        ready!(socket.poll_drain(cx))?;
-        Poll::Pending
-    })
-    .await
-}
-
 /// Rejects all requests on a connection, then closes it.
 pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionRejection) {
-    let account = connection.account().clone();
-    let socket = Socket::new(connection);
-    let activity = Arc::<Activity>::default();
-    let consumption = socket.consumption();
+    let connection = Http2Connection::new(connection);
     let service = service_fn(|request: Request<Incoming>| {
         let api = api.clone();
-        let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));
-        let stream = Stream::begin(&activity, &account, &request);
+        let (request, stream) = connection.begin_request(request);
         async move {
             let (Parts { method, headers, .. }, mut body) = request.into_parts();
             body::read_rest(&api, &method, &mut body).await;
-            let rejection = ApiError::connection_rejected(why);
-            // A gRPC client does not show the body of an HTTP error.
-            let response = match why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
-                true => {
-                    let code = HeaderValue::from_static(rejection.code());
-                    let mut response = Status::failed_precondition(rejection.reason).into_http();
-                    response.headers_mut().insert(&X_ERROR_CODE, code);
-                    response
-                }
-                false => ResponseBuilder::new(headers).rejection(&rejection),
-            };
+            let response = rejection_response(why, headers);
             Ok::<_, Infallible>(response.map(|body| Chunks {
                 body,
                 rest: Bytes::new(),
@@ -216,10 +178,73 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
             }))
         }
     });
-    let _charge = account.charge(CONNECTION_BYTES);
-    let served = pin!(builder(&api.limits).serve_connection(socket.io(), service));
-    if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, drive(served, &socket, &activity)).await {
+
+    let _charge = connection.account.charge(CONNECTION_BYTES);
+    let served = pin!(builder(&api.limits).serve_connection(connection.socket.io(), service));
+    if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, connection.drive(served)).await {
         debug!(%error, "rejected client connection failed");
+    }
+}
+
+/// Returns the response to a request with these headers on a rejected connection.
+fn rejection_response(why: ConnectionRejection, headers: HeaderMap) -> HttpResponse {
+    let rejection = ApiError::connection_rejected(why);
+    // A gRPC client does not show the body of an HTTP error.
+    if why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
+        let code = HeaderValue::from_static(rejection.code());
+        let mut response = Status::failed_precondition(rejection.reason).into_http();
+        response.headers_mut().insert(&X_ERROR_CODE, code);
+        return response;
+    }
+    ResponseBuilder::new(headers).rejection(&rejection)
+}
+
+/// The socket of a connection and the accounting of its requests, for [`serve`] and [`reject`].
+struct Http2Connection {
+    socket: Socket,
+    account: Account,
+    activity: Arc<Activity>,
+    consumption: Arc<Consumption>,
+}
+
+impl Http2Connection {
+    fn new(connection: Connection) -> Self {
+        let account = connection.account().clone();
+        let socket = Socket::new(connection);
+        let consumption = socket.consumption();
+        Http2Connection { socket, account, activity: Arc::default(), consumption }
+    }
+
+    /// Charges a new request to the memory budget. The request counts as in progress until the
+    /// [`Stream`] is dropped.
+    fn begin_request(&self, request: Request<Incoming>) -> (Request<RequestBody>, Stream) {
+        let request = request.map(|body| RequestBody::new(body, Some(self.consumption.clone())));
+        let stream = Stream::begin(&self.activity, &self.account, &request);
+        (request, stream)
+    }
+
+    /// Polls hyper's future until the connection ends, and flushes the socket after each poll.
+    ///
+    /// One commit may complete many requests of a connection. The first response wakes this task,
+    /// and tokio would run it next, with one system call per response. So the task first yields to
+    /// the other requests, and then writes all their responses together.
+    async fn drive(&self, mut served: Pin<&mut impl Future<Output = hyper::Result<()>>>) -> io::Result<()> {
+        let mut has_yielded = false;
+        poll_fn(|cx| {
+            if !has_yielded && self.activity.streams.load(Ordering::Relaxed) > 1 {
+                has_yielded = true;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            has_yielded = false;
+
+            if let Poll::Ready(outcome) = served.as_mut().poll(cx) {
+                return Poll::Ready(outcome.map_err(io::Error::other));
+            }
+            ready!(self.socket.poll_drain(cx))?;
+            Poll::Pending
+        })
+        .await
     }
 }
 
