@@ -2,10 +2,13 @@
 //!
 //! Some gRPC clients send their whole target as `:authority`, for example `a:2379,b:2379`. etcd
 //! ignores the value, but h2 resets the stream. [`AuthorityFilter`] overwrites such a value with
-//! underscores. The length stays the same, so the HPACK dynamic tables of both sides evict the same
+//! underscores. The length stays the same, so the HPACK dynamic tables of both sides drop the same
 //! entries (RFC 7541 §4.1), and the filter needs no table of its own.
 //!
 //! The replacement is not a name of this server, so it passes no check that requires one.
+//!
+//! HPACK is the header compression of HTTP/2. A header is either a literal, or an index into a
+//! fixed *static table* or into a *dynamic table* of earlier headers.
 
 use std::borrow::Cow;
 use std::io;
@@ -36,7 +39,7 @@ const BLOCK_FRAMES_MAX: usize = 16;
 
 const READ_BYTES: usize = 4 << 10;
 
-/// What a server reads from an HTTP/2 connection, from its first byte.
+/// A reader that wraps an HTTP/2 connection from its first byte, and replaces invalid authorities.
 ///
 /// A client uses one authority for a connection. If the first request needs no replacement, the
 /// filter turns itself off. Malformed input passes unchanged, and h2 rejects it.
@@ -54,43 +57,57 @@ pub struct AuthorityFilter<S> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     BeforeFirstRequest,
-    /// The client sends its authority again whenever its dynamic table has evicted it.
+    /// The client sends its authority again whenever its dynamic table has dropped the entry.
     Replacing,
     Off,
 }
 
 impl<S> AuthorityFilter<S> {
     pub fn new(stream: S) -> Self {
-        let (input, output) = Default::default();
-        AuthorityFilter { stream, state: State::BeforeFirstRequest, input, output, passing_bytes: PREFACE_BYTES }
+        AuthorityFilter {
+            stream,
+            state: State::BeforeFirstRequest,
+            input: BytesMut::new(),
+            output: Bytes::new(),
+            passing_bytes: PREFACE_BYTES,
+        }
     }
 
-    /// Moves bytes from `input` to the empty `output`. Returns `None` if it needs more input.
-    fn advance(&mut self) -> Option<()> {
+    /// Moves bytes from `input` to the empty `output`. Returns false if it needs more input.
+    fn advance(&mut self) -> bool {
         if self.passing_bytes == 0 {
-            let head = FrameHead::parse(&self.input)?;
+            let Some(head) = FrameHead::parse(&self.input) else { return false };
             if head.kind == HEADERS {
-                let block = HeaderBlock::parse(&self.input)?;
-                if let Some((frame, wire_bytes)) = block.and_then(|block| Some((block.rewrite()?, block.wire_bytes))) {
-                    self.input.advance(wire_bytes);
-                    (self.output, self.state) = (frame.into(), State::Replacing);
-                    return Some(());
+                match HeaderBlock::parse(head, &self.input) {
+                    Parsed::Incomplete => return false,
+                    Parsed::Complete(block) => {
+                        if let Some(frame) = block.rewrite() {
+                            let wire_bytes = block.wire_bytes;
+                            self.input.advance(wire_bytes);
+                            self.output = frame.into();
+                            self.state = State::Replacing;
+                            return true;
+                        }
+                    }
+                    Parsed::Unusable => {}
                 }
                 if self.state == State::BeforeFirstRequest {
                     self.turn_off();
-                    return Some(());
+                    return true;
                 }
             }
             self.passing_bytes = FRAME_HEAD_BYTES + head.length;
         }
+
         let length = self.passing_bytes.min(self.input.len());
         self.passing_bytes -= length;
         self.output = self.input.split_to(length).freeze();
-        (length > 0).then_some(())
+        length > 0
     }
 
     fn turn_off(&mut self) {
-        (self.output, self.state) = (std::mem::take(&mut self.input).freeze(), State::Off);
+        self.output = std::mem::take(&mut self.input).freeze();
+        self.state = State::Off;
     }
 }
 
@@ -101,7 +118,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
             if this.state == State::Off {
                 return Pin::new(&mut this.stream).poll_read(cx, buffer);
             }
-            if this.advance().is_none() {
+            let has_advanced = this.advance();
+            if !has_advanced {
                 let mut chunk = [0; READ_BYTES];
                 let mut chunk = ReadBuf::new(&mut chunk);
                 ready!(Pin::new(&mut this.stream).poll_read(cx, &mut chunk))?;
@@ -123,24 +141,35 @@ struct HeaderBlock<'a> {
     wire_bytes: usize,
 }
 
+enum Parsed<'a> {
+    Complete(HeaderBlock<'a>),
+    /// The rest of the block has not arrived yet.
+    Incomplete,
+    /// The block is malformed or too large, and passes unchanged.
+    Unusable,
+}
+
 impl<'a> HeaderBlock<'a> {
-    /// Returns `None` if the block is incomplete, and `Some(None)` if it is malformed or too large.
-    fn parse(input: &'a [u8]) -> Option<Option<Self>> {
-        let mut block = HeaderBlock { head: FrameHead::parse(input)?, payloads: Vec::new(), wire_bytes: 0 };
+    /// Parses the block at the start of `input`, whose first frame has the head `first`.
+    fn parse(first: FrameHead, input: &'a [u8]) -> Parsed<'a> {
+        let mut block = HeaderBlock { head: first, payloads: Vec::new(), wire_bytes: 0 };
         while block.payloads.len() < BLOCK_FRAMES_MAX {
-            let head = FrameHead::parse(&input[block.wire_bytes..])?;
+            let Some(head) = FrameHead::parse(&input[block.wire_bytes..]) else { return Parsed::Incomplete };
             let start = block.wire_bytes + FRAME_HEAD_BYTES;
             block.wire_bytes = start + head.length;
-            let continues = head.kind == CONTINUATION && head.stream_id == block.head.stream_id;
-            if block.wire_bytes > BLOCK_BYTES_MAX || !(block.payloads.is_empty() || continues) {
-                break;
+            let is_continuation = head.kind == CONTINUATION && head.stream_id == first.stream_id;
+            let is_in_block = block.payloads.is_empty() || is_continuation;
+            if !is_in_block || block.wire_bytes > BLOCK_BYTES_MAX {
+                return Parsed::Unusable;
             }
-            block.payloads.push(input.get(start..block.wire_bytes)?);
+
+            let Some(payload) = input.get(start..block.wire_bytes) else { return Parsed::Incomplete };
+            block.payloads.push(payload);
             if head.flags & END_HEADERS != 0 {
-                return Some(Some(block));
+                return Parsed::Complete(block);
             }
         }
-        Some(None)
+        Parsed::Unusable
     }
 
     /// Returns the block as one frame with a valid authority, or `None` to leave it unchanged.
@@ -151,11 +180,17 @@ impl<'a> HeaderBlock<'a> {
             let padding = usize::from(*first.split_off_first()?);
             first = &first[..first.len().checked_sub(padding)?];
         }
-        let priority = first.split_off(..if flags & PRIORITY != 0 { PRIORITY_BYTES } else { 0 })?;
-        let fields = replace_authority(&[first, &self.payloads[1..].concat()].concat())?;
+        let priority_bytes = if flags & PRIORITY != 0 { PRIORITY_BYTES } else { 0 };
+        let priority = first.split_off(..priority_bytes)?;
+
+        let continuations = self.payloads[1..].concat();
+        let fields = replace_authority(&[first, &continuations].concat())?;
         let payload = [priority, &fields].concat();
-        let head = FrameHead { flags: flags & !PADDED | END_HEADERS, ..self.head };
-        (payload.len() <= BLOCK_BYTES_MAX).then(|| head.with_payload(&payload))
+        if payload.len() > BLOCK_BYTES_MAX {
+            return None;
+        }
+        let head = FrameHead { flags: (flags & !PADDED) | END_HEADERS, ..self.head };
+        Some(head.with_payload(&payload))
     }
 }
 
@@ -165,19 +200,23 @@ fn replace_authority(fields: &[u8]) -> Option<Vec<u8>> {
     loop {
         let before = &fields[..fields.len() - rest.len()];
         let (is_added_to_table, name_index) = match rest.first()? {
-            // An indexed field. Of these, only the static, empty authority is new to the filter.
+            // A reference to a table entry. The filter has already seen each dynamic entry as a
+            // literal, so only the empty authority of the static table needs a replacement.
             0x80.. => match take_integer(&mut rest, 7)? {
                 AUTHORITY_INDEX => return Some([before, &[AUTHORITY_INDEX as u8], &placeholder(1), rest].concat()),
                 _ => continue,
             },
+            // A literal field that the decoder adds to its dynamic table.
             0x40.. => (true, take_integer(&mut rest, 6)?),
             // A dynamic table size update.
             0x20.. => {
                 take_integer(&mut rest, 5)?;
                 continue;
             }
+            // A literal field that stays out of the dynamic table.
             _ => (false, take_integer(&mut rest, 4)?),
         };
+
         let is_authority = match name_index {
             0 => *take_string(&mut rest)? == *b":authority",
             index => index == AUTHORITY_INDEX,
@@ -185,8 +224,11 @@ fn replace_authority(fields: &[u8]) -> Option<Vec<u8>> {
         let before_value = &fields[..fields.len() - rest.len()];
         let value = take_string(&mut rest)?;
         if is_authority {
-            // No valid authority is empty, and a longer one would change the size of the table.
-            if Authority::try_from(&*value).is_ok() || value.is_empty() && is_added_to_table {
+            if Authority::try_from(&*value).is_ok() {
+                return None;
+            }
+            // An empty value needs a longer replacement, which would change the size of the table.
+            if value.is_empty() && is_added_to_table {
                 return None;
             }
             return Some([before_value, &placeholder(value.len().max(1)), rest].concat());

@@ -37,6 +37,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
     let is_tls = connection.is_tls();
     let connection = SharedConnection::new(connection);
     let limits = &client.api.limits;
+
     let service = service_fn(|request: Request<Incoming>| async {
         let request = request.map(|body| RequestBody::new(body, None));
         client.is_waiting.store(false, Ordering::Relaxed);
@@ -51,6 +52,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         open_ended.store(response.body().size_hint().exact().is_none(), Ordering::Relaxed);
         Ok::<_, Infallible>(response)
     });
+
     let socket = Socket { connection: &connection, is_tls, buffer: client.account().charge(0), request_bytes: 0 };
     let mut served = Builder::new()
         .keep_alive(true)
@@ -64,10 +66,11 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         // and responses would use unbounded memory.
         .pipeline_flush(false)
         .serve_connection(TokioIo::new(socket), service);
-    // hyper's poll comes first, so this sees a request that has just begun to wait.
-    let has_left = poll_fn(|cx| match client.is_waiting.load(Ordering::Relaxed) {
-        true => connection.lock().poll_closed(cx),
-        false => Poll::Pending,
+
+    // Completes if the client disconnects during a long wait, for example for a lock. The `select!`
+    // polls hyper first, so `is_waiting` is up to date.
+    let has_left = poll_fn(|cx| {
+        if client.is_waiting.load(Ordering::Relaxed) { connection.lock().poll_closed(cx) } else { Poll::Pending }
     });
     let until_closed = async move {
         tokio::select! {
@@ -80,6 +83,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         served.await
     };
     let outcome = until_closed.await;
+
     let mut connection = connection.into_inner();
     let should_linger = match outcome {
         Ok(()) => unread.load(Ordering::Relaxed),
@@ -94,6 +98,8 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         // graceful close for a complete response.
         Err(_) => return connection.reset(),
     };
+    // Closing a socket with unread input resets the connection, and the client may lose its
+    // response. Lingering discards that input first.
     if should_linger {
         connection.linger().await;
     }

@@ -38,20 +38,21 @@ use crate::request_body::{Consumption, RequestBody};
 use crate::response::{HttpResponse, ResponseBuilder};
 use crate::rest::SharedEvents;
 
-/// The least number of streams that a connection may open, and the most that it may cancel at once.
+/// The lower bound of [`streams_max`]. Also the number of streams that a client may cancel at once.
 const STREAMS_MIN: usize = 10_000;
 
 /// Memory for a connection: its task, and h2's buffers and header tables.
 pub const CONNECTION_BYTES: usize = 30 << 10;
 
-/// h2 buffers one window of each request body that waits for memory. The window is the budget
-/// divided by this, so that over 200 uploads can wait at once.
+/// The flow-control window of a stream is the memory budget divided by this. h2 buffers one window
+/// for each request body that waits for memory, and over 200 uploads should be able to wait at
+/// once.
 const STREAM_WINDOW_DIVISOR: usize = 384;
 const STREAM_WINDOW_BYTES_MIN: usize = 64 << 10;
 const STREAM_WINDOW_BYTES_MAX: usize = 256 << 10;
 
-/// The largest window, so that the bodies that wait never block one that is read. The budget limits
-/// their memory.
+/// The connection's flow-control window is the largest that HTTP/2 allows, so that paused bodies
+/// cannot use it up and block the other bodies. The memory budget limits them instead.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// Maximum size of a response chunk passed to hyper.
@@ -60,7 +61,7 @@ const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// HTTP/2 counts this much for each header, in addition to its name and its value.
 const HEADER_OVERHEAD_BYTES: usize = 32;
 
-/// Returns a limit on streams that requests in progress cannot reach within the budget.
+/// Returns the limit on concurrent streams. It is so high that the memory budget runs out first.
 ///
 /// At the limit, a gRPC client would silently queue all further calls behind its watches. The limit
 /// only bounds the finished streams that h2 keeps for a client that does not read.
@@ -76,7 +77,8 @@ fn builder(limits: &Limits) -> Builder<TokioExecutor> {
         .max_header_list_size((HEAD_BYTES_MAX + HEADERS_MAX * HEADER_OVERHEAD_BYTES) as u32)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(window_bytes.clamp(STREAM_WINDOW_BYTES_MIN, STREAM_WINDOW_BYTES_MAX) as u32)
-        // After a stall, a client may cancel all its calls at once. The batches bound their memory.
+        // After a stall, a client may cancel all its calls at once. `receive_buffer.rs` bounds the
+        // memory of those streams.
         .max_pending_accept_reset_streams(STREAMS_MIN)
         // Pings detect a process that hangs. TCP keepalive detects a dead machine sooner, but not
         // while a ping is in flight, so pings are rare.
@@ -89,7 +91,8 @@ fn builder(limits: &Limits) -> Builder<TokioExecutor> {
 /// response unread, or if the server stops.
 pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connection: Connection) {
     let limits = &client.api.limits;
-    // The events for a paused watcher may fill the socket. `Activity` times the other responses.
+    // The events for a paused watcher may fill the socket, so writes get the long timeout.
+    // `Activity` enforces the short timeout for all other responses.
     connection.set_write_timeout(limits.pause_timeout);
     let connection = Http2Connection::new(connection);
     let Http2Connection { socket, activity, .. } = &connection;
@@ -101,7 +104,8 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
         // Boxed, because hyper and tokio move this large future several times.
         Box::pin(async move {
             let (may_stay_unread, response) = if request.method() == Method::CONNECT {
-                // hyper keeps the body of a CONNECT, where nothing charges it. So it must not wait.
+                // hyper buffers the body of a CONNECT outside the memory budget, so the request is
+                // rejected before anything can make it wait.
                 let rejection = ApiError::new(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
                 (false, ResponseBuilder::new(request.into_parts().0.headers).rejection(&rejection))
             } else if is_grpc {
@@ -119,9 +123,10 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
         })
     });
     let mut served = pin!(builder(limits).serve_connection(socket.io(), service));
+
     let every = |time| interval_at(Instant::now() + time, time);
-    let mut idle = every(limits.header_timeout);
-    let mut stuck = every(limits.net.write_timeout);
+    let mut idle_check = every(limits.header_timeout);
+    let mut stuck_check = every(limits.net.write_timeout);
     let mut is_closing = false;
     loop {
         let should_close = tokio::select! {
@@ -136,11 +141,12 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
                 return;
             }
             () = client.closing.cancelled(), if !is_closing => true,
-            _ = idle.tick() => activity.was_idle(),
-            _ = stuck.tick() => {
+            _ = idle_check.tick() => activity.was_idle(),
+            _ = stuck_check.tick() => {
                 if activity.is_stuck() {
                     socket.discard_unsent();
-                    return debug!("client is not reading its response; disconnecting");
+                    debug!("client is not reading its response; disconnecting");
+                    return;
                 }
                 false
             }
@@ -148,15 +154,17 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
         if !should_close {
             continue;
         }
+
         if is_closing {
-            return debug!("idle client did not close its connection; disconnecting");
+            debug!("idle client did not close its connection; disconnecting");
+            return;
         }
         served.as_mut().graceful_shutdown();
         is_closing = true;
         // hyper waits for a ping acknowledgement, which some clients never send.
-        idle = every(limits.net.linger_timeout);
-        // Forgets the requests that ended before.
-        activity.was_idle();
+        idle_check = every(limits.net.linger_timeout);
+        // Requests that ended before the shutdown must not prolong the wait.
+        activity.has_ended.store(false, Ordering::Relaxed);
     }
 }
 
@@ -264,7 +272,8 @@ struct Activity {
 impl Activity {
     /// Returns whether there was no request since the last call.
     fn was_idle(&self) -> bool {
-        !self.has_ended.swap(false, Ordering::Relaxed) && self.streams.load(Ordering::Relaxed) == 0
+        let has_ended = self.has_ended.swap(false, Ordering::Relaxed);
+        !has_ended && self.streams.load(Ordering::Relaxed) == 0
     }
 
     /// Returns whether a chunk has waited since before the last call.
@@ -295,14 +304,14 @@ impl Stream {
     }
 
     /// Records that a chunk is waiting for the client.
-    fn offer(&mut self) {
+    fn record_unread(&mut self) {
         let index = self.activity.checks.load(Ordering::Relaxed) % 2;
         self.activity.unread[index].fetch_add(1, Ordering::Relaxed);
         self.unread = Some(index);
     }
 
     /// Records that the client has read the pending chunk, if any.
-    fn taken(&mut self) {
+    fn record_read(&mut self) {
         if let Some(index) = self.unread.take() {
             self.activity.unread[index].fetch_sub(1, Ordering::Relaxed);
         }
@@ -311,13 +320,14 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        self.taken();
+        self.record_read();
         self.activity.has_ended.store(true, Ordering::Relaxed);
         self.activity.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A response body in chunks. hyper polls for the next one when flow control admits the last.
+/// Splits a response body into chunks, to notice a client that has stopped reading. hyper polls for
+/// the next chunk only when flow control has let the previous chunk through.
 struct Chunks<B> {
     body: B,
     rest: Bytes,
@@ -332,18 +342,21 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Chunks<B> {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = self.get_mut();
-        this.stream.taken();
+        this.stream.record_read();
         if this.rest.is_empty() {
-            match ready!(Pin::new(&mut this.body).poll_frame(cx)).map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(data))) => this.rest = data,
-                // Trailers carry the gRPC status.
-                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
+            let frame = match ready!(Pin::new(&mut this.body).poll_frame(cx)) {
+                Some(Ok(frame)) => frame,
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),
+            };
+            match frame.into_data() {
+                Ok(data) => this.rest = data,
+                // Trailers carry the gRPC status.
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
         if !this.may_stay_unread {
-            this.stream.offer();
+            this.stream.record_unread();
         }
         let chunk = this.rest.split_to(this.rest.len().min(CHUNK_BYTES_MAX));
         Poll::Ready(Some(Ok(Frame::data(chunk))))

@@ -4,6 +4,8 @@
 //! h2 flushes after each DATA frame of more than 256 bytes. A gRPC response then takes two writes,
 //! because its trailers follow the data. So this socket ignores h2's flushes, and the connection's
 //! task calls [`Socket::poll_drain`] once, when h2 has nothing more to write.
+//!
+//! A *batch* is as many incoming frames as the memory budget has room for. See `receive_buffer.rs`.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -21,7 +23,7 @@ use super::authority::AuthorityFilter;
 use super::receive_buffer::ReceiveBuffer;
 use crate::request_body::Consumption;
 
-/// A full buffer is written to the connection. A frame of this size bypasses it.
+/// The size of the write buffer. A write of at least this size goes directly to the connection.
 const UNSENT_BYTES_MAX: usize = 16 << 10;
 
 /// Clones share the connection within one task, so the lock is never contended.
@@ -31,7 +33,7 @@ pub struct Socket(Arc<Mutex<Shared>>);
 struct Shared {
     connection: Connection,
     received: ReceiveBuffer,
-    /// An idle connection has no memory for this.
+    /// The collected writes. The buffer is freed after each drain, so an idle connection has none.
     unsent: BytesMut,
     /// Covers `unsent` and the responses to the current batch while the client does not read.
     blocked: Charge,
@@ -62,7 +64,7 @@ impl Socket {
         Socket(Arc::new(Mutex::new(shared)))
     }
 
-    /// Returns what the request bodies of this connection must report to.
+    /// Returns the counters in which the request bodies record what they have read.
     pub fn consumption(&self) -> Arc<Consumption> {
         self.0.lock().received.consumption.clone()
     }
@@ -83,7 +85,9 @@ impl Socket {
         shared.received.update();
         let written = shared.poll_write_unsent(cx);
         let Progress { has_written, is_write_blocked, is_batch_full } = std::mem::take(&mut shared.progress);
-        // h2 would queue any number of responses for a client that reads nothing.
+
+        // The next batch starts only if the client reads its responses. Otherwise h2 would queue
+        // any number of them.
         if has_written || !is_write_blocked {
             shared.received.batch_bytes = 0;
             if is_batch_full {
@@ -91,6 +95,7 @@ impl Socket {
             }
         }
         shared.blocked.resize(if is_write_blocked { UNSENT_BYTES_MAX + shared.received.batch_bytes } else { 0 });
+
         ready!(written)?;
         shared.unsent = BytesMut::new();
         Pin::new(&mut shared.connection).poll_flush(cx)
@@ -100,7 +105,8 @@ impl Socket {
 impl Shared {
     fn poll_write_unsent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
-            match ready!(self.progress.record_write(Pin::new(&mut self.connection).poll_write(cx, &self.unsent)))? {
+            let polled = Pin::new(&mut self.connection).poll_write(cx, &self.unsent);
+            match ready!(self.progress.record_write(polled))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.unsent.advance(written),
             }
@@ -117,10 +123,12 @@ impl AsyncRead for Socket {
             progress.is_batch_full = true;
             return Poll::Pending;
         }
+
         let start = buffer.filled().len();
         ready!(Pin::new(&mut *connection).poll_read(cx, buffer))?;
         let end = start + received.receive(&buffer.filled()[start..], room_bytes);
         if end < buffer.filled().len() {
+            // These bytes belong to the next batch.
             connection.unread(&buffer.filled()[end..]);
             buffer.set_filled(end);
         }
@@ -147,10 +155,13 @@ impl AsyncWrite for Socket {
             let written = Pin::new(&mut shared.connection).poll_write_vectored(cx, slices);
             return shared.progress.record_write(written);
         }
+
         if shared.unsent.is_empty() {
             shared.unsent.reserve(UNSENT_BYTES_MAX);
         }
-        slices.iter().for_each(|slice| shared.unsent.extend_from_slice(slice));
+        for slice in slices {
+            shared.unsent.extend_from_slice(slice);
+        }
         Poll::Ready(Ok(len))
     }
 

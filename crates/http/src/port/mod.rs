@@ -1,4 +1,8 @@
 //! The client port. It detects each connection's protocol from its first bytes.
+//!
+//! `http1.rs` and `http2.rs` then run hyper on the connection, and pass each request to
+//! `dispatch.rs`. `starting.rs` serves the port until the member has started, and `metrics.rs`
+//! serves the separate metrics port.
 
 mod authority;
 mod http1;
@@ -87,7 +91,8 @@ impl Protocol for Port {
             let Api { availability, limits, .. } = &*client.api;
             let detected = async {
                 let protocol = detect_protocol(&mut connection, limits.header_timeout).await?;
-                // A gRPC balancer skips this member until the server has sent its HTTP/2 settings.
+                // Delays the HTTP/2 handshake until this member has caught up. Meanwhile, the load
+                // balancer of a gRPC client uses the other members.
                 if protocol == WireProtocol::Http2 {
                     timeout(limits.header_timeout, availability.until_started()).await.ok()?;
                 }
@@ -95,6 +100,8 @@ impl Protocol for Port {
             };
             client.closing.run_until_cancelled(detected).await.flatten()
         };
+
+        // A client that needs no password is freed from the limits that apply before a login.
         client.api.session(&client.caller).claim_connection();
         charge.resize(CONNECTION_BYTES);
         // Boxed, so that a connection takes only the memory of its own protocol.
@@ -117,7 +124,9 @@ impl Protocol for Port {
     async fn reject(self, mut connection: Connection, why: ConnectionRejection) {
         match detect_protocol(&mut connection, self.api.limits.net.linger_timeout).await {
             Some(WireProtocol::Http2) => http2::reject(self.api, connection, why).await,
-            Some(_) => connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await,
+            Some(WireProtocol::Http1 | WireProtocol::Tls) => {
+                connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await
+            }
             None => {}
         }
     }
@@ -131,14 +140,14 @@ impl Protocol for Port {
 /// connection.
 async fn detect_protocol(connection: &mut Connection, time: Duration) -> Option<WireProtocol> {
     let first = async {
-        let mut known = 0;
+        let mut previous_length = 0;
         loop {
             let first = connection.read_ahead().await.ok()?;
             match WireProtocol::of(first) {
                 None if first.is_empty() => return None,
                 // The client half-closed in the middle of the prefix.
-                None if first.len() == known => return Some(WireProtocol::Http1),
-                None => known = first.len(),
+                None if first.len() == previous_length => return Some(WireProtocol::Http1),
+                None => previous_length = first.len(),
                 protocol => return protocol,
             }
         }

@@ -1,13 +1,14 @@
-//! Limits and charges what h2 receives.
+//! Limits how much h2, the HTTP/2 library, reads at once, and charges its buffers to the memory
+//! budget. `http2_socket.rs` shows each byte to [`ReceiveBuffer`] before h2 gets it.
 //!
-//! h2 decodes all frames that it can read before it hands out the first request, and 12 bytes on the
-//! wire can become a request of 8 KiB. So it gets frames in batches that fit the free budget. The
-//! requests of one batch are charged before the next one is read.
+//! h2 decodes all frames that it can read before it hands out the first request, and 12 bytes on
+//! the wire can become a request of 8 KiB. So h2 gets the frames in *batches* that fit the free
+//! budget. The requests of one batch are charged before the next batch is read.
 //!
-//! h2 also buffers request bodies while their handlers wait, for a login or for memory, and does not
-//! report their size. So this counts what the connection receives, and subtracts what the handlers
-//! take. The difference also contains other frames and the bodies of canceled requests, so it
-//! starts again at 0 whenever no body is paused.
+//! h2 also buffers a request body while it is *paused*: its handler waits for a login or for memory
+//! instead of reading. h2 does not report the size of these buffers. So this module counts what the
+//! connection receives, and subtracts what the handlers read. The difference also contains other
+//! frames and the bodies of canceled requests, so it is reset to 0 whenever no body is paused.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +21,8 @@ use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 // RFC 9113, §4.1.
 const STREAM_ID_MASK: u32 = u32::MAX >> 1;
 
-/// Without room, a batch is still read: it may have the frames that requests need to finish.
+/// The size of a batch when the budget is exhausted. Reading must go on, because requests may need
+/// further frames to finish and free their memory.
 const BATCH_BYTES_MIN: usize = 16 << 10;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
@@ -42,11 +44,12 @@ pub struct ReceiveBuffer {
     received_bytes: usize,
     /// The most that the frames of the current batch take once they are decoded.
     pub batch_bytes: usize,
-    /// The start of the next frame's head.
+    /// The part of the next frame's head that has arrived.
     head: Vec<u8>,
-    /// The bytes before that head.
-    skipped_bytes: usize,
-    /// The highest stream ID that has had headers. Further headers up to it are trailers.
+    /// The rest of the preface or of the current payload, before the next head begins.
+    bytes_to_skip: usize,
+    /// The highest stream ID that has had headers. Further headers on this or a lower ID are
+    /// trailers.
     last_stream: u32,
     /// The DATA frames since the last [`ReceiveBuffer::update`].
     data_frames: usize,
@@ -61,7 +64,7 @@ impl ReceiveBuffer {
             received_bytes: 0,
             batch_bytes: 0,
             head: Vec::new(),
-            skipped_bytes: PREFACE_BYTES,
+            bytes_to_skip: PREFACE_BYTES,
             last_stream: 0,
             data_frames: 0,
             frame_table: account.charge(0),
@@ -70,16 +73,16 @@ impl ReceiveBuffer {
 
     /// Returns whether the next byte belongs to the next batch.
     pub fn is_batch_full(&self, room_bytes: usize) -> bool {
-        self.skipped_bytes == 0 && self.batch_bytes >= room_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX)
+        self.bytes_to_skip == 0 && self.batch_bytes >= room_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX)
     }
 
     /// Counts the next bytes of the connection. Returns how many of them belong to this batch.
     pub fn receive(&mut self, bytes: &[u8], room_bytes: usize) -> usize {
         let mut rest = bytes;
         while !rest.is_empty() && !self.is_batch_full(room_bytes) {
-            if self.skipped_bytes > 0 {
-                let skipped = self.skipped_bytes.min(rest.len());
-                self.skipped_bytes -= skipped;
+            if self.bytes_to_skip > 0 {
+                let skipped = self.bytes_to_skip.min(rest.len());
+                self.bytes_to_skip -= skipped;
                 rest = &rest[skipped..];
                 continue;
             }
@@ -90,22 +93,28 @@ impl ReceiveBuffer {
                 self.begin_frame(head);
             }
         }
-        self.received_bytes += bytes.len() - rest.len();
-        bytes.len() - rest.len()
+        let accepted_bytes = bytes.len() - rest.len();
+        self.received_bytes += accepted_bytes;
+        accepted_bytes
     }
 
     fn begin_frame(&mut self, FrameHead { length, kind, stream_id, .. }: FrameHead) {
         let stream = stream_id & STREAM_ID_MASK;
         self.head.clear();
-        self.skipped_bytes = length;
+        self.bytes_to_skip = length;
         if matches!(kind, HEADERS | CONTINUATION) {
             // With HPACK, each byte may be a header. A request has its own charge, but trailers do not.
             self.batch_bytes += stream_bytes(length);
-            self.received_bytes += if stream <= self.last_stream { stream_bytes(length) } else { 0 };
+            let is_trailers = stream <= self.last_stream;
+            if is_trailers {
+                self.received_bytes += stream_bytes(length);
+            }
             self.last_stream = self.last_stream.max(stream);
         } else {
             self.batch_bytes += FRAME_OVERHEAD_BYTES + length;
-            self.data_frames += usize::from(kind == DATA);
+            if kind == DATA {
+                self.data_frames += 1;
+            }
         }
     }
 
@@ -113,10 +122,13 @@ impl ReceiveBuffer {
     pub fn update(&mut self) {
         let table_bytes = std::mem::take(&mut self.data_frames) * (FRAME_OVERHEAD_BYTES - FRAME_HEAD_BYTES);
         self.frame_table.resize(table_bytes.max(self.frame_table.bytes()));
+
         let mut charge = self.consumption.charge.lock();
-        let bytes = charge.bytes() + table_bytes + std::mem::take(&mut self.received_bytes);
-        let bytes = bytes.saturating_sub(self.consumption.bytes.swap(0, Relaxed));
-        charge.resize(if self.consumption.paused_bodies.load(Relaxed) == 0 { 0 } else { bytes });
+        let received_bytes = table_bytes + std::mem::take(&mut self.received_bytes);
+        let consumed_bytes = self.consumption.bytes.swap(0, Relaxed);
+        let buffered_bytes = (charge.bytes() + received_bytes).saturating_sub(consumed_bytes);
+        let has_paused_body = self.consumption.paused_bodies.load(Relaxed) > 0;
+        charge.resize(if has_paused_body { buffered_bytes } else { 0 });
     }
 }
 
