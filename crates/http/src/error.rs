@@ -26,8 +26,9 @@ pub struct ApiError {
     pub retries: bool,
     /// The key's current revision.
     pub revision: Option<u64>,
-    /// The position at which the service rejected the request, if it did.
+    /// The log index, term and revision at which the service rejected the request, if it did.
     pub header: Option<Header>,
+    /// Whether the response closes the connection.
     pub closes: bool,
 }
 
@@ -95,6 +96,7 @@ impl ApiError {
             .with_code("unknown_path")
     }
 
+    /// The path does not support the method. `allow` lists the supported methods.
     pub fn method(allow: &'static str) -> Self {
         let reason = format!("this path supports only {allow}");
         ApiError { allow: Some(allow), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
@@ -112,7 +114,8 @@ impl ApiError {
         }
     }
 
-    /// The request was served, but its connection was evicted. The client never sees this.
+    /// The request was served, but its response exceeds the memory budget. The connection is
+    /// evicted, so the client never sees this error.
     pub fn evicted() -> Self {
         ApiError::new(StatusCode::GATEWAY_TIMEOUT, "outcome unknown: the response exceeds the memory budget")
     }
@@ -135,46 +138,46 @@ impl ApiError {
 
     /// Explains why a write failed.
     pub fn write_failed(error: kv::Error) -> Self {
-        let hint = match error {
-            kv::Error::NotApplied(Rejection::NoLeader | Rejection::Busy) => "; try again",
-            kv::Error::NotApplied(
-                Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung,
-            ) => "; try another member",
-            kv::Error::NotApplied(Rejection::DiskFull) => {
-                "; reads and deletes still work. Delete keys, then send POST /v1/compact?revision=N with the revision \
-                 of the last delete: the history keeps deleted values until then"
+        let reason = match error {
+            kv::Error::NotApplied(rejection) => format!("{error}{}", write_hint(rejection)),
+            kv::Error::Unknown => format!("{error}; a retry is safe only with the same Idempotency-Key"),
+            kv::Error::StoreFull | kv::Error::MemoryFull { .. } | kv::Error::DeletionTooLarge { .. } => {
+                error.to_string()
             }
-            kv::Error::Unknown => "; a retry is safe only with the same Idempotency-Key",
-            _ => "",
+            // The messages of these errors do not state the outcome, because reads have them too.
+            kv::Error::EmptyKey
+            | kv::Error::KeyTooLong { .. }
+            | kv::Error::ValueTooLarge { .. }
+            | kv::Error::TxnTooLarge
+            | kv::Error::OverBudget { .. }
+            | kv::Error::BackupRuns
+            | kv::Error::AnotherCluster
+            | kv::Error::BeforeHistory(_)
+            | kv::Error::FutureTime { .. }
+            | kv::Error::InvalidName
+            | kv::Error::InvalidPassword
+            | kv::Error::EmptyRange
+            | kv::Error::TooManyLogins
+            | kv::Error::Apply(_) => format!("not applied: {error}"),
         };
-        // Errors shared with reads do not state the outcome themselves.
-        let outcome = match error {
-            kv::Error::StoreFull
-            | kv::Error::MemoryFull { .. }
-            | kv::Error::DeletionTooLarge { .. }
-            | kv::Error::NotApplied(_)
-            | kv::Error::Unknown => "",
-            _ => "not applied: ",
-        };
-        ApiError::of(error, format!("{outcome}{error}{hint}"))
+        ApiError::of(error, reason)
     }
 
     /// Explains why a read failed.
     pub fn read_failed(error: kv::Error) -> Self {
-        let reason = match error {
-            kv::Error::NotApplied(rejection @ Rejection::NoLeader) => {
-                format!(
-                    "not read: {rejection}; try again, or read keys from this member's own state with \
-                     ?consistency=stale"
-                )
-            }
-            kv::Error::NotApplied(rejection @ Rejection::Diverged) => {
-                format!("not read: {rejection}; try another member")
-            }
-            kv::Error::NotApplied(rejection) => format!("not read: {rejection}; try again"),
-            other => other.to_string(),
+        let kv::Error::NotApplied(rejection) = error else { return ApiError::of(error, error.to_string()) };
+        let advice = match rejection {
+            Rejection::NoLeader => "try again, or read keys from this member's own state with ?consistency=stale",
+            Rejection::Diverged => "try another member",
+            Rejection::Busy
+            | Rejection::DiskFull
+            | Rejection::DiskHung
+            | Rejection::Behind
+            | Rejection::NotUnderstood { .. }
+            | Rejection::Stopping
+            | Rejection::TooLarge => "try again",
         };
-        ApiError::of(error, reason)
+        ApiError::of(error, format!("not read: {rejection}; {advice}"))
     }
 
     /// A membership change failed.
@@ -223,6 +226,19 @@ impl ApiError {
     }
 }
 
+/// Returns the advice that follows the message of a rejected write.
+fn write_hint(rejection: Rejection) -> &'static str {
+    match rejection {
+        Rejection::NoLeader | Rejection::Busy => "; try again",
+        Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung => "; try another member",
+        Rejection::DiskFull => {
+            "; reads and deletes still work. Delete keys, then send POST /v1/compact?revision=N with the revision \
+             of the last delete: the history keeps deleted values until then"
+        }
+        Rejection::NotUnderstood { .. } | Rejection::TooLarge => "",
+    }
+}
+
 fn status(error: kv::Error) -> StatusCode {
     match error {
         kv::Error::EmptyKey | kv::Error::EmptyRange | kv::Error::InvalidName | kv::Error::InvalidPassword => {
@@ -246,7 +262,9 @@ fn status(error: kv::Error) -> StatusCode {
             ApplyError::NoSpace => StatusCode::INSUFFICIENT_STORAGE,
             ApplyError::FutureRevision { .. } => StatusCode::BAD_REQUEST,
             ApplyError::Denied(Denial::Forbidden | Denial::UnknownUser) => StatusCode::FORBIDDEN,
-            ApplyError::Denied(_) => StatusCode::UNAUTHORIZED,
+            ApplyError::Denied(Denial::NoCredentials | Denial::InvalidCredentials | Denial::NoCertificate) => {
+                StatusCode::UNAUTHORIZED
+            }
             ApplyError::Auth(
                 AuthError::UserNotFound
                 | AuthError::RoleNotFound
@@ -254,7 +272,14 @@ fn status(error: kv::Error) -> StatusCode {
                 | AuthError::PermissionNotGranted,
             ) => StatusCode::NOT_FOUND,
             ApplyError::Auth(AuthError::TooManyTokens) => StatusCode::TOO_MANY_REQUESTS,
-            ApplyError::Auth(_) => StatusCode::CONFLICT,
+            ApplyError::Auth(
+                AuthError::UserExists
+                | AuthError::RoleExists
+                | AuthError::NoRootUser
+                | AuthError::NoRootRole
+                | AuthError::RootRequired
+                | AuthError::NotEnabled,
+            ) => StatusCode::CONFLICT,
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },

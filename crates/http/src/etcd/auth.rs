@@ -34,11 +34,12 @@ impl Etcd {
 
     pub async fn authenticate(self, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
         let issued = self.kv().issue_token(&request.name, &request.password, &self.client.last_password).await;
-        let Revisioned { header, value: token } = issued.map_err(|rejection| match rejection.value {
-            Error::Apply(ApplyError::Denied(Denial::InvalidCredentials)) => {
+        let Revisioned { header, value: token } = issued.map_err(|rejection| {
+            if let Error::Apply(ApplyError::Denied(Denial::InvalidCredentials)) = rejection.value {
                 error::invalid("authentication failed, invalid user ID or password")
+            } else {
+                error::of(rejection)
             }
-            other => error::status(other),
         })?;
         Ok(AuthenticateResponse { header: self.header(header), token })
     }
@@ -160,7 +161,8 @@ fn permission(keys: &Bounds, access: Access) -> Permission {
     };
     let range_end = match keys.to_range() {
         KeyRange::One(_) => Bytes::new(),
-        _ => keys.end.clone().unwrap_or(vec![0]).into(),
+        // For etcd, a single zero byte means that the range has no end.
+        KeyRange::Prefix(_) | KeyRange::Span { .. } => keys.end.clone().unwrap_or(vec![0]).into(),
     };
     Permission { perm_type: kind as i32, key: keys.start.clone().into(), range_end }
 }

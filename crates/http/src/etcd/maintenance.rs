@@ -127,7 +127,9 @@ impl Etcd {
         let changed = self.membership().await?.reconfigure(Change::Lead(target)).await;
         changed.map_err(|rejection| match rejection.value {
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
-            failure => error::change(failure),
+            failure @ (ChangeFailure::Invalid(_) | ChangeFailure::Rejected(_) | ChangeFailure::Unknown) => {
+                error::change(failure)
+            }
         })?;
         // etcd sends no header here.
         Ok(MoveLeaderResponse::default())

@@ -244,11 +244,12 @@ impl WatchStream {
     /// Returns whether a failure to create a watcher ends the stream. Clients retry that on another
     /// member, but it must not interrupt watchers that this member can still serve.
     fn ends_stream(&self, failure: &kv::Error) -> bool {
-        match failure {
-            kv::Error::Apply(_) => false,
-            kv::Error::NotApplied(Rejection::Diverged | Rejection::Stopping) => true,
-            _ => self.watches.is_empty(),
+        // The store has rejected the watcher, as it would on every member.
+        if let kv::Error::Apply(_) = failure {
+            return false;
         }
+        let is_out_of_service = matches!(failure, kv::Error::NotApplied(Rejection::Diverged | Rejection::Stopping));
+        is_out_of_service || self.watches.is_empty()
     }
 
     fn unused_id(&mut self) -> i64 {

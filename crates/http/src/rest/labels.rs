@@ -16,8 +16,9 @@ pub fn operation(method: &Method, path: &str) -> Operation {
         (Route::Service(_), _) => Operation::Status,
         (Route::Key, &Method::GET | &Method::HEAD) => Operation::Get,
         (Route::Key, &Method::PUT) => Operation::Put,
+        // As in raftexample, `POST /3` adds member 3, and `DELETE /3` removes it.
         (Route::Key, &Method::POST | &Method::DELETE) => Operation::Members,
-        _ => Operation::Other,
+        (Route::Key | Route::Reserved, _) => Operation::Other,
     }
 }
 

@@ -83,10 +83,10 @@ async fn delete(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     request.reject_unused()?;
     let delete = Op::Delete { keys: KeyRange::One(key.into()), prev: false };
     let Revisioned { header, value } = transact(request.kv, key, preconditions, delete).await?;
-    match value {
-        OpResult::Deleted { count: 0, .. } => Err(missing(header)),
-        _ => Ok(Success::done(header)),
+    if let OpResult::Deleted { count: 0, .. } = value {
+        return Err(missing(header));
     }
+    Ok(Success::done(header))
 }
 
 fn missing(header: Header) -> ApiError {

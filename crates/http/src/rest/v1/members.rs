@@ -101,12 +101,13 @@ async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
     } else {
         membership.reconfigure(Change::Add(member)).await
     };
-    changed.map(|done| Success::done(done.header)).map_err(|failure| match failure.value {
-        ChangeFailure::Conflict(Conflict::NoMember(_)) if must_exist => {
-            ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")).header(failure.header)
+    match changed {
+        Ok(done) => Ok(Success::done(done.header)),
+        Err(Revisioned { header, value: ChangeFailure::Conflict(Conflict::NoMember(_)) }) if must_exist => {
+            Err(ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")).header(header))
         }
-        _ => ApiError::change(failure),
-    })
+        Err(failure) => Err(ApiError::change(failure)),
+    }
 }
 
 async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMember>>, ApiError> {

@@ -216,12 +216,18 @@ impl Op {
 impl Put {
     fn read(self) -> Result<kv::Op<'static>, ApiError> {
         let invalid_ttl = || ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d");
-        let ttl = self.ttl.map(|ttl| parse_millis(&ttl).ok_or_else(invalid_ttl));
-        let lease = match lease_option(ttl.transpose()?, self.lease)? {
-            LeaseOption::None if self.keep_ttl => LeaseOption::Keep { must_exist: false },
-            _ if self.keep_ttl => return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease")),
-            lease => lease,
+        let ttl_millis = match self.ttl {
+            Some(ttl) => Some(parse_millis(&ttl).ok_or_else(invalid_ttl)?),
+            None => None,
         };
+        let mut lease = lease_option(ttl_millis, self.lease)?;
+        if self.keep_ttl {
+            if lease != LeaseOption::None {
+                return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease"));
+            }
+            lease = LeaseOption::Keep { must_exist: false };
+        }
+
         let value = value(self.value, self.value_base64)?.into();
         Ok(kv::Op::Put { key: key(self.key, self.key_base64)?.into(), value: Some(value), lease, prev: self.prev })
     }
