@@ -1,10 +1,11 @@
 //! Serves the etcd methods over gRPC. Requests have the same limits as HTTP bodies.
 
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{self, Stream, StreamExt};
 use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
@@ -29,6 +30,8 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 /// Small responses that are ready together share a frame, up to about this size.
 const FRAME_BYTES: usize = 16 << 10;
 
+/// Serves a call: authorizes the client, reads the request, and runs the method. `method` is `None`
+/// for an unknown path.
 pub async fn respond(
     client: &Arc<Client>,
     method: Option<&'static Method>,
@@ -37,8 +40,8 @@ pub async fn respond(
 ) -> HttpResponse {
     let (head, mut body) = request.into_parts();
     let Some(method) = method else {
-        return reject(client, body, Status::unimplemented(format!("unknown method {}", head.uri.path())), measurement)
-            .await;
+        let status = Status::unimplemented(format!("unknown method {}", head.uri.path()));
+        return reject(client, body, status, measurement).await;
     };
     let mut headers = head.headers;
     let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
@@ -47,6 +50,7 @@ pub async fn respond(
         Ok(etcd) => etcd,
         Err(status) => return reject(client, body, counter.reject(status), measurement).await,
     };
+
     let request_bytes_max = method.request_bytes_max();
     let mut buffered = None;
     let input = if method.is_client_streaming {
@@ -55,7 +59,8 @@ pub async fn respond(
         match body::read_framed(client, &mut body, request_bytes_max, error::body_too_large, grpc_length).await {
             Ok(whole) => Input::Request(buffered.insert(whole)),
             Err(rejection) => {
-                // gRPC has no code for a slow or broken request, which `status` reports as overload.
+                // gRPC has no code for a slow or broken request, so the client sees an overload.
+                // The metrics must still count a client error.
                 if rejection.status.is_client_error() {
                     measurement.conclude(Outcome::ClientError);
                 }
@@ -64,11 +69,13 @@ pub async fn respond(
         }
     };
     let input = counter.receive(input);
+
     let call = Call { etcd, encoding: Encoding::Grpc, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let body = match counter.reply(method.start(call, measurement).await) {
         Ok(Reply::Response(first)) => ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) },
         Ok(Reply::Stream(responses)) => {
-            ResponseBody { first: Bytes::new(), rest: Some(frames(responses, client.account().clone())) }
+            let frames = Frames { responses, account: client.account().clone(), state: State::Open };
+            ResponseBody { first: Bytes::new(), rest: Some(frames.boxed()) }
         }
         Err(error) => {
             measurement.conclude(error::outcome(&error));
@@ -76,6 +83,8 @@ pub async fn respond(
         }
     };
     measurement.conclude(Outcome::Ok);
+
+    // Reusing the request's header map saves an allocation.
     let mut response = Response::new(body);
     headers.clear();
     headers.insert(CONTENT_TYPE, GRPC);
@@ -83,33 +92,83 @@ pub async fn respond(
     response
 }
 
-/// Returns the frames of a response stream. The last one has the status.
-fn frames(mut responses: Messages<Bytes>, account: Account) -> BoxStream<'static, Result<Frame<Bytes>, StreamAborted>> {
-    let mut next = None;
-    let mut has_ended = false;
-    Box::pin(stream::poll_fn(move |cx| {
-        let mut small = Vec::new();
-        while next.is_none() && !has_ended && small.len() < FRAME_BYTES {
-            match responses.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok(response))) if response.len() < FRAME_BYTES => small.extend_from_slice(&response),
-                Poll::Ready(Some(Ok(response))) if small.is_empty() => next = Some(Frame::data(response)),
-                // This large response stays in memory until the client has read the small ones.
-                Poll::Ready(Some(Ok(response))) => {
-                    next = Some(Frame::data(account.charge(response.len()).attach(response)))
-                }
-                Poll::Ready(end) => (next, has_ended) = (Some(trailers(end.and_then(Result::err))), true),
-                Poll::Pending if small.is_empty() => return Poll::Pending,
-                Poll::Pending => break,
-            }
-        }
-        Poll::Ready(if small.is_empty() { next.take() } else { Some(Frame::data(small.into())) }.map(Ok))
-    }))
+/// Turns a stream of responses into HTTP/2 frames. The last frame has the gRPC status.
+///
+/// Small responses that are ready together are batched. For example, two small responses and a large
+/// one become a frame with the two small responses, followed by a frame with the large response.
+struct Frames {
+    responses: Messages<Bytes>,
+    account: Account,
+    state: State,
 }
 
+enum State {
+    /// More responses may follow.
+    Open,
+    /// This large response has ended a batch, and is the next frame.
+    Large(Bytes),
+    /// The responses have ended, with or without an error. The trailers are the next frame.
+    Trailers(Option<Status>),
+    Done,
+}
+
+impl Frames {
+    /// Concatenates the small responses that are ready. A large response or the end of the stream
+    /// stops the batch, and becomes the new state.
+    fn take_batch(&mut self, cx: &mut Context<'_>) -> Vec<u8> {
+        let mut batch = Vec::new();
+        while matches!(self.state, State::Open) && batch.len() < FRAME_BYTES {
+            let Poll::Ready(next) = self.responses.poll_next_unpin(cx) else { break };
+            match next {
+                Some(Ok(small)) if small.len() < FRAME_BYTES => batch.extend_from_slice(&small),
+                Some(Ok(mut large)) => {
+                    if !batch.is_empty() {
+                        // The response stays in memory until the client has read the batch.
+                        large = self.account.charge(large.len()).attach(large);
+                    }
+                    self.state = State::Large(large);
+                }
+                Some(Err(error)) => self.state = State::Trailers(Some(error)),
+                None => self.state = State::Trailers(None),
+            }
+        }
+        batch
+    }
+}
+
+impl Stream for Frames {
+    type Item = Result<Frame<Bytes>, StreamAborted>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let batch = self.take_batch(cx);
+        if !batch.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(batch.into()))));
+        }
+
+        match &mut self.state {
+            State::Open => Poll::Pending,
+            State::Large(response) => {
+                let frame = Frame::data(std::mem::take(response));
+                self.state = State::Open;
+                Poll::Ready(Some(Ok(frame)))
+            }
+            State::Trailers(error) => {
+                let frame = trailers(error.take());
+                self.state = State::Done;
+                Poll::Ready(Some(Ok(frame)))
+            }
+            State::Done => Poll::Ready(None),
+        }
+    }
+}
+
+/// Returns the frame that ends a call, with the status of `error`, or else with OK.
 fn trailers(error: Option<Status>) -> Frame<Bytes> {
     let mut trailers = HeaderMap::with_capacity(1);
     match error {
-        None => drop(trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
+        None => {
+            trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
+        }
         Some(error) => error.add_header(&mut trailers).expect("the message is percent-encoded"),
     }
     Frame::trailers(trailers)
@@ -127,6 +186,7 @@ pub async fn reject(
     status.into_http()
 }
 
+/// Converts an HTTP error about the head or the body of a request into a gRPC status.
 pub fn status(rejection: ApiError) -> Status {
     match rejection.status {
         StatusCode::FORBIDDEN | StatusCode::MISDIRECTED_REQUEST => Status::permission_denied(rejection.reason),
