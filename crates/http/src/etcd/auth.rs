@@ -13,7 +13,8 @@ use super::{Etcd, convert, error};
 
 impl Etcd {
     async fn change(&self, change: AuthChange) -> Result<Option<ResponseHeader>, Status> {
-        Ok(self.header(self.kv().change_auth(change).await.map_err(error::of)?.header))
+        let changed = self.kv().change_auth(change).await.map_err(error::of)?;
+        Ok(self.header(changed.header))
     }
 
     /// Hashes a new password. With an empty one, the user cannot log in.
@@ -62,10 +63,9 @@ impl Etcd {
         if request.name.is_empty() {
             return Err(error::invalid("user name is empty"));
         }
-        let password = match request.options.is_some_and(|options| options.no_password) {
-            true => None,
-            false => self.new_password(&request.password, &request.hashed_password).await?,
-        };
+        let has_no_password = request.options.is_some_and(|options| options.no_password);
+        let password =
+            if has_no_password { None } else { self.new_password(&request.password, &request.hashed_password).await? };
         Ok(AuthUserAddResponse { header: self.change(AuthChange::AddUser { user: request.name, password }).await? })
     }
 
@@ -128,13 +128,13 @@ impl Etcd {
         request: AuthRoleGrantPermissionRequest,
     ) -> Result<AuthRoleGrantPermissionResponse, Status> {
         let permission = request.perm.ok_or_else(|| error::invalid("permission not given"))?;
-        let access =
-            match Type::try_from(permission.perm_type).map_err(|_| error::invalid("invalid auth management"))? {
-                Type::Read => Access::Read,
-                Type::Write => Access::Write,
-                Type::Readwrite => Access::ReadWrite,
-            };
-        // A variable that a script has left empty must not grant all keys.
+        let kind = Type::try_from(permission.perm_type).map_err(|_| error::invalid("invalid auth management"))?;
+        let access = match kind {
+            Type::Read => Access::Read,
+            Type::Write => Access::Write,
+            Type::Readwrite => Access::ReadWrite,
+        };
+        // An empty key may come from an unset shell variable, and must not grant all keys.
         if permission.key.is_empty() {
             return Err(error::status(Error::EmptyRange));
         }

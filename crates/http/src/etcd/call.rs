@@ -1,5 +1,8 @@
-//! Runs one call in either encoding: decodes its requests, calls the handler, and encodes the
-//! responses.
+//! Runs one call of the etcd API, as gRPC or as JSON: decodes its requests, calls the handler, and
+//! encodes the responses.
+//!
+//! [`Call`] has a method for each shape of a call, such as unary or bidirectional. The table in
+//! `methods.rs` pairs each handler with one of them.
 
 use std::future::pending;
 use std::pin::pin;
@@ -34,7 +37,8 @@ pub struct Call<'a> {
 }
 
 pub enum Input<'a> {
-    /// The caller keeps the body, and so its charge, until the call has its reply.
+    /// A single request. The body is borrowed, so its memory stays charged until the call has its
+    /// reply.
     Request(&'a mut BufferedBody),
     Stream(Messages<Queued<Bytes>>),
 }
@@ -47,9 +51,13 @@ pub enum Reply {
 }
 
 impl Call<'_> {
-    pub async fn unary<Q: Message, A: Message, F>(mut self, handler: impl FnOnce(Etcd, Q) -> F) -> Result<Reply, Status>
+    /// Runs a call with one request and one response.
+    pub async fn unary<Req: Message, Resp: Message, F>(
+        mut self,
+        handler: impl FnOnce(Etcd, Req) -> F,
+    ) -> Result<Reply, Status>
     where
-        F: Future<Output = Result<A, Status>>,
+        F: Future<Output = Result<Resp, Status>>,
     {
         let request = self.request().await?;
         let account = self.etcd.caller.account.clone();
@@ -81,12 +89,13 @@ impl Call<'_> {
         }
     }
 
-    pub async fn server_streaming<Q: Message, A: Message, F>(
+    /// Runs a call with one request and a stream of responses.
+    pub async fn server_streaming<Req: Message, Resp: Message, F>(
         mut self,
-        handler: impl FnOnce(Etcd, Q) -> F,
+        handler: impl FnOnce(Etcd, Req) -> F,
     ) -> Result<Reply, Status>
     where
-        F: Future<Output = Result<Messages<A>, Status>>,
+        F: Future<Output = Result<Messages<Resp>, Status>>,
     {
         let request = self.request().await?;
         let responses = handler(self.etcd.clone(), request).await?;
@@ -95,9 +104,10 @@ impl Call<'_> {
         Ok(self.stream(responses, charge))
     }
 
-    pub async fn bidirectional<Q: Message, A: Message>(
+    /// Runs a call with a stream of requests and a stream of responses.
+    pub async fn bidirectional<Req: Message, Resp: Message>(
         mut self,
-        handler: impl FnOnce(Etcd, Messages<Queued<Q>>) -> Messages<A>,
+        handler: impl FnOnce(Etcd, Messages<Queued<Req>>) -> Messages<Resp>,
     ) -> Result<Reply, Status> {
         self.check_leader().await?;
         let Input::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
@@ -118,7 +128,7 @@ impl Call<'_> {
     }
 
     /// Decodes the only request. The body's charge covers its memory.
-    async fn request<Q: Message>(&mut self) -> Result<Q, Status> {
+    async fn request<Req: Message>(&mut self) -> Result<Req, Status> {
         self.check_leader().await?;
         let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
         let request = std::mem::take(&mut body.bytes);
@@ -127,17 +137,22 @@ impl Call<'_> {
         self.encoding.decode(request)
     }
 
-    /// Clients do not retry this error, so a call waits for an election in progress.
+    /// Fails if the client requires a leader and there is none. Clients do not retry this error, so
+    /// the check first waits for an election in progress.
     async fn check_leader(&mut self) -> Result<(), Status> {
-        if self.needs_leader && !self.etcd.api.wait_for_leader().await { Err(error::no_leader()) } else { Ok(()) }
+        if self.needs_leader && !self.etcd.api.wait_for_leader().await {
+            return Err(error::no_leader());
+        }
+        Ok(())
     }
 
     /// Encodes responses until they end, the server stops, or a required leader is missing.
-    fn stream<A: Message>(self, mut responses: Messages<A>, request: Charge) -> Reply {
+    fn stream<Resp: Message>(self, mut responses: Messages<Resp>, request_charge: Charge) -> Reply {
         let Call { etcd, encoding, needs_leader, .. } = self;
         let period = etcd.api.availability.period();
         Reply::Stream(Box::pin(stream! {
-            let _request = request;
+            // The request's memory stays charged until the stream ends.
+            let _request_charge = request_charge;
             let mut closing = pin!(etcd.client.closing.cancelled());
             let mut leaderless = pin!(async {
                 if needs_leader { period.until_unavailable().await } else { pending().await }
@@ -149,17 +164,21 @@ impl Call<'_> {
                     () = &mut leaderless => Some(Err(error::no_leader())),
                     next = responses.next() => next,
                 };
-                match next.map(|next| encoding.encode(&etcd.caller.account, &next?, true)) {
-                    Some(Ok(encoded)) => yield Ok(encoded),
-                    Some(Err(error)) => return yield Err(error),
-                    None => return,
+                let Some(response) = next else { return };
+                match response.and_then(|response| encoding.encode(&etcd.caller.account, &response, true)) {
+                    Ok(encoded) => yield Ok(encoded),
+                    Err(error) => {
+                        yield Err(error);
+                        return;
+                    }
                 }
             }
         }))
     }
 }
 
-/// Returns the next keys of a range, with `more` set if they are the last and the limit cut it short.
+/// Returns the next keys of a range. Only the last part can have `more`, which says that the
+/// request's limit has cut the range short.
 async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
     let page = rest.next().await?.map_err(error::status);
     Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
@@ -184,7 +203,8 @@ async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messag
     }))
 }
 
-/// Returns one JSON object in chunks.
+/// Returns one JSON object in chunks: the fields of `first`, followed by a list `kvs` with the keys
+/// of all parts.
 fn long_json_range(
     first: RangeResponse,
     mut rest: Parts,
@@ -192,8 +212,10 @@ fn long_json_range(
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     try_stream! {
         let mut start = serde_json::to_string(&first).expect("a message can be written as JSON");
+        // Replaces the closing brace, so that the object continues.
         start.replace_range(start.len() - 1.., r#","kvs":["#);
         yield start.into();
+
         let mut separator = "";
         let mut more = false;
         while let Some(part) = next_part(&mut rest).await {
@@ -201,7 +223,10 @@ fn long_json_range(
             more = is_cut_short;
             if !kvs.is_empty() {
                 let list = json::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
-                let items = [std::mem::replace(&mut separator, ",").as_bytes(), &list[1..list.len() - 1]].concat();
+                let without_brackets = &list[1..list.len() - 1];
+                let items = [separator.as_bytes(), without_brackets].concat();
+                separator = ",";
+                // Only `items` may stay in memory while the stream waits for the client.
                 drop((kvs, list));
                 yield items.into();
             }

@@ -7,8 +7,11 @@ use tonic::Status;
 use super::{Etcd, error};
 
 fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
-    let parsed: Option<Vec<PeerUrl>> = urls.iter().map(|url| PeerUrl::parse(url).ok()).collect();
-    parsed.filter(|urls| !urls.is_empty()).ok_or_else(|| error::invalid("given member URLs are invalid"))
+    let invalid = || error::invalid("given member URLs are invalid");
+    if urls.is_empty() {
+        return Err(invalid());
+    }
+    urls.iter().map(|url| PeerUrl::parse(url).map_err(|_| invalid())).collect()
 }
 
 fn failed(failure: Revisioned<ChangeFailure>) -> Status {

@@ -8,7 +8,8 @@ use tonic::Status;
 
 use super::error;
 
-/// Converts etcd's `key` and `range_end` into a range.
+/// Converts etcd's `key` and `range_end` into a range. An empty `range_end` means one key, and a
+/// single zero byte means all keys from `key` on.
 pub fn keys(key: &[u8], range_end: &[u8]) -> KeyRange<'static> {
     match (key, range_end) {
         (key, []) => KeyRange::One(key.to_vec().into()),
@@ -23,6 +24,7 @@ pub fn query(request: &RangeRequest) -> Result<Query<'static>, Status> {
     if request.key.is_empty() {
         return Err(error::invalid("key is not provided"));
     }
+
     let invalid = |_| error::invalid("invalid sort option");
     let order = SortOrder::try_from(request.sort_order).map_err(invalid)?;
     let target = SortTarget::try_from(request.sort_target).map_err(invalid)?;
@@ -33,13 +35,19 @@ pub fn query(request: &RangeRequest) -> Result<Query<'static>, Status> {
         SortTarget::Mod => OrderBy::ModRevision,
         SortTarget::Value => OrderBy::Value,
     };
+
     let keys = keys(&request.key, &request.range_end);
-    let limit = match (&keys, request.limit) {
-        _ if request.count_only => 0,
-        (KeyRange::One(_), _) => 1,
-        (_, limit @ 1..) => limit.cast_unsigned(),
-        (_, _) => u64::MAX,
+    let limit = if request.count_only {
+        0
+    } else if let KeyRange::One(_) = keys {
+        1
+    } else if request.limit > 0 {
+        request.limit.cast_unsigned()
+    } else {
+        u64::MAX
     };
+
+    // In etcd, a bound of 0 means no bound.
     let at_most = |revision: i64| if revision > 0 { revision.cast_unsigned() } else { u64::MAX };
     let at_least = |revision: i64| revision.max(0).cast_unsigned();
     Ok(Query {
@@ -60,10 +68,14 @@ pub fn consistency(request: &RangeRequest) -> Consistency {
 
 pub fn key_value(KeyEntry { key, found }: KeyEntry) -> KeyValue {
     let kv::KeyValue { value, revisions } = found;
-    let create_revision = revisions.create.cast_signed();
-    let mod_revision = revisions.modify.cast_signed();
-    let version = revisions.version.cast_signed();
-    KeyValue { key, create_revision, mod_revision, version, value, lease: revisions.lease.cast_signed() }
+    KeyValue {
+        key,
+        create_revision: revisions.create.cast_signed(),
+        mod_revision: revisions.modify.cast_signed(),
+        version: revisions.version.cast_signed(),
+        value,
+        lease: revisions.lease.cast_signed(),
+    }
 }
 
 pub fn range_response(header: Option<ResponseHeader>, page: Page) -> RangeResponse {
@@ -78,21 +90,25 @@ pub fn range_response(header: Option<ResponseHeader>, page: Page) -> RangeRespon
 
 /// Returns the operation of a put.
 pub fn put(request: &PutRequest) -> Result<Op<'_>, Status> {
-    match request {
-        PutRequest { key, .. } if key.is_empty() => Err(error::invalid("key is not provided")),
-        PutRequest { ignore_value: true, value, .. } if !value.is_empty() => Err(error::invalid("value is provided")),
-        PutRequest { ignore_lease: true, lease, .. } if *lease != 0 => Err(error::invalid("lease is provided")),
-        request => Ok(Op::Put {
-            key: (&request.key[..]).into(),
-            value: (!request.ignore_value).then(|| (&request.value[..]).into()),
-            lease: match request.lease {
-                _ if request.ignore_lease => LeaseOption::Keep { must_exist: true },
-                0 => LeaseOption::None,
-                lease => LeaseOption::Lease(lease.cast_unsigned()),
-            },
-            prev: request.prev_kv,
-        }),
+    if request.key.is_empty() {
+        return Err(error::invalid("key is not provided"));
     }
+    if request.ignore_value && !request.value.is_empty() {
+        return Err(error::invalid("value is provided"));
+    }
+    if request.ignore_lease && request.lease != 0 {
+        return Err(error::invalid("lease is provided"));
+    }
+
+    let value = if request.ignore_value { None } else { Some(request.value[..].into()) };
+    let lease = if request.ignore_lease {
+        LeaseOption::Keep { must_exist: true }
+    } else if request.lease == 0 {
+        LeaseOption::None
+    } else {
+        LeaseOption::Lease(request.lease.cast_unsigned())
+    };
+    Ok(Op::Put { key: request.key[..].into(), value, lease, prev: request.prev_kv })
 }
 
 pub fn delete(request: &DeleteRangeRequest) -> Result<Op<'_>, Status> {

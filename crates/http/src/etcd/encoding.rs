@@ -7,6 +7,7 @@ use flate2::bufread::GzDecoder;
 use futures_util::stream::{StreamExt, poll_fn};
 use http_body_util::BodyExt;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use raftkv_api::Api;
 use raftkv_base::blocking::offload;
 use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
@@ -36,6 +37,8 @@ const STREAM_BYTES: usize = 3 << 10;
 
 /// A gRPC message starts with a compression flag and its length.
 const PREFIX_BYTES: usize = 5;
+const UNCOMPRESSED: u8 = 0;
+const COMPRESSED: u8 = 1;
 
 /// A request or a response of the etcd API.
 pub trait Message: prost::Message + Default + Serialize + DeserializeOwned + 'static {}
@@ -52,11 +55,12 @@ pub enum Encoding {
 impl Encoding {
     /// Decompresses a gRPC request to at most `bytes_max`. Other requests are returned unchanged.
     pub async fn decompress(self, charge: &mut Charge, request: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
-        if self != Encoding::Grpc || request.first() != Some(&1) {
+        if self != Encoding::Grpc || request.first() != Some(&COMPRESSED) {
             return Ok(request);
         }
         check_grpc_length(&request)?;
-        // gzip ends with the original length, so the memory can be reserved first.
+        // gzip starts with two magic bytes. It ends with the uncompressed length, so the memory can
+        // be reserved first.
         let compressed @ &[0x1f, 0x8b, .., a, b, c, d] = &request[PREFIX_BYTES..] else {
             return Err(Status::unimplemented("the request is not compressed with gzip; use gzip or no compression"));
         };
@@ -66,6 +70,7 @@ impl Encoding {
             return Err(error::too_large());
         }
         charge.grow(charge.bytes() + BODY_COPIES * total).await.map_err(|error| error::status(error.into()))?;
+
         let mut plain = vec![0; total];
         plain[..PREFIX_BYTES].copy_from_slice(&grpc_prefix(length));
         let is_valid = offload(total.max(request.len()) > SMALL_BYTES_MAX, || {
@@ -83,8 +88,10 @@ impl Encoding {
         let reserved = match self {
             Encoding::Grpc => {
                 let mut fields = 0;
-                // Decoding reports a malformed message.
-                count_fields(request.get(PREFIX_BYTES..).unwrap_or_default(), is_txn.then_some(0), &mut fields);
+                let message = request.get(PREFIX_BYTES..).unwrap_or_default();
+                let kind = if is_txn { MessageKind::TxnRequest } else { MessageKind::Other };
+                // If the message is malformed, decoding reports that later.
+                count_fields(message, kind, 0, &mut fields);
                 json::reserve_items(charge, fields, 0).await
             }
             Encoding::Json => json::reserve_json(charge, request).await,
@@ -101,23 +108,25 @@ impl Encoding {
             }
             Encoding::Json if request.is_empty() => Ok(T::default()),
             Encoding::Json => offload(request.len() > SMALL_BYTES_MAX, || {
-                serde_json::from_value(normalized(serde_json::from_slice(&request).map_err(invalid)?)).map_err(invalid)
+                let json = serde_json::from_slice(&request).map_err(invalid)?;
+                serde_json::from_value(normalized(json)).map_err(invalid)
             }),
         }
     }
 
-    /// Encodes a response. As JSON, one of a stream is a line with the field `result`.
+    /// Encodes a response. In a JSON stream, each response is a line of the form `{"result":…}`.
     pub fn encode(self, account: &Account, response: &impl Message, is_in_stream: bool) -> Result<Bytes, Status> {
         let encoded = match self {
             Encoding::Grpc => {
                 let length = response.encoded_len();
                 let _charge = (length > SMALL_BYTES_MAX).then(|| json::charge_encoding(account, length));
-                (!account.is_evicted()).then(|| {
-                    let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
-                    encoded.put_slice(&grpc_prefix(length as u32));
-                    response.encode(&mut encoded).expect("the buffer is large enough");
-                    encoded.into()
-                })
+                if account.is_evicted() {
+                    return Err(error::evicted());
+                }
+                let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
+                encoded.put_slice(&grpc_prefix(length as u32));
+                response.encode(&mut encoded).expect("the buffer is large enough");
+                Some(encoded.into())
             }
             Encoding::Json if is_in_stream => json::encode_json(account, r#"{"result":"#, response, "}\n"),
             Encoding::Json => json::encode_json(account, "", response, ""),
@@ -127,53 +136,78 @@ impl Encoding {
 
     /// Splits a request stream into its messages.
     ///
-    /// A task reads the body even while the call is busy. Many small frames would take far more
-    /// memory in h2. The account bounds the queue.
+    /// A task reads the body even while the call is busy, because many small frames would take far
+    /// more memory in h2's buffers. Each queued request is charged to the memory budget, which
+    /// bounds the queue.
     pub fn split(self, client: &Client, mut body: RequestBody) -> Messages<Queued<Bytes>> {
         let api = client.api.clone();
         let account = client.account().clone();
         let (queue, mut requests) = mpsc::unbounded_channel();
         let reading = AbortOnDropHandle::new(tokio::spawn(async move {
-            let read = async {
-                let mut buffer = BytesMut::new();
-                let mut charge = account.charge(STREAM_BYTES);
-                let mut splitter = Splitter::default();
-                while let Some(frame) = body.frame().await.filter(|_| !account.is_evicted()) {
-                    let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
-                    buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
-                    let received_bytes = buffer.len();
-                    let revision = (!api.availability.is_starting()).then(|| api.service.position().revision);
-                    while let Some(request) = splitter.take_request(self, &mut buffer)? {
-                        let request = account.charge(request.len() + QUEUED_BYTES).attach(request);
-                        queue.send(Ok(Queued { request, revision })).ok();
-                    }
-                    // An idle stream would keep the memory of its largest chunk.
-                    if buffer.len() < received_bytes {
-                        buffer = BytesMut::from(&buffer[..]);
-                    }
-                    charge.resize(STREAM_BYTES + buffer.capacity());
-                }
-                let is_complete = buffer.is_empty() || self == Encoding::Json && buffer.trim_ascii().is_empty();
-                if is_complete { Ok(()) } else { Err(Status::invalid_argument("the last request is incomplete")) }
-            };
-            if let Err(error) = read.await {
+            if let Err(error) = self.read_requests(&api, &account, &mut body, &queue).await {
                 // The call may have ended.
                 queue.send(Err(error)).ok();
             }
         }));
         poll_fn(move |cx| {
-            let _ends_with_the_stream = &reading;
+            // The closure owns the handle, so dropping the stream aborts the task.
+            let _reading = &reading;
             requests.poll_recv(cx)
         })
         .boxed()
+    }
+
+    /// Queues each request in `body`, until the body ends or the connection is evicted.
+    async fn read_requests(
+        self,
+        api: &Api,
+        account: &Account,
+        body: &mut RequestBody,
+        queue: &mpsc::UnboundedSender<Result<Queued<Bytes>, Status>>,
+    ) -> Result<(), Status> {
+        let mut buffer = BytesMut::new();
+        let mut charge = account.charge(STREAM_BYTES);
+        let mut splitter = Splitter::default();
+        while let Some(frame) = body.frame().await {
+            if account.is_evicted() {
+                break;
+            }
+            let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
+            if let Some(data) = frame.data_ref() {
+                buffer.extend_from_slice(data);
+            }
+            let received_bytes = buffer.len();
+
+            let revision = if api.availability.is_starting() { None } else { Some(api.service.position().revision) };
+            while let Some(request) = splitter.take_request(self, &mut buffer)? {
+                let request = account.charge(request.len() + QUEUED_BYTES).attach(request);
+                queue.send(Ok(Queued { request, revision })).ok();
+            }
+
+            // Shrinks the buffer, or an idle stream would keep the memory of its largest chunk.
+            if buffer.len() < received_bytes {
+                buffer = BytesMut::from(&buffer[..]);
+            }
+            charge.resize(STREAM_BYTES + buffer.capacity());
+        }
+
+        let rest = match self {
+            Encoding::Grpc => &buffer[..],
+            Encoding::Json => buffer.trim_ascii(),
+        };
+        if !rest.is_empty() {
+            return Err(Status::invalid_argument("the last request is incomplete"));
+        }
+        Ok(())
     }
 }
 
 /// Finds the requests in a stream. It examines each byte once, however the bytes arrive.
 #[derive(Debug, Default)]
 pub struct Splitter {
-    /// The length of the JSON that has been examined, and the objects that are open at its end.
+    /// How many bytes of the current JSON request have been examined.
     scanned: usize,
+    /// The number of JSON objects that are open after those bytes.
     depth: usize,
     lexer: json::Lexer,
 }
@@ -188,23 +222,30 @@ impl Splitter {
         if length.unwrap_or(buffer.len()) > STREAMED_BYTES_MAX {
             return Err(error::too_large());
         }
-        let request = length.and_then(|length| buffer.get(..length)).map(Bytes::copy_from_slice);
-        buffer.advance(request.as_ref().map_or(0, Bytes::len));
-        Ok(request)
+        let Some(length) = length else { return Ok(None) };
+        let Some(request) = buffer.get(..length) else { return Ok(None) };
+        let request = Bytes::copy_from_slice(request);
+        buffer.advance(length);
+        Ok(Some(request))
     }
 
     /// Returns the length of the first object once it is complete. Decoding checks its content.
     fn json_length(&mut self, buffer: &[u8]) -> Result<Option<usize>, Status> {
         for &byte in &buffer[self.scanned..] {
             self.scanned += 1;
-            match (self.lexer.is_outside_strings(byte), byte, self.depth) {
-                (true, b'{', _) => self.depth += 1,
-                (true, b'}', 1) => return Ok(Some(std::mem::take(self).scanned)),
-                (true, b'}', 2..) => self.depth -= 1,
-                (_, _, 0) if !byte.is_ascii_whitespace() => {
-                    return Err(Status::invalid_argument("expected a JSON object"));
+            let is_outside_strings = self.lexer.is_outside_strings(byte);
+            if self.depth == 0 && byte != b'{' && !byte.is_ascii_whitespace() {
+                return Err(Status::invalid_argument("expected a JSON object"));
+            }
+            if is_outside_strings && byte == b'{' {
+                self.depth += 1;
+            } else if is_outside_strings && byte == b'}' {
+                self.depth -= 1;
+                if self.depth == 0 {
+                    let length = self.scanned;
+                    *self = Splitter::default();
+                    return Ok(Some(length));
                 }
-                _ => {}
             }
         }
         Ok(None)
@@ -218,38 +259,61 @@ pub fn grpc_length(start: &[u8]) -> Option<usize> {
 }
 
 fn check_grpc_length(request: &[u8]) -> Result<(), Status> {
-    match grpc_length(request) == Some(request.len()) {
-        true => Ok(()),
-        false => Err(Status::internal("the length of the request differs from its prefix")),
+    if grpc_length(request) != Some(request.len()) {
+        return Err(Status::internal("the length of the request differs from its prefix"));
     }
+    Ok(())
 }
 
 pub fn grpc_prefix(length: u32) -> [u8; PREFIX_BYTES] {
     let [a, b, c, d] = length.to_be_bytes();
-    [0, a, b, c, d]
+    [UNCOMPRESSED, a, b, c, d]
 }
 
-/// Counts the fields of a protobuf message, up to one more than [`ITEMS_MAX`]. Returns `None` if it
-/// stops early.
-///
-/// Only transactions have nested lists. With `txn_depth`, the message is a `TxnRequest` at an even depth,
-/// and a `RequestOp` at an odd one.
-fn count_fields(mut message: &[u8], txn_depth: Option<u32>, count: &mut usize) -> Option<()> {
+/// The protobuf messages that [`count_fields`] tells apart. Only transactions have nested lists.
+#[derive(Clone, Copy)]
+enum MessageKind {
+    TxnRequest,
+    RequestOp,
+    Other,
+}
+
+impl MessageKind {
+    /// Returns the kind of the message in field `tag`, if that message can contain further lists.
+    fn nested(self, tag: u32) -> Option<MessageKind> {
+        // Field numbers from etcd's rpc.proto.
+        const SUCCESS: u32 = 2;
+        const FAILURE: u32 = 3;
+        const REQUEST_TXN: u32 = 4;
+        match self {
+            MessageKind::TxnRequest if tag == SUCCESS || tag == FAILURE => Some(MessageKind::RequestOp),
+            MessageKind::RequestOp if tag == REQUEST_TXN => Some(MessageKind::TxnRequest),
+            MessageKind::TxnRequest | MessageKind::RequestOp | MessageKind::Other => None,
+        }
+    }
+}
+
+/// Adds the number of fields in a protobuf message to `count`, without decoding them. Stops and
+/// returns `None` if the message is malformed, or once `count` exceeds [`ITEMS_MAX`].
+fn count_fields(mut message: &[u8], kind: MessageKind, depth: u32, count: &mut usize) -> Option<()> {
     /// prost rejects deeper messages.
     const DEPTH_MAX: u32 = 100;
     while !message.is_empty() {
-        *count = Some(*count + 1).filter(|_| *count <= ITEMS_MAX)?;
+        if *count > ITEMS_MAX {
+            return None;
+        }
+        *count += 1;
+
         let (tag, wire_type) = decode_key(&mut message).ok()?;
-        match txn_depth.map(|depth| (depth, depth % 2, tag, wire_type)) {
-            // `success` and `failure`, or `request_txn`.
-            Some(
-                (depth @ ..DEPTH_MAX, 0, 2 | 3, WireType::LengthDelimited)
-                | (depth @ ..DEPTH_MAX, 1, 4, WireType::LengthDelimited),
-            ) => {
-                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
-                count_fields(message.split_off(..length)?, Some(depth + 1), count)?;
-            }
-            _ => skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?,
+        if let Some(nested_kind) = kind.nested(tag)
+            && wire_type == WireType::LengthDelimited
+            && depth < DEPTH_MAX
+        {
+            let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+            let nested = message.split_off(..length)?;
+            count_fields(nested, nested_kind, depth + 1, count)?;
+        } else {
+            skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;
         }
     }
     Some(())
@@ -269,7 +333,7 @@ fn normalized(value: Value) -> Value {
             Value::Object(fields.map(|(name, value)| (name, normalized(value))).collect())
         }
         Value::Array(values) => values.into_iter().map(normalized).collect(),
-        other => other,
+        Value::Null | Value::Bool(_) | Value::String(_) => value,
     }
 }
 

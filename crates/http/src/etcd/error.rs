@@ -1,4 +1,5 @@
-//! etcd's error codes and messages. Clients compare both.
+//! Converts errors into etcd's gRPC codes and messages. Clients such as clientv3, etcd's Go client,
+//! compare both, so the texts must stay exactly as etcd has them.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -51,13 +52,13 @@ pub fn stopped() -> Status {
     etcd(Code::Unavailable, "server stopped")
 }
 
-/// Returns the outcome of a failed call. Some of etcd's codes stand for several outcomes.
+/// Returns the outcome of a failed call, for the metrics. Some of etcd's codes stand for several
+/// outcomes, so this prefers the original error that [`status`] has attached.
 pub fn outcome(error: &Status) -> Outcome {
-    match (error.source().and_then(|source| source.downcast_ref::<Error>()), error.code()) {
-        (Some(error), _) => error.outcome().into(),
-        (None, Code::Unavailable | Code::Internal) => Outcome::ServerError,
-        (None, _) => Outcome::ClientError,
+    if let Some(cause) = error.source().and_then(|source| source.downcast_ref::<Error>()) {
+        return cause.outcome().into();
     }
+    if matches!(error.code(), Code::Unavailable | Code::Internal) { Outcome::ServerError } else { Outcome::ClientError }
 }
 
 pub fn of(rejection: Revisioned<Error>) -> Status {

@@ -35,8 +35,10 @@ impl GatewayRequest {
 
 /// Returns `None` unless the request is for the gateway. Older clients use `v3beta`.
 pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Option<GatewayRequest> {
-    let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
-    let path = path.filter(|_| method == hyper::Method::POST)?;
+    let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+    if method != hyper::Method::POST {
+        return None;
+    }
     let needs_leader = headers.get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
     Some(GatewayRequest { method: Method::of_gateway(path), needs_leader })
 }
@@ -64,23 +66,25 @@ pub async fn respond(
         Ok(etcd) => etcd,
         Err(error) => return failure(method, &counter.reject(error), builder, measurement),
     };
+
     let request_bytes_max = method.request_bytes_max();
     let mut buffered = None;
-    let input = match body.take_if(|_| method.is_client_streaming) {
-        Some(body) => Input::Stream(Encoding::Json.split(client, body)),
-        None => {
-            let body = body.as_mut().expect("only a stream takes it");
-            match body::read(client, body, request_bytes_max, error::body_too_large).await {
-                Ok(whole) => Input::Request(buffered.insert(whole)),
-                Err(rejection) => {
-                    let response = builder.rejection(&rejection);
-                    counter.reject(grpc::status(rejection));
-                    return response;
-                }
+    let input = if method.is_client_streaming {
+        let body = body.take().expect("the caller passes a body");
+        Input::Stream(Encoding::Json.split(client, body))
+    } else {
+        let body = body.as_mut().expect("the caller passes a body");
+        match body::read(client, body, request_bytes_max, error::body_too_large).await {
+            Ok(whole) => Input::Request(buffered.insert(whole)),
+            Err(rejection) => {
+                let response = builder.rejection(&rejection);
+                counter.reject(grpc::status(rejection));
+                return response;
             }
         }
     };
     let input = counter.receive(input);
+
     let call = Call { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let reply = match counter.reply(method.start(call, measurement).await) {
         Ok(Reply::Stream(lines)) if method.is_client_streaming => with_first_line(lines).await,
@@ -92,6 +96,7 @@ pub async fn respond(
             let lines = lines.map(|line| Ok(line.unwrap_or_else(|error| error_line(&error))));
             builder.stream(StatusCode::OK, JSON, ResponseBody::stream(lines))
         }
+        // One long response, which has no place for an error once it has begun.
         Ok(Reply::Stream(chunks)) => {
             let chunks = chunks.map_err(|error| StreamAborted(error.to_string()));
             builder.stream(StatusCode::OK, JSON, ResponseBody::stream(chunks))
@@ -107,11 +112,11 @@ fn failure(
     measurement: &mut Measurement<'_>,
 ) -> HttpResponse {
     measurement.conclude(error::outcome(error));
-    let json = match method.is_server_streaming {
-        true => error_line(error),
-        false => json!({ "error": error.message(), "code": error.code() as i32, "message": error.message() })
-            .to_string()
-            .into(),
+    let json = if method.is_server_streaming {
+        error_line(error)
+    } else {
+        let json = json!({ "error": error.message(), "code": error.code() as i32, "message": error.message() });
+        json.to_string().into()
     };
     builder.content(http_status(error.code()), JSON, json)
 }

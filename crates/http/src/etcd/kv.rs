@@ -1,4 +1,4 @@
-//! Keys: read, write, delete, compact.
+//! The KV service: reads, writes and deletes keys, runs transactions, and compacts the history.
 
 use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -11,7 +11,8 @@ use tonic::{Code, Status};
 use super::convert::{consistency, delete, key_value, put, query, range_response};
 use super::{Etcd, Messages, error, txn};
 
-/// The response to a range request. If it is long, `first` has no keys, and `rest` has all.
+/// The response to a range request. For a long range, `first` has only the header and the count,
+/// and `rest` yields all keys.
 pub struct RangeResult {
     pub first: RangeResponse,
     pub rest: Option<Parts>,
@@ -30,31 +31,39 @@ impl Etcd {
         let kv = self.kv();
         let query = query(&request)?;
         let consistency = consistency(&request);
+        // A single key needs no parts, and a custom order does not allow them.
         if query.order != Order::default() || request.range_end.is_empty() {
             let Revisioned { header, value } = kv.range(query, consistency).await.map_err(error::of)?;
             return Ok(RangeResult { first: range_response(self.header(header), value.page), rest: None });
         }
+
         loop {
             let Revisioned { header, value: list } = kv.list(query.clone(), consistency).await.map_err(error::of)?;
             let mut page = list.page;
-            let mut rest = None;
-            if rest_after(query.clone(), &page).is_some() {
-                // The list must not hold its first page while it waits for the memory of the
-                // others.
-                page.entries = Vec::new();
-                let all = Query { revision: Some(list.revision), count: false, ..query.clone() };
-                match kv.parts(all, Consistency::Stale).await {
-                    Ok(parts) => (page.more, rest) = (false, Some(parts.value)),
-                    // A compaction has just passed the revision of the first page.
-                    Err(Revisioned { value: Error::Apply(ApplyError::Compacted { .. }), .. })
-                        if query.revision.is_none() =>
-                    {
-                        continue;
+            let is_complete = rest_after(query.clone(), &page).is_none();
+            if is_complete {
+                return Ok(RangeResult { first: range_response(self.header(header), page), rest: None });
+            }
+
+            // The range is long, so it is read again in parts. Only the count of the first page is
+            // kept: its entries would hold memory while the parts wait for theirs.
+            page.entries = Vec::new();
+            page.more = false;
+            let all = Query { revision: Some(list.revision), count: false, ..query.clone() };
+            match kv.parts(all, Consistency::Stale).await {
+                Ok(parts) => {
+                    let first = range_response(self.header(header), page);
+                    return Ok(RangeResult { first, rest: Some(parts.value) });
+                }
+                Err(rejection) => {
+                    // A compaction may just have passed the revision of the first page. The read
+                    // then starts over, unless the client has asked for that revision.
+                    let is_compacted = matches!(rejection.value, Error::Apply(ApplyError::Compacted { .. }));
+                    if !is_compacted || query.revision.is_some() {
+                        return Err(error::of(rejection));
                     }
-                    Err(rejection) => return Err(error::of(rejection)),
                 }
             }
-            return Ok(RangeResult { first: range_response(self.header(header), page), rest });
         }
     }
 

@@ -1,4 +1,4 @@
-//! Leases. etcd's TTLs are in seconds.
+//! The Lease service. etcd's TTLs are in seconds, and the store's are in milliseconds.
 
 use async_stream::try_stream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -9,8 +9,8 @@ use tonic::{Code, Status};
 use super::{Etcd, Messages, Queued, error};
 
 /// etcd's default minimum TTL, and its maximum.
-const TTL_MIN: i64 = 2;
-const TTL_MAX: i64 = 9_000_000_000;
+const TTL_SECONDS_MIN: i64 = 2;
+const TTL_SECONDS_MAX: i64 = 9_000_000_000;
 
 /// Maximum number of leases renewed in one batch.
 const KEEP_ALIVES_MAX: usize = 1000;
@@ -22,10 +22,10 @@ fn seconds(millis: u64) -> i64 {
 impl Etcd {
     pub async fn lease_grant(self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Status> {
         let LeaseGrantRequest { ttl, id } = request;
-        if ttl > TTL_MAX {
+        if ttl > TTL_SECONDS_MAX {
             return Err(error::etcd(Code::OutOfRange, "too large lease TTL"));
         }
-        let ttl = ttl.max(TTL_MIN);
+        let ttl = ttl.max(TTL_SECONDS_MIN);
         let granted = self.kv().grant(id.cast_unsigned(), 1000 * ttl.cast_unsigned(), None).await;
         let Revisioned { header, value } = granted.map_err(error::of)?;
         let header = self.header(header);
@@ -38,7 +38,8 @@ impl Etcd {
         Ok(LeaseRevokeResponse { header: self.header(header) })
     }
 
-    /// Renews the leases of all requests that have arrived together with one log entry.
+    /// Renews leases until the stream ends or the caller's login is revoked. Requests that arrive
+    /// together share one log entry.
     pub fn lease_keep_alive(
         self,
         requests: Messages<Queued<LeaseKeepAliveRequest>>,
@@ -63,15 +64,15 @@ impl Etcd {
     pub async fn lease_time_to_live(self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Status> {
         let LeaseTimeToLiveRequest { id, keys } = request;
         let Revisioned { header, value } = self.kv().lease(id.cast_unsigned(), keys).await.map_err(error::of)?;
-        let lost =
+        let expired =
             LeaseTimeToLiveResponse { header: self.header(header), id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
         Ok(match value {
-            None => lost,
+            None => expired,
             Some(lease) => LeaseTimeToLiveResponse {
                 ttl: seconds(lease.left_millis),
                 granted_ttl: seconds(lease.ttl_millis),
                 keys: lease.keys.into_iter().map(Into::into).collect(),
-                ..lost
+                ..expired
             },
         })
     }

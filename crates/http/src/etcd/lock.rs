@@ -1,4 +1,7 @@
 //! The Lock and Election services.
+//!
+//! An election is a lock whose holder publishes a value. The *leader* in this file is the client
+//! that holds such a lock, not the raft leader.
 
 use async_stream::try_stream;
 use bytes::Bytes;

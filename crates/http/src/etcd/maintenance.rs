@@ -35,7 +35,8 @@ impl Etcd {
             (AlarmAction::Deactivate, AlarmType::Nospace) => {
                 let raised = service.alarm();
                 self.kv().set_alarm(None).await.map_err(error::of)?;
-                raised.filter(|_| !service.is_full())
+                // The response lists the alarms that were cleared.
+                if service.is_full() { None } else { raised }
             }
             _ => None,
         };
@@ -45,10 +46,17 @@ impl Etcd {
 
     pub async fn status(self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.api.service.status().await.map_err(error::status)?;
-        // etcdctl divides by the size.
         let node = status.node;
+        // etcdctl divides by the size.
         let size = self.api.service.size_bytes().max(1).cast_signed();
-        let errors = [(node.leader == 0, "etcdserver: no leader"), (self.api.service.is_full(), "NOSPACE")];
+        let mut errors = Vec::new();
+        if node.leader == 0 {
+            errors.push("etcdserver: no leader".to_owned());
+        }
+        if self.api.service.is_full() {
+            errors.push("NOSPACE".to_owned());
+        }
+
         Ok(StatusResponse {
             header: self.header(self.api.service.position()),
             version: self.api.limits.etcd_version.to_string(),
@@ -60,7 +68,7 @@ impl Etcd {
             raft_index: node.commit,
             raft_term: node.term,
             raft_applied_index: status.applied,
-            errors: errors.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned()).collect(),
+            errors,
             is_learner: node.members.iter().any(|member| member.id == node.id && !member.votes),
             downgrade_info: Some(DowngradeInfo::default()),
         })
@@ -142,7 +150,8 @@ impl Etcd {
         if action != DowngradeAction::Cancel as i32 {
             let target =
                 major_and_minor(&version).ok_or_else(|| error::invalid("wrong downgrade target version format"))?;
-            if Some(target) != minor.checked_sub(1).map(|previous| (major, previous)) {
+            // etcd allows only the previous minor version.
+            if minor == 0 || target != (major, minor - 1) {
                 return Err(error::invalid("invalid downgrade target version"));
             }
         }
@@ -152,8 +161,10 @@ impl Etcd {
 }
 
 fn major_and_minor(version: &str) -> Option<(u32, u32)> {
-    let mut numbers = version.split('.').map(|number| number.parse().ok());
-    Some((numbers.next()??, numbers.next()??))
+    let mut numbers = version.split('.');
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 impl Etcd {
@@ -166,7 +177,7 @@ impl Etcd {
 
     pub async fn watch_health(self, request: HealthCheckRequest) -> Result<Messages<HealthCheckResponse>, Status> {
         let known = request.service.is_empty();
-        let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown } as i32;
-        Ok(stream::iter([Ok(HealthCheckResponse { status })]).chain(stream::pending()).boxed())
+        let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
+        Ok(stream::iter([Ok(HealthCheckResponse { status: status as i32 })]).chain(stream::pending()).boxed())
     }
 }

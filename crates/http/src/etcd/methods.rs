@@ -37,8 +37,11 @@ pub struct Method {
     pub(super) run: for<'a> fn(Call<'a>, &'a mut Operation) -> BoxFuture<'a, Result<Reply, Status>>,
 }
 
-/// Each row has the gRPC path, the gateway paths, the operation in the metrics, the access rule, the
-/// method of [`Call`] that drives the exchange, and the handler.
+/// Builds the table. Each row has the gRPC path, the gateway paths, the [`Operation`] in the
+/// metrics, the access [`Rule`], the method of [`Call`] that drives the exchange, and the handler.
+///
+/// For example, `=> Put User unary(put)` counts as `Operation::Put`, needs `Rule::User`, and runs
+/// `call.unary(Etcd::put)`.
 macro_rules! methods {
     ($($grpc:literal $($gateway:literal)* => $operation:ident $rule:ident $kind:ident($handler:ident),)*) => {
         &[$(Method {
@@ -59,7 +62,7 @@ macro_rules! methods {
     (@server_streams $other:ident) => { methods!(@client_streams $other) };
 }
 
-/// The most frequent come first.
+/// All methods. Lookups are linear, so the most frequent methods come first.
 pub(super) static METHODS: &[Method] = methods! {
     "/etcdserverpb.KV/Range" "kv/range" => Get User range(range),
     "/etcdserverpb.KV/Put" "kv/put" => Put User unary(put),
@@ -138,7 +141,12 @@ impl Method {
         let caller = match self.rule {
             Rule::Anyone => client.identify(None).await,
             Rule::PerRequest => {
-                client.identify(authorization).await.inspect(|caller| client.api.session(caller).claim_connection())
+                let caller = client.identify(authorization).await;
+                if let Ok(caller) = &caller {
+                    // A valid login removes the limits that apply before a login.
+                    client.api.session(caller).claim_connection();
+                }
+                caller
             }
             Rule::User => client.authorize(authorization, Requirement::User).await,
             Rule::Root => client.authorize(authorization, Requirement::Root).await,
@@ -167,8 +175,11 @@ impl Method {
         self.grpc_path == "/etcdserverpb.KV/Txn"
     }
 
-    /// Returns whether a client may leave the responses unread. Disconnecting it would also end its
-    /// other calls. An unread backup would block all others.
+    /// Returns whether a client may leave the responses unread without being disconnected.
+    ///
+    /// That holds for streams, because a disconnect would also end the other calls on the
+    /// connection. `Snapshot` is the exception: a member sends one backup at a time, so an unread
+    /// backup would block the next.
     pub fn may_stay_unread(&self) -> bool {
         self.is_server_streaming && self.name() != "Snapshot"
     }

@@ -74,7 +74,10 @@ impl CallCounter {
     /// Counts the responses, and ends the call after the last one.
     pub fn reply(self, reply: Result<Reply, Status>) -> Result<Reply, Status> {
         let Some(mut call) = self.0 else { return reply };
-        match reply.inspect_err(|error| call.fail(error))? {
+        if let Err(error) = &reply {
+            call.fail(error);
+        }
+        match reply? {
             Reply::Response(response) => {
                 call.metrics.sent.inc();
                 call.metrics.sent_bytes.inc_by(response.len() as u64);
@@ -86,6 +89,7 @@ impl CallCounter {
     }
 }
 
+/// A call in progress. Dropping it records its status code and its duration.
 struct OpenCall {
     client: Arc<Client>,
     metrics: Arc<GrpcMethod>,
@@ -102,16 +106,22 @@ impl OpenCall {
 
     fn stream(mut self, mut responses: Messages<Bytes>) -> Messages<Bytes> {
         // The chunks of a long range form one message.
-        self.metrics.sent.inc_by((!self.is_server_streaming).into());
+        if !self.is_server_streaming {
+            self.metrics.sent.inc();
+        }
         Box::pin(poll_fn(move |cx| {
             let next = ready!(responses.poll_next_unpin(cx));
             match &next {
                 Some(Ok(response)) => {
-                    self.metrics.sent.inc_by(self.is_server_streaming.into());
+                    if self.is_server_streaming {
+                        self.metrics.sent.inc();
+                    }
                     self.metrics.sent_bytes.inc_by(response.len() as u64);
                 }
                 Some(Err(error)) => self.fail(error),
-                None => self.code = self.code.or(Some(Code::Ok)),
+                None => {
+                    self.code.get_or_insert(Code::Ok);
+                }
             }
             Poll::Ready(next)
         }))

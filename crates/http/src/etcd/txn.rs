@@ -1,5 +1,7 @@
-//! Translates transactions into blocks. A nested transaction is a separate block, which [`Op::Txn`]
-//! refers to by index.
+//! Translates etcd's transactions into the store's, and their results back.
+//!
+//! The store takes a flat list of *blocks*, each with its conditions and two branches. A nested
+//! transaction is a separate block, which [`Op::Txn`] refers to by index.
 
 use std::collections::HashSet;
 
@@ -28,7 +30,7 @@ const INLINE_OPS_MAX: usize = 256;
 /// failure) plus the size of the largest nested transaction.
 pub fn blocks(txn: &TxnRequest, ops_max: usize) -> Result<Vec<Block<'_>>, Status> {
     check_size(txn, ops_max)?;
-    let count = count(txn);
+    let count = count_ops(txn);
     if count > OPS_MAX.min(ALL_OPS_FACTOR * ops_max) {
         return Err(error::invalid("too many operations in txn request"));
     }
@@ -71,7 +73,7 @@ pub fn is_serializable(txn: &TxnRequest) -> bool {
         Some(Request::RequestTxn(inner)) => is_serializable(inner),
         _ => false,
     };
-    count(txn) > 0 && txn.success.iter().chain(&txn.failure).all(holds)
+    count_ops(txn) > 0 && txn.success.iter().chain(&txn.failure).all(holds)
 }
 
 fn convert_compare(compare: &EtcdCompare) -> Result<Vec<Compare<'_>>, Status> {
@@ -88,6 +90,7 @@ fn convert_compare(compare: &EtcdCompare) -> Result<Vec<Compare<'_>>, Status> {
         CompareResult::Less => Relation::Less,
         CompareResult::NotEqual => Relation::NotEqual,
     };
+
     // The target selects the field. A missing field is 0.
     let number = match (target, &compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(number)))
@@ -96,13 +99,14 @@ fn convert_compare(compare: &EtcdCompare) -> Result<Vec<Compare<'_>>, Status> {
         | (CompareTarget::Lease, Some(TargetUnion::Lease(number))) => *number,
         _ => 0,
     };
-    // Only leases can be negative. Any other number is greater than a negative one: `NotEqual
-    // u64::MAX` always holds, and `Equal u64::MAX` never does.
-    let (relation, number) = match (relation, target) {
-        (_, CompareTarget::Lease) | (Relation::Equal | Relation::NotEqual, _) => (relation, number.cast_unsigned()),
-        (Relation::Greater, _) if number < 0 => (Relation::NotEqual, u64::MAX),
-        (Relation::Less, _) if number < 0 => (Relation::Equal, u64::MAX),
-        _ => (relation, number.cast_unsigned()),
+    // The store compares unsigned numbers, but a client may compare a version or a revision with a
+    // negative number. `> -1` must always hold, so it becomes `!= u64::MAX`. `< -1` must never
+    // hold, so it becomes `= u64::MAX`. A negative lease ID is valid, and is only cast.
+    let is_below_all = number < 0 && target != CompareTarget::Lease;
+    let (relation, number) = match relation {
+        Relation::Greater if is_below_all => (Relation::NotEqual, u64::MAX),
+        Relation::Less if is_below_all => (Relation::Equal, u64::MAX),
+        Relation::Equal | Relation::NotEqual | Relation::Greater | Relation::Less => (relation, number.cast_unsigned()),
     };
     let operand = match target {
         CompareTarget::Version => Operand::Version(number),
@@ -114,25 +118,31 @@ fn convert_compare(compare: &EtcdCompare) -> Result<Vec<Compare<'_>>, Status> {
             _ => (&[][..]).into(),
         }),
     };
+
     let keys = convert::keys(&compare.key, &compare.range_end);
-    let exists = Compare { keys: keys.clone(), relation: Relation::Greater, operand: Operand::Version(0) };
-    // A value comparison always fails for a missing key.
-    let exists = (target == CompareTarget::Value).then_some(exists);
-    Ok(exists.into_iter().chain([Compare { keys, relation, operand }]).collect())
+    let converted = Compare { keys, relation, operand };
+    if target != CompareTarget::Value {
+        return Ok(vec![converted]);
+    }
+    // In etcd, a value comparison always fails for a missing key.
+    let exists = Compare { keys: converted.keys.clone(), relation: Relation::Greater, operand: Operand::Version(0) };
+    Ok(vec![exists, converted])
 }
 
 fn check_size(txn: &TxnRequest, capacity: usize) -> Result<(), Status> {
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let capacity = capacity.checked_sub(longest).ok_or_else(|| error::invalid("too many operations in txn request"))?;
-    txn.success.iter().chain(&txn.failure).try_for_each(|op| match &op.request {
-        Some(Request::RequestTxn(inner)) => check_size(inner, capacity),
-        _ => Ok(()),
-    })
+    for op in txn.success.iter().chain(&txn.failure) {
+        if let Some(Request::RequestTxn(inner)) = &op.request {
+            check_size(inner, capacity)?;
+        }
+    }
+    Ok(())
 }
 
-fn count(txn: &TxnRequest) -> usize {
+fn count_ops(txn: &TxnRequest) -> usize {
     let of_op = |op: &RequestOp| match &op.request {
-        Some(Request::RequestTxn(inner)) => 1 + count(inner),
+        Some(Request::RequestTxn(inner)) => 1 + count_ops(inner),
         _ => 1,
     };
     txn.success.iter().chain(&txn.failure).map(of_op).sum()
@@ -195,11 +205,13 @@ fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
 
 /// Converts a transaction's result. The caller fills in the header.
 ///
-/// Each operation reports the revision that it saw: the previous one until the first change. A
-/// client that watches from the revision after a read would otherwise miss that change.
+/// Each operation reports the revision that it saw. For example, if a get and then a put create
+/// revision 8, the get reports 7 and the put 8. If the get reported 8, a client that watches from
+/// the next revision would miss the put.
 pub fn response(txn: &TxnRequest, result: TxnResult, at: Header) -> TxnResponse {
-    let mut seen = at.revision - u64::from(result.results.iter().any(is_change));
-    block_response(txn, result, at, &mut seen)
+    let has_changes = result.results.iter().any(is_change);
+    let mut seen_revision = if has_changes { at.revision - 1 } else { at.revision };
+    block_response(txn, result, at, &mut seen_revision)
 }
 
 fn is_change(result: &OpResult) -> bool {
@@ -211,19 +223,19 @@ fn is_change(result: &OpResult) -> bool {
     }
 }
 
-fn block_response(txn: &TxnRequest, result: TxnResult, at: Header, seen: &mut u64) -> TxnResponse {
+fn block_response(txn: &TxnRequest, result: TxnResult, at: Header, seen_revision: &mut u64) -> TxnResponse {
     let ops = if result.succeeded { &txn.success } else { &txn.failure };
     let done = ops.iter().zip(result.results);
-    let responses = done.map(|(op, result)| ResponseOp { response: response_op(op, result, at, seen) });
+    let responses = done.map(|(op, result)| ResponseOp { response: response_op(op, result, at, seen_revision) });
     TxnResponse { header: Some(ResponseHeader::default()), succeeded: result.succeeded, responses: responses.collect() }
 }
 
-fn response_op(op: &RequestOp, result: OpResult, at: Header, seen: &mut u64) -> Option<Response> {
+fn response_op(op: &RequestOp, result: OpResult, at: Header, seen_revision: &mut u64) -> Option<Response> {
     // A nested transaction may read before its first change.
     if !matches!(result, OpResult::Txn(_)) && is_change(&result) {
-        *seen = at.revision;
+        *seen_revision = at.revision;
     }
-    let header = Some(ResponseHeader { revision: seen.cast_signed(), ..ResponseHeader::default() });
+    let header = Some(ResponseHeader { revision: seen_revision.cast_signed(), ..ResponseHeader::default() });
     Some(match (op.request.as_ref()?, result) {
         (_, OpResult::Got(page)) => Response::ResponseRange(convert::range_response(header, page)),
         (Request::RequestPut(put), OpResult::Put { prev }) => {
@@ -235,7 +247,9 @@ fn response_op(op: &RequestOp, result: OpResult, at: Header, seen: &mut u64) -> 
             deleted: count.cast_signed(),
             prev_kvs: prev.into_iter().map(convert::key_value).collect(),
         }),
-        (Request::RequestTxn(txn), OpResult::Txn(inner)) => Response::ResponseTxn(block_response(txn, inner, at, seen)),
+        (Request::RequestTxn(txn), OpResult::Txn(inner)) => {
+            Response::ResponseTxn(block_response(txn, inner, at, seen_revision))
+        }
         (_, other) => unreachable!("the result does not match its operation: {other:?}"),
     })
 }

@@ -1,7 +1,11 @@
-//! Watches. One stream multiplexes many of them.
+//! The Watch service. One stream multiplexes many watchers, each with its own ID.
 //!
-//! A stream produces a response only when its client has read the previous one. Further events stay
-//! in the store's history. Clients match responses to requests by order.
+//! A stream produces a response only when its client has read the previous response. Further events
+//! stay in the store's history. Clients match responses to requests by order.
+//!
+//! - A *fragment* is a response with a part of one large revision. The client joins the fragments.
+//! - A *progress notification* tells an idle watcher the revision that it has reached.
+//! - A *progress request* asks for such a revision for all watchers of the stream.
 
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
@@ -30,11 +34,14 @@ const IDLE_CHECKS: u32 = 10;
 /// A response ends at this size if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
 
-/// Ended watchers that a stream remembers, besides one for each running one.
+/// A stream remembers this many more ended watchers than it has running watchers.
 const ENDED_MAX: usize = 256;
 
 /// Memory for an event in a response, besides its key and values.
 const EVENT_BYTES: usize = 256;
+
+/// The ID in a response that belongs to no watcher.
+const NO_WATCH_ID: i64 = -1;
 
 impl Etcd {
     pub fn watch(self, requests: Messages<Queued<WatchRequest>>) -> Messages<WatchResponse> {
@@ -74,8 +81,9 @@ struct WatchStream {
     progress: Option<Progress>,
     /// Progress requests that wait until the store reaches the start of all watchers.
     waiting_progress: usize,
-    /// The watchers that are due for a progress notification, and when to look for them again.
+    /// The watchers that are due for a progress notification.
     idle: Vec<i64>,
+    /// When to look for idle watchers again. `None` if no watcher wants notifications.
     idle_check: Option<Instant>,
 }
 
@@ -188,22 +196,15 @@ impl WatchStream {
         if request.start_revision == 0 && arrived_at.is_none() {
             self.wait_for_start().await?;
         }
+
         let revision = arrived_at.unwrap_or_else(|| self.etcd.api.service.position().revision);
-        let created = WatchResponse { created: true, ..self.response(-1, revision) };
+        let created = WatchResponse { created: true, ..self.response(NO_WATCH_ID, revision) };
         let key = std::mem::take(&mut request.key);
         let range_end = std::mem::take(&mut request.range_end);
-        let ends_early = !matches!(range_end[..], [] | [0]) && range_end <= key;
-        let rejection = match request.start_revision {
-            ..0 => Some("etcdserver: mvcc: required revision has been compacted"),
-            _ if ends_early => Some("mvcc: watcher range is empty"),
-            _ if self.watches.contains_key(&request.watch_id) && request.watch_id != 0 => {
-                Some("mvcc: duplicate watch ID provided on the WatchStream")
-            }
-            _ => None,
-        };
-        if let Some(reason) = rejection {
+        if let Some(reason) = self.reason_to_reject(&request, &key, &range_end) {
             return Ok(WatchResponse { canceled: true, cancel_reason: reason.to_owned(), ..created });
         }
+
         let first_revision = match request.start_revision {
             0 => revision + 1,
             revision => revision.cast_unsigned(),
@@ -215,8 +216,9 @@ impl WatchStream {
             Err(failure) if self.ends_stream(&failure.value) => return Err(error::behind()),
             Err(failure) => return Ok(canceled(failure.value, created)),
         };
+
         let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
-        // The list may have any length.
+        // A client may send any number of filters, so only one of each kind stays in memory.
         let has_filter = |filter: &i32| request.filters.contains(filter);
         request.filters =
             [FilterType::Noput as i32, FilterType::Nodelete as i32].into_iter().filter(has_filter).collect();
@@ -231,6 +233,21 @@ impl WatchStream {
         Ok(WatchResponse { watch_id: id, ..created })
     }
 
+    /// Returns etcd's message if a request to create a watcher is invalid.
+    fn reason_to_reject(&self, request: &WatchCreateRequest, key: &[u8], range_end: &[u8]) -> Option<&'static str> {
+        if request.start_revision < 0 {
+            return Some("etcdserver: mvcc: required revision has been compacted");
+        }
+        let has_end = !matches!(range_end, [] | [0]);
+        if has_end && range_end <= key {
+            return Some("mvcc: watcher range is empty");
+        }
+        if request.watch_id != 0 && self.watches.contains_key(&request.watch_id) {
+            return Some("mvcc: duplicate watch ID provided on the WatchStream");
+        }
+        None
+    }
+
     /// Waits until the member has caught up. Only a stream without watchers times out, so that its
     /// client tries another member.
     async fn wait_for_start(&mut self) -> Result<(), Status> {
@@ -241,8 +258,9 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Returns whether a failure to create a watcher ends the stream. Clients retry that on another
-    /// member, but it must not interrupt watchers that this member can still serve.
+    /// Returns whether a failure to create a watcher ends the whole stream. The client then retries
+    /// on another member. But the stream stays open if it has watchers that this member can still
+    /// serve.
     fn ends_stream(&self, failure: &kv::Error) -> bool {
         // The store has rejected the watcher, as it would on every member.
         if let kv::Error::Apply(_) = failure {
@@ -262,17 +280,22 @@ impl WatchStream {
         }
     }
 
-    /// Like etcd, it does not respond for an unknown watcher.
+    /// Cancels a watcher. As in etcd, an unknown ID gets no response.
     fn cancel(&mut self, watch_id: i64) -> Option<WatchResponse> {
-        (self.watches.remove(&watch_id).is_some() || self.ended.remove(&watch_id)).then(|| {
-            let header = self.etcd.header(self.etcd.api.service.position());
-            WatchResponse { header, watch_id, canceled: true, ..Default::default() }
-        })
+        let was_running = self.watches.remove(&watch_id).is_some();
+        let had_ended = self.ended.remove(&watch_id);
+        if !was_running && !had_ended {
+            return None;
+        }
+        let header = self.etcd.header(self.etcd.api.service.position());
+        Some(WatchResponse { header, watch_id, canceled: true, ..Default::default() })
     }
 
+    /// Begins to serve the next waiting progress request, if possible.
     fn start_progress(&mut self) {
         let revision = self.etcd.api.service.position().revision;
-        // After this revision, a client would resume a watcher that starts later too early.
+        // The response waits for watchers that start in the future. For example, after a progress
+        // of 5, a client would resume at 6 a watcher that should start at 10.
         if self.waiting_progress > 0 && self.watches.values().all(|watch| watch.has_started(revision)) {
             self.waiting_progress -= 1;
             self.progress = Some(Progress { revision, behind: self.watches.keys().copied().collect() });
@@ -283,35 +306,46 @@ impl WatchStream {
     async fn advance_progress(&mut self) -> Result<Option<WatchResponse>, Status> {
         let Progress { revision, behind } = self.progress.as_mut().expect("a progress request is pending");
         let revision = *revision;
-        match behind.last().copied() {
-            Some(id)
-                if self.watches.get_mut(&id).is_some_and(|watch| watch.watcher.position().revision <= revision) =>
-            {
-                return self.read(id).await;
-            }
-            Some(_) => drop(behind.pop()),
-            None => {
-                self.progress = None;
-                self.start_progress();
-                return Ok(Some(self.response(-1, revision)));
-            }
+        let Some(&id) = behind.last() else {
+            self.progress = None;
+            self.start_progress();
+            return Ok(Some(self.response(NO_WATCH_ID, revision)));
+        };
+
+        if let Some(watch) = self.watches.get_mut(&id)
+            && watch.watcher.position().revision <= revision
+        {
+            return self.read(id).await;
         }
+        behind.pop();
         Ok(None)
     }
 
     fn find_idle(&mut self) {
         let now = Instant::now();
         let interval = self.etcd.api.limits.etcd_progress_interval;
-        let notified = || self.watches.iter().filter(|(_, watch)| watch.options.progress_notify);
-        self.idle = notified().filter(|(_, watch)| watch.last_sent + interval <= now).map(|(id, _)| *id).collect();
-        self.idle_check = notified().next().map(|_| now + interval / IDLE_CHECKS);
+        self.idle = Vec::new();
+        let mut needs_next_check = false;
+        for (&id, watch) in &self.watches {
+            if !watch.options.progress_notify {
+                continue;
+            }
+            needs_next_check = true;
+            if watch.last_sent + interval <= now {
+                self.idle.push(id);
+            }
+        }
+        self.idle_check = if needs_next_check { Some(now + interval / IDLE_CHECKS) } else { None };
     }
 
     fn notify_progress(&mut self, id: i64) -> Option<WatchResponse> {
         let watch = self.watches.get_mut(&id)?;
         let seen = watch.watcher.seen();
         watch.last_sent = Instant::now();
-        watch.has_started(seen).then(|| self.response(id, seen))
+        if !watch.has_started(seen) {
+            return None;
+        }
+        Some(self.response(id, seen))
     }
 
     /// Reads a watcher's next events. All events of a revision come in one response, or in
@@ -319,18 +353,22 @@ impl WatchStream {
     async fn read(&mut self, id: i64) -> Result<Option<WatchResponse>, Status> {
         let watch = self.watches.get_mut(&id).expect("the caller has found it");
         let was_fragmented = self.fragmented.take().is_some();
-        let mut last = self.progress.as_ref().map_or(u64::MAX, |progress| progress.revision);
+        // Clients resume after the header's revision, so it must be the last event's.
+        let mut revision = watch.watcher.position().revision;
+        let mut revision_max = if was_fragmented {
+            revision
+        } else if let Some(progress) = &self.progress {
+            progress.revision
+        } else {
+            u64::MAX
+        };
+
         let mut events = Vec::new();
         let mut charge = self.etcd.caller.account.charge(0);
         let mut bytes = 0;
-        // Clients resume after the header's revision, so it must be the last event's.
-        let mut revision = watch.watcher.position().revision;
-        if was_fragmented {
-            last = revision;
-        }
         loop {
             watch.watcher.wait_for_turn().await;
-            let found = match watch.watcher.read_until(last) {
+            let found = match watch.watcher.read_until(revision_max) {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
                 // clientv3 would close a canceled watch without an error. After `Unavailable`, it logs in
@@ -350,14 +388,18 @@ impl WatchStream {
                 // The client must read the keys again, because this revision does not fit into a response.
                 return Ok(Some(self.end(id, revision + 1)));
             }
+
             if !found.continues {
                 break;
             } else if watch.options.fragment && bytes >= FRAGMENT_BYTES {
                 self.fragmented = Some(id);
                 break;
             }
-            last = watch.watcher.position().revision;
+            // The next read only completes the current revision.
+            revision_max = watch.watcher.position().revision;
         }
+
+        // Queues the watcher again: now if it has more events, and otherwise at its next change.
         let waker = Waker::from(watch.wake.clone());
         if watch.watcher.poll_changed(&mut Context::from_waker(&waker)).is_ready() {
             waker.wake();
@@ -372,7 +414,7 @@ impl WatchStream {
     /// Ends a watcher, and tells the client the oldest revision that it can watch.
     fn end(&mut self, id: i64, oldest: u64) -> WatchResponse {
         self.watches.remove(&id);
-        // Clients need not cancel it, so these would accumulate.
+        // Clients need not cancel an ended watcher, so the set could grow without bound.
         if self.ended.len() > self.watches.len() + ENDED_MAX {
             self.ended.clear();
         }
@@ -399,6 +441,7 @@ impl Watch {
         self.options.start_revision <= revision.cast_signed() + 1
     }
 
+    /// Converts an event. Returns `None` if the watcher's filters exclude it.
     fn event(&self, event: kv::Event) -> Option<Event> {
         let is_put = event.after.is_some();
         let (kind, filter) =
@@ -407,7 +450,7 @@ impl Watch {
             return None;
         }
         let key = event.key;
-        let prev_kv = event.before.filter(|_| self.options.prev_kv);
+        let prev_kv = if self.options.prev_kv { event.before } else { None };
         let prev_kv = prev_kv.map(|found| key_value(KeyEntry { key: key.clone(), found }));
         let kv = match event.after {
             Some(found) => key_value(KeyEntry { key, found }),
