@@ -1,4 +1,5 @@
-//! Reads request bodies, subject to a size limit, timeouts and the memory budget.
+//! Reads request bodies, subject to a size limit, timeouts and the memory budget. Also discards the
+//! rest of a body whose request already has its response.
 
 use std::error::Error;
 use std::future::poll_fn;
@@ -21,8 +22,8 @@ use super::request_body::RequestBody;
 /// A body is in memory this many times: as it arrived, and in the command for the log.
 pub const BODY_COPIES: usize = 2;
 
-/// A rejected upload gets another period while it sends this much in each. Flow control makes a
-/// large one take many round trips.
+/// [`read_rest`] keeps discarding a rejected upload as long as the client sends this much per
+/// timeout period. With flow control, a large upload takes many round trips.
 const UPLOAD_BYTES_MIN: usize = 128 << 10;
 const LINGER_PERIODS_MAX: usize = 10;
 
@@ -30,7 +31,7 @@ const LINGER_PERIODS_MAX: usize = 10;
 #[derive(Debug)]
 pub struct BufferedBody {
     pub bytes: Bytes,
-    /// It must also cover what the body is decoded into.
+    /// The reserved memory. A handler grows this charge before it decodes the body.
     pub charge: Charge,
 }
 
@@ -66,65 +67,73 @@ pub async fn read_framed(
         return Err(too_large());
     }
     reserve(&mut charge, capacity).await?;
+
     let mut timeout = BodyTimeout { limits: &client.api.limits, timer: None };
-    let mut whole = Bytes::new();
-    let mut chunks = Vec::new();
+    let mut first_chunk = Bytes::new();
+    let mut joined = Vec::new();
     while let Some(frame) = timeout.next(body).await? {
         // Trailers have no meaning here.
         let Ok(chunk) = frame.into_data() else { continue };
-        let length = whole.len() + chunks.len() + chunk.len();
+        let length = first_chunk.len() + joined.len() + chunk.len();
         let is_first = length == chunk.len();
         if length > capacity {
-            let declared = if is_first { declared_length(&chunk).unwrap_or(0) } else { max.min(2 * length) };
-            capacity = declared.max(length);
+            // Without a declared length, the capacity doubles.
+            let expected = if is_first { declared_length(&chunk).unwrap_or(0) } else { max.min(2 * length) };
+            capacity = expected.max(length);
             if capacity > max {
                 return Err(too_large());
             }
-            // The chunk is in memory while this waits.
+            // The chunk is in memory while the reservation waits.
             charge.resize(charge.bytes() + chunk.len());
             reserve(&mut charge, capacity).await?;
         }
+
         // A body that arrives in one chunk is not copied.
         if is_first {
-            whole = chunk;
+            first_chunk = chunk;
         } else {
-            chunks.reserve_exact(capacity - chunks.len());
-            chunks.extend_from_slice(&std::mem::take(&mut whole));
-            chunks.extend_from_slice(&chunk);
+            joined.reserve_exact(capacity - joined.len());
+            joined.extend_from_slice(&std::mem::take(&mut first_chunk));
+            joined.extend_from_slice(&chunk);
         }
     }
     charge.set_in_transfer(false);
-    Ok(BufferedBody { bytes: if chunks.is_empty() { whole } else { chunks.into() }, charge })
+    Ok(BufferedBody { bytes: if joined.is_empty() { first_chunk } else { joined.into() }, charge })
 }
 
 /// Waits for the memory for a body of this length.
 async fn reserve(charge: &mut Charge, length: usize) -> Result<(), ApiError> {
+    // The minimum transfer rate does not apply while the server makes the client wait.
     charge.set_in_transfer(false);
     charge.grow(BODY_COPIES * length).await.map_err(|error| ApiError::write_failed(error.into()))?;
     charge.set_in_transfer(true);
     Ok(())
 }
 
-/// Lets an HTTP/2 client finish its request, because curl 7 loses a response that ends the stream
-/// early.
+/// Discards the rest of an HTTP/2 request before its response is sent, because curl 7 loses a
+/// response that ends the stream early.
 ///
-/// Reads return immediately: they have no body, but some clients end their stream late.
+/// For GET and HEAD, this returns immediately: they have no body, but some clients end their stream
+/// late.
 pub async fn read_rest(api: &Api, method: &Method, body: &mut RequestBody) {
-    if !matches!(*method, Method::GET | Method::HEAD) && !body.is_end_stream() {
-        // An upload may pause for as long as if it were accepted. A body without a length may instead
-        // be a stream that waits for the response.
-        let is_upload = body.size_hint().exact().is_some();
-        let period = if is_upload { api.limits.body_idle_timeout } else { api.limits.net.linger_timeout };
-        for _ in 0..LINGER_PERIODS_MAX {
-            let mut bytes = 0;
-            let rest = async {
-                while let Some(Ok(frame)) = body.frame().await {
-                    bytes += frame.data_ref().map_or(0, Bytes::len);
-                }
-            };
-            if timeout(period, rest).await.is_ok() || bytes < UPLOAD_BYTES_MIN {
-                return;
+    if matches!(*method, Method::GET | Method::HEAD) || body.is_end_stream() {
+        return;
+    }
+
+    // A rejected upload may pause for as long as an accepted upload. A body without a length gets
+    // less time, because it may be a stream that waits for the response.
+    let is_upload = body.size_hint().exact().is_some();
+    let period = if is_upload { api.limits.body_idle_timeout } else { api.limits.net.linger_timeout };
+    for _ in 0..LINGER_PERIODS_MAX {
+        let mut bytes = 0;
+        let rest = async {
+            while let Some(Ok(frame)) = body.frame().await {
+                bytes += frame.data_ref().map_or(0, Bytes::len);
             }
+        };
+        let has_ended = timeout(period, rest).await.is_ok();
+        if has_ended || bytes < UPLOAD_BYTES_MIN {
+            return;
         }
     }
 }
@@ -148,7 +157,13 @@ pub async fn drain(body: &mut RequestBody) -> bool {
 /// The timeouts for one body. The timer is created on the first wait.
 struct BodyTimeout<'a> {
     limits: &'a Limits,
-    timer: Option<(Instant, Pin<Box<Sleep>>)>,
+    timer: Option<Timer>,
+}
+
+struct Timer {
+    /// When the whole body must have arrived.
+    body_deadline: Instant,
+    sleep: Pin<Box<Sleep>>,
 }
 
 impl BodyTimeout<'_> {
@@ -163,21 +178,23 @@ impl BodyTimeout<'_> {
             }
             if !waiting {
                 waiting = true;
-                self.wait();
+                self.reset_timer();
             }
-            let (_, sleep) = self.timer.as_mut().expect("waiting sets the timer");
-            sleep.as_mut().poll(cx).map(|()| Err(stalled()))
+            let timer = self.timer.as_mut().expect("waiting sets the timer");
+            timer.sleep.as_mut().poll(cx).map(|()| Err(stalled()))
         })
         .await
     }
 
     /// Sets the timer for the next chunk.
-    fn wait(&mut self) {
+    fn reset_timer(&mut self) {
         let now = Instant::now();
-        let gap_end = now + self.limits.body_idle_timeout;
-        let (end, sleep) =
-            self.timer.get_or_insert_with(|| (now + self.limits.body_timeout, Box::pin(sleep_until(gap_end))));
-        sleep.as_mut().reset(gap_end.min(*end));
+        let chunk_deadline = now + self.limits.body_idle_timeout;
+        let timer = self.timer.get_or_insert_with(|| Timer {
+            body_deadline: now + self.limits.body_timeout,
+            sleep: Box::pin(sleep_until(chunk_deadline)),
+        });
+        timer.sleep.as_mut().reset(chunk_deadline.min(timer.body_deadline));
     }
 }
 

@@ -14,11 +14,14 @@ use tokio_util::sync::CancellationToken;
 use super::credentials::Authorization;
 use super::options::Options;
 
+/// The server's view of one client connection.
 pub struct Client {
     pub api: Arc<Api>,
     pub options: Arc<Options>,
     /// The client as its certificate identifies it. A request may name another user.
     pub caller: Caller,
+    /// The last password that was verified, so that Basic authentication need not hash it for each
+    /// request.
     pub last_password: LastPassword,
     /// Whether the client connected to a loopback address.
     pub is_local: bool,
@@ -57,7 +60,8 @@ impl Client {
         Client { caller: Caller { protocol: "HTTP/2", ..self.caller }, is_http2: true, ..self }
     }
 
-    /// Returns the caller of one request. A proxy may send those of several users on one connection.
+    /// Returns the caller of one request. A proxy may send the requests of several users on one
+    /// connection.
     pub async fn identify(&self, authorization: Option<Authorization>) -> Result<Cow<'_, Caller>, kv::Error> {
         let Some(authorization) = authorization else { return Ok(Cow::Borrowed(&self.caller)) };
         let credentials = authorization.credentials(&self.last_password);
@@ -80,11 +84,12 @@ impl Client {
         &self.caller.account
     }
 
-    /// Runs an operation that may wait indefinitely. Returns `None` if the server stops or the client
-    /// leaves. The request body must have been read to its end.
+    /// Runs an operation that may wait indefinitely. Returns `None` if the server stops or the
+    /// client leaves. The request body must have been read to its end.
     ///
-    /// HTTP/1 cannot tell a client that has left from one that only closed its sending side. Other
-    /// requests of such a client still get their response.
+    /// HTTP/1 cannot tell a client that has left from a client that only closed its sending side.
+    /// During this wait, both count as gone. At all other times, a half-closed client still gets
+    /// its response.
     pub async fn wait<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
         self.is_waiting.store(true, Ordering::Relaxed);
         self.closing.run_until_cancelled(operation).await

@@ -11,8 +11,8 @@ static TOKEN: HeaderName = HeaderName::from_static("token");
 pub enum Authorization {
     /// The decoded `user:password` of RFC 7617.
     Basic(Vec<u8>),
-    /// A token, from this offset on.
-    Token(HeaderValue, usize),
+    /// A token, which starts at `offset` in the header.
+    Token { header: HeaderValue, offset: usize },
 }
 
 impl Authorization {
@@ -24,20 +24,19 @@ impl Authorization {
         headers.remove(&TOKEN).and_then(Authorization::parse).or_else(|| Authorization::of_http(headers))
     }
 
-    /// Any value but an empty one is credentials. A malformed one is wrong credentials, and must not
-    /// fall back to the client certificate.
+    /// Parses a header. Returns `None` only if it is empty: a malformed header counts as wrong
+    /// credentials, so that the request cannot fall back to the client certificate.
     pub fn parse(header: HeaderValue) -> Option<Self> {
         let value = header.as_bytes();
-        let after = |scheme: &[u8]| {
-            let (start, rest) = value.split_at_checked(scheme.len())?;
-            start.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii_start())
-        };
-        if let Some(encoded) = after(b"Basic ") {
+        if value.is_empty() {
+            return None;
+        }
+        if let Some(encoded) = strip_scheme(value, b"Basic ") {
             return Some(Authorization::Basic(BASE64_STANDARD.decode(encoded).unwrap_or_default()));
         }
         // etcd's clients send the token without a scheme.
-        let offset = after(b"Bearer ").map_or(0, |token| value.len() - token.len());
-        (!value.is_empty()).then_some(Authorization::Token(header, offset))
+        let offset = strip_scheme(value, b"Bearer ").map_or(0, |token| value.len() - token.len());
+        Some(Authorization::Token { header, offset })
     }
 
     pub fn credentials<'a>(&'a self, last: &'a LastPassword) -> Credentials<'a> {
@@ -48,9 +47,15 @@ impl Authorization {
                 let password = parts.next().unwrap_or_default();
                 Credentials::Password { user, password, last }
             }
-            Authorization::Token(header, offset) => Credentials::Token(&header.as_bytes()[*offset..]),
+            Authorization::Token { header, offset } => Credentials::Token(&header.as_bytes()[*offset..]),
         }
     }
+}
+
+/// Returns what follows `scheme` in a header value, ignoring the case of the scheme.
+fn strip_scheme<'a>(value: &'a [u8], scheme: &[u8]) -> Option<&'a [u8]> {
+    let (start, rest) = value.split_at_checked(scheme.len())?;
+    if start.eq_ignore_ascii_case(scheme) { Some(rest.trim_ascii_start()) } else { None }
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Checks each request on the client port, passes it to its front end, and counts it.
+//! Checks each request on the client port, passes it to the console, the HTTP API or the etcd API,
+//! and counts it in the metrics.
 
 use std::sync::Arc;
 
@@ -32,7 +33,8 @@ const REQUEST_LINE_BYTES_MAX: usize = 3 * KEY_BYTES_MAX + 1024;
 
 pub const HEAD_BYTES_MAX: usize = HEADER_BYTES_MAX + REQUEST_LINE_BYTES_MAX;
 
-/// HTTP/1 buffers only a few responses, so the connection's own charge covers those up to this size.
+/// HTTP/1 responses up to this size are not charged to the memory budget. hyper buffers only a few
+/// of them, and the connection's fixed charge covers those.
 const FREE_RESPONSE_BYTES_MAX: usize = 1 << 10;
 
 static X_REQUESTED_WITH: HeaderName = HeaderName::from_static("x-requested-with");
@@ -46,27 +48,31 @@ pub async fn http(
     let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    // A published container port forwards local connections to an address that is not loopback.
-    let mut admitted = check_head(client, &headers, &uri, client.is_local || is_from_browser(&headers));
+    // A browser's `Host` is checked on any address, because a published container port forwards
+    // local connections to an address that is not loopback.
+    let check_host = client.is_local || is_from_browser(&headers);
+    let mut checked = check_head(client, &headers, &uri, check_host);
+
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let mut measurement = match &gateway_call {
         Some(call) => client.api.measure(Protocol::Etcd, call.operation()),
         None => client.api.measure(Protocol::Http, rest::operation(&method, uri.path())),
     };
-    let conditions = Headers::take(&method, &mut headers);
+    let request_headers = Headers::take(&method, &mut headers);
     // The gateway has no preconditions, and must not ignore one.
     if gateway_call.is_some()
-        && admitted.is_ok()
-        && let Err(rejection) = conditions.reject_unused()
+        && checked.is_ok()
+        && let Err(rejection) = request_headers.reject_unused()
     {
-        admitted = Err(rejection);
+        checked = Err(rejection);
     }
-    let is_script = headers.contains_key(&X_REQUESTED_WITH);
+
+    let is_from_javascript = headers.contains_key(&X_REQUESTED_WITH);
     let authorization = Authorization::of_http(&mut headers);
     let builder = ResponseBuilder::new(headers);
     // A streaming call takes the body.
     let mut body = Some(body);
-    let mut response = match (console::Resource::find(&method, uri.path(), &conditions), admitted) {
+    let mut response = match (console::Resource::find(&method, uri.path(), &request_headers), checked) {
         (Some(resource), _) => {
             measurement.operation = Operation::Status;
             resource.respond(builder)
@@ -81,7 +87,7 @@ pub async fn http(
             match gateway_call {
                 None => {
                     let body = body.as_mut().expect("it was just set");
-                    let request = HttpRequest { client, method: &method, uri: &uri, headers: conditions, body };
+                    let request = HttpRequest { client, method: &method, uri: &uri, headers: request_headers, body };
                     rest::respond(request, authorization, events, builder).await
                 }
                 // Boxed, because hyper moves each request's future, and this branch is large.
@@ -91,21 +97,33 @@ pub async fn http(
             }
         }
     };
+
     // A browser responds to a Basic challenge with its own prompt, and the script never sees the 401.
-    if is_script && response.status() == StatusCode::UNAUTHORIZED {
+    if is_from_javascript && response.status() == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Bearer realm="raftkv""#));
     }
     measurement.conclude(rest::outcome(measurement.operation, response.status()));
     drop(measurement);
     let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
     let response = response.map(|body| body.charged(client.account(), free_bytes));
+
     let Some(body) = &mut body else { return (response, false) };
     if client.is_http2 {
         body::read_rest(&client.api, &method, body).await;
     }
-    let is_unread = response.headers().contains_key(CONNECTION)
-        || !body.is_end_stream() && (waits_for_continue || !body::drain(body).await);
-    (response, is_unread)
+    if response.headers().contains_key(CONNECTION) {
+        // The response closes the connection, because the body is malformed.
+        return (response, true);
+    }
+    if body.is_end_stream() {
+        return (response, false);
+    }
+    if waits_for_continue {
+        // Polling the body would send `100 Continue`, and so ask the client for the upload.
+        return (response, true);
+    }
+    let is_drained = body::drain(body).await;
+    (response, !is_drained)
 }
 
 /// Serves a gRPC call. A stream is counted when it opens.
@@ -127,7 +145,7 @@ pub async fn grpc(
 
 /// Returns the size of these headers on the wire.
 pub fn header_bytes(headers: &HeaderMap) -> usize {
-    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len()).sum()
 }
 
 /// Checks the header limits and the origin. Returns the origin if the response needs CORS headers.
@@ -144,6 +162,8 @@ fn check_head(
     match client.options.origins.check(headers, uri, check_host && !client.is_tls) {
         // DNS rebinding fails with TLS, because the certificate does not have the page's name.
         Err(OriginError::UnknownHost(_)) if client.is_tls => Ok(None),
-        checked => Ok(checked?.then(|| headers[ORIGIN].clone())),
+        Err(error) => Err(error.into()),
+        Ok(true) => Ok(Some(headers[ORIGIN].clone())),
+        Ok(false) => Ok(None),
     }
 }

@@ -28,13 +28,24 @@ pub async fn reserve_items(charge: &mut Charge, items: usize, bytes: usize) -> R
 
 /// Reserves the memory to decode a JSON request.
 pub async fn reserve_json(charge: &mut Charge, json: &[u8]) -> Result<(), kv::Error> {
-    let mut lexer = Lexer::default();
-    let begins_item = |byte: &&u8| lexer.is_outside_strings(**byte) && matches!(byte, b'{' | b'[' | b',');
-    let items = offload(json.len() > SMALL_BYTES_MAX, || json.iter().filter(begins_item).count());
+    let items = offload(json.len() > SMALL_BYTES_MAX, || count_items(json));
     reserve_items(charge, items, json.len()).await
 }
 
-/// Tells the structure of a JSON text from its strings, byte by byte.
+/// Returns an upper bound on the fields and list items in a JSON text, without parsing it.
+fn count_items(json: &[u8]) -> usize {
+    let mut lexer = Lexer::default();
+    let mut items = 0;
+    for &byte in json {
+        let is_outside_strings = lexer.is_outside_strings(byte);
+        if is_outside_strings && matches!(byte, b'{' | b'[' | b',') {
+            items += 1;
+        }
+    }
+    items
+}
+
+/// Tracks which bytes of a JSON text are inside strings, where brackets and commas mean nothing.
 #[derive(Debug, Default)]
 pub struct Lexer {
     is_in_string: bool,
@@ -62,6 +73,8 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
         serde_json::to_writer(&mut *out, value)?;
         out.write_all(suffix.as_bytes())
     };
+
+    // Most responses are small, and are encoded in one pass.
     let mut small = Vec::with_capacity(256);
     let mut while_small = WriteFn(|bytes| {
         let fits = small.len() + bytes.len() <= SMALL_BYTES_MAX;
@@ -70,6 +83,8 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
     if encode(&mut while_small).is_ok() {
         return Some(small.into());
     }
+
+    // A large response is measured first, so that its memory is charged before it is allocated.
     offload(true, || {
         let mut length = 0;
         let mut counter = WriteFn(|bytes| {
@@ -78,14 +93,19 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
         });
         encode(&mut counter).expect("responses serialize to JSON");
         let _charge = charge_encoding(account, length);
-        let mut text = (!account.is_evicted()).then(|| Vec::with_capacity(length))?;
+        if account.is_evicted() {
+            return None;
+        }
+        let mut text = Vec::with_capacity(length);
         encode(&mut text).expect("responses serialize to JSON");
         Some(text.into())
     })
 }
 
-/// Charges for a response while it is encoded. A large result was charged twice its size, and the
-/// second half already covers its encoding.
+/// Charges the memory for encoding a response of `bytes`.
+///
+/// The service has already charged a large result at twice its size, half of which is meant for the
+/// encoding. So only the part above half of the account's balance is added.
 pub fn charge_encoding(account: &Account, bytes: usize) -> Charge {
     account.charge(bytes.saturating_sub(account.bytes() / 2))
 }

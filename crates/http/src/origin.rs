@@ -2,7 +2,7 @@
 //!
 //! A browser sends requests on behalf of any page that it shows, also to a server on the user's own
 //! machine. Without these checks, a page on the internet could read and change the data of a
-//! developer's node. Two attacks exist:
+//! developer's member. Two attacks exist:
 //!
 //! - **Cross-site requests.** The page sends a request to `localhost`. The browser names the page
 //!   in `Origin`, or says `Sec-Fetch-Site: cross-site`.
@@ -116,34 +116,41 @@ impl OriginPolicy {
     pub fn check(&self, headers: &HeaderMap, uri: &Uri, check_host: bool) -> Result<bool, OriginError> {
         let header = |name: &HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let host = uri.authority().map(Authority::as_str).or_else(|| header(&HOST));
-        let page = header(&ORIGIN);
+        let origin_header = header(&ORIGIN);
         // Sandboxed pages and local files have the origin `null`, which cannot be allowed.
-        let origin = page.and_then(Origin::parse);
-        let allowed = origin.as_ref().is_some_and(|origin| self.allowed.contains(origin));
-        if !allowed {
-            let same = page.is_none() || origin.as_ref().zip(host).is_some_and(|(origin, host)| origin.matches(host));
-            if !same || header(&SEC_FETCH_SITE) == Some("cross-site") {
+        let origin = origin_header.and_then(Origin::parse);
+        let is_allowed = origin.as_ref().is_some_and(|origin| self.allowed.contains(origin));
+
+        // Rejects cross-site requests.
+        if !is_allowed {
+            let is_foreign = match (&origin, host) {
+                (Some(origin), Some(host)) => !origin.matches(host),
+                _ => origin_header.is_some(),
+            };
+            if is_foreign || header(&SEC_FETCH_SITE) == Some("cross-site") {
                 return Err(origin.map_or(OriginError::UnnamedPage, OriginError::ForeignPage));
             }
         }
+
+        // Rejects DNS rebinding.
         let name =
-            if check_host { host.map(|host| split_port(host).0) } else { origin.as_ref().map(|page| &*page.host) };
-        match name {
-            Some(name) if !self.is_own_name(name) => Err(OriginError::UnknownHost(quoted(name.as_bytes()))),
-            Some(_) | None => Ok(allowed),
+            if check_host { host.map(|host| split_port(host).0) } else { origin.as_ref().map(|origin| &*origin.host) };
+        if let Some(name) = name
+            && !self.is_own_name(name)
+        {
+            return Err(OriginError::UnknownHost(quoted(name.as_bytes())));
         }
+        Ok(is_allowed)
     }
 
     /// Returns whether `host` is a name for this machine that an attacker cannot control.
     fn is_own_name(&self, host: &str) -> bool {
         let host = host.strip_suffix('.').unwrap_or(host);
-        let below_localhost = || {
-            let split = host.len().checked_sub(".localhost".len());
-            split.and_then(|at| host.get(at..)).is_some_and(|end| end.eq_ignore_ascii_case(".localhost"))
-        };
+        let is_below_localhost =
+            || host.rsplit_once('.').is_some_and(|(_, last)| last.eq_ignore_ascii_case("localhost"));
         is_address(host)
             || host.eq_ignore_ascii_case("localhost")
-            || below_localhost()
+            || is_below_localhost()
             || self.host_names.iter().any(|name| host.eq_ignore_ascii_case(name))
             || self.allowed.iter().any(|origin| host.eq_ignore_ascii_case(&origin.host))
     }
@@ -152,12 +159,13 @@ impl OriginPolicy {
 /// Returns whether a request may come from a page that was loaded without TLS.
 ///
 /// Such a page sends no `Origin` with a `GET` to its own server. It can suppress `Referer`, and
-/// some browsers let it change `User-Agent`. But it cannot remove `Accept-Language`, or add
-/// `Sec-Fetch-Mode`, as the `fetch` of Node.js does.
+/// some browsers let it change `User-Agent`. But the page cannot remove `Accept-Language`. The
+/// `fetch` of Node.js sends that header too, together with `Sec-Fetch-Mode`, which such a page
+/// cannot add.
 pub fn is_from_browser(headers: &HeaderMap) -> bool {
     let is_browser = |agent: &str| agent.starts_with("Mozilla/") && !agent.contains("PowerShell/");
     headers.get(USER_AGENT).is_some_and(|agent| agent.to_str().is_ok_and(is_browser))
-        || headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key(SEC_FETCH_MODE)
+        || (headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key(SEC_FETCH_MODE))
 }
 
 fn is_address(host: &str) -> bool {

@@ -1,4 +1,9 @@
-//! The body of a request as it arrives.
+//! The body of a request as it arrives, with memory accounting for HTTP/2.
+//!
+//! A body is *paused* while it is incomplete and its handler is not waiting for the next frame. h2,
+//! the HTTP/2 library, then buffers the frames that arrive. Each body reports what it has read and
+//! whether it is paused, so that `port/receive_buffer.rs` can charge those buffers to the memory
+//! budget.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,11 +22,12 @@ pub const FRAME_OVERHEAD_BYTES: usize = 320;
 /// What the bodies of one HTTP/2 connection have taken from h2's buffers.
 #[derive(Debug)]
 pub struct Consumption {
-    /// The memory of the frames that were taken since the connection last looked.
+    /// The memory of the frames that handlers have read since `charge` was last updated.
     pub bytes: AtomicUsize,
-    /// The incomplete bodies that no handler is waiting for. Only their frames stay in h2.
+    /// The number of paused bodies.
     pub paused_bodies: AtomicUsize,
-    /// Covers those frames. They outlive the connection until its last body is dropped.
+    /// Covers the buffered frames. h2 keeps them until the last body is dropped, even after the
+    /// connection has closed.
     pub charge: Mutex<Charge>,
 }
 
@@ -48,10 +54,14 @@ impl RequestBody {
     fn set_paused(&mut self, is_paused: bool) {
         let Some(consumption) = &self.consumption else { return };
         let is_paused = is_paused && !self.incoming.is_end_stream();
-        match (std::mem::replace(&mut self.is_paused, is_paused), is_paused) {
-            (false, true) => drop(consumption.paused_bodies.fetch_add(1, Relaxed)),
-            (true, false) => drop(consumption.paused_bodies.fetch_sub(1, Relaxed)),
-            _ => {}
+        if is_paused == self.is_paused {
+            return;
+        }
+        self.is_paused = is_paused;
+        if is_paused {
+            consumption.paused_bodies.fetch_add(1, Relaxed);
+        } else {
+            consumption.paused_bodies.fetch_sub(1, Relaxed);
         }
     }
 }
@@ -71,6 +81,7 @@ impl Body for RequestBody {
         if let (Poll::Ready(Some(Ok(frame))), Some(consumption)) = (&polled, &self.consumption) {
             consumption.bytes.fetch_add(frame.data_ref().map_or(0, |data| data.len() + FRAME_OVERHEAD_BYTES), Relaxed);
         }
+        // After a frame, the handler may do other work before it polls again.
         self.set_paused(matches!(polled, Poll::Ready(Some(Ok(_)))));
         polled
     }

@@ -38,9 +38,11 @@ impl ResponseBody {
 
     /// Charges each chunk above `free_bytes` to the account, until the client has read it.
     pub fn charged(self, account: &Account, free_bytes: usize) -> Self {
-        let charge = move |account: &Account, chunk: Bytes| match chunk.len() > free_bytes {
-            true => account.charge_unsent(chunk.len() + CHUNK_OVERHEAD_BYTES).attach(chunk),
-            false => chunk,
+        let charge = move |account: &Account, chunk: Bytes| {
+            if chunk.len() <= free_bytes {
+                return chunk;
+            }
+            account.charge_unsent(chunk.len() + CHUNK_OVERHEAD_BYTES).attach(chunk)
         };
         let rest = self.rest.map(|rest| {
             let account = account.clone();
@@ -58,7 +60,10 @@ impl Body for ResponseBody {
         if !self.first.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
         }
-        self.rest.as_mut().map_or(Poll::Ready(None), |rest| rest.poll_next_unpin(cx))
+        match &mut self.rest {
+            Some(rest) => rest.poll_next_unpin(cx),
+            None => Poll::Ready(None),
+        }
     }
 
     fn is_end_stream(&self) -> bool {
@@ -188,17 +193,19 @@ impl ResponseBuilder {
     pub fn problem(self, rejection: &ApiError, writes: bool, is_idempotent: bool) -> HttpResponse {
         let status = rejection.status;
         let is_unknown = status == StatusCode::GATEWAY_TIMEOUT;
+        let is_temporary = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
+        let is_safe_to_repeat = is_idempotent || !writes;
         let mut problem = serde_json::json!({
             "type": "about:blank",
             "title": status.canonical_reason(),
             "status": status.as_u16(),
             "code": rejection.code(),
             "detail": rejection.reason,
-            "retryable": matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
-                || is_unknown && (is_idempotent || !writes),
+            "retryable": is_temporary || (is_unknown && is_safe_to_repeat),
         });
         if writes {
-            problem["outcome"] = if is_unknown { "unknown" } else { "not_applied" }.into();
+            let outcome = if is_unknown { "unknown" } else { "not_applied" };
+            problem["outcome"] = outcome.into();
         }
         self.reject(rejection, PROBLEM, format!("{problem}\n"))
     }

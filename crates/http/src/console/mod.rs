@@ -63,11 +63,13 @@ pub enum Resource {
 }
 
 impl Resource {
-    /// Returns the resource that a request asks for. Only a browser gets the page: other clients
-    /// that request `/` have lost their key, and get an error.
+    /// Returns the resource that a request asks for. Only a browser gets the page at `/`. Another
+    /// client has probably left the key out of its URL, and gets an error.
     pub fn find(method: &Method, path: &str, headers: &Headers) -> Option<Self> {
+        if !is_read(method) {
+            return None;
+        }
         match path {
-            _ if !is_read(method) => None,
             "/" if headers.accepts("text/html") => {
                 Some(Resource::File { media_type: "text/html; charset=utf-8", content: include_str!("index.html") })
             }
