@@ -63,7 +63,7 @@ async fn has_leader_within(client: &Client, header: &HeaderValue) -> Result<bool
     Ok(timeout(time, client.api.wait_for_leader()).await.unwrap_or(false))
 }
 
-/// Admits the client, and calls the handler for the request's path.
+/// Authorizes the client, and calls the handler for the request's path.
 pub(super) async fn respond(
     request: HttpRequest<'_>,
     authorization: Option<Authorization>,
@@ -72,27 +72,37 @@ pub(super) async fn respond(
 ) -> HttpResponse {
     let HttpRequest { client, method, uri, .. } = request;
     let failed = if is_read(method) { ApiError::read_failed } else { ApiError::write_failed };
-    let admitted = async {
+    let authorize = async {
         if let Some(leader_timeout) = &request.headers.leader_timeout
             // Boxed, so that this branch does not enlarge every request's future.
             && !Box::pin(has_leader_within(client, leader_timeout)).await?
         {
             return Err(failed(Error::NotApplied(Rejection::NoLeader)));
         }
-        match is_public(method, uri.path()) {
-            true => Ok(Cow::Borrowed(&client.caller)),
-            false => client.authorize(authorization, Requirement::User).await.map_err(failed),
+        if is_public(method, uri.path()) {
+            return Ok(Cow::Borrowed(&client.caller));
         }
+        client.authorize(authorization, Requirement::User).await.map_err(failed)
     };
-    let mut caller = None;
-    let kv = admitted.await.map(|admitted| client.api.session(caller.insert(admitted)));
+    // The session borrows the caller. An error is passed on, because each API has its own format.
+    let caller;
+    let kv = match authorize.await {
+        Ok(authorized) => {
+            caller = authorized;
+            Ok(client.api.session(&caller))
+        }
+        Err(rejection) => Err(rejection),
+    };
+
     // Matched before decoding, so that escapes in a key cannot change the route.
     if uri.path().starts_with(V1_PREFIX) {
         return v1::respond(request, kv, events, builder).await;
     }
-    let (kv, key) = match kv.and_then(|kv| Ok((kv, target::key(uri)?))) {
-        Ok(admitted) => admitted,
-        Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),
+    let (kv, key) = match (kv, target::key(uri)) {
+        (Ok(kv), Ok(key)) => (kv, key),
+        (Err(rejection), _) | (_, Err(rejection)) => {
+            return raftexample::reject(&client.api, method, builder, rejection);
+        }
     };
     match Route::of(&key) {
         Route::Key => raftexample::respond(request, kv, &key, builder).await,

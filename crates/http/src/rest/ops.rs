@@ -55,12 +55,16 @@ fn not_public() -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, reason)
 }
 
-/// The status, the content type and the body of a response.
-type Content = (StatusCode, HeaderValue, String);
+/// The response of an endpoint.
+struct Content {
+    status: StatusCode,
+    media_type: HeaderValue,
+    body: String,
+}
 
 fn to_response(result: Result<Content, ApiError>, builder: ResponseBuilder) -> HttpResponse {
     match result {
-        Ok((status, kind, content)) => builder.content(status, kind, content),
+        Ok(Content { status, media_type, body }) => builder.content(status, media_type, body),
         Err(rejection) => builder.rejection(&rejection),
     }
 }
@@ -68,19 +72,20 @@ fn to_response(result: Result<Content, ApiError>, builder: ResponseBuilder) -> H
 async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: Service) -> Result<Content, ApiError> {
     request.headers.reject_unused()?;
     if service == Service::Status {
-        return Ok((StatusCode::OK, JSON, status(request.client, kv).await?));
+        let body = status(request.client, kv).await?;
+        return Ok(Content { status: StatusCode::OK, media_type: JSON, body });
     }
     public_content(&request.client.api, request.uri, service).await
 }
 
 async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Content, ApiError> {
-    let (kind, content) = match service {
+    let (media_type, body) = match service {
         Service::Metrics => (PROMETHEUS, raftkv_api::metrics::scrape(api)),
         Service::Health => {
             let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             let health = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
-            return Ok((status, JSON, format!("{health}\n")));
+            return Ok(Content { status, media_type: JSON, body: format!("{health}\n") });
         }
         // Any response proves liveness.
         Service::Livez => (TEXT, "ok\n".into()),
@@ -99,7 +104,7 @@ async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Conten
         }
         Service::Status => return Err(not_public()),
     };
-    Ok((StatusCode::OK, kind, content))
+    Ok(Content { status: StatusCode::OK, media_type, body })
 }
 
 /// Returns etcd's reason for an unhealthy member, or an empty string.
@@ -135,8 +140,10 @@ struct StatusBody<M> {
 
 async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
     let limit = client.api.limits.probe_timeout;
-    let timed_out = |_| unavailable(format!("this member did not respond within {limit:?}"));
-    let member = timeout(limit, kv.status()).await.map_err(timed_out)?.map_err(ApiError::read_failed)?;
+    let member = match timeout(limit, kv.status()).await {
+        Ok(status) => status.map_err(ApiError::read_failed)?,
+        Err(_) => return Err(unavailable(format!("this member did not respond within {limit:?}"))),
+    };
     let status = StatusBody { member, backup: (client.options.backup_status)() };
     serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))

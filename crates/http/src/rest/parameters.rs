@@ -14,7 +14,8 @@ type Decoded<'a> = Cow<'a, [u8]>;
 pub struct Parameters<'a> {
     /// The names and values that no handler has consumed yet.
     rest: Vec<(Decoded<'a>, Decoded<'a>)>,
-    /// The names that the handler has asked for, if the request has any parameter.
+    /// The names that the handler has asked for, which an error lists as advice. `None` for a
+    /// request without a query, to save the allocation.
     accepted: Option<Vec<&'static str>>,
 }
 
@@ -42,6 +43,7 @@ impl<'a> Parameters<'a> {
         Some(self.rest.swap_remove(index).1)
     }
 
+    /// Consumes a parameter and parses it. `what` describes the valid values in the error message.
     fn parsed<T>(
         &mut self,
         name: &'static str,
@@ -53,10 +55,18 @@ impl<'a> Parameters<'a> {
         parsed.map(Some).ok_or_else(|| ApiError::bad_request(format!("{name}= must be {what}, not {}", quoted(&value))))
     }
 
+    /// Consumes a parameter whose value does not matter.
+    pub fn ignore(&mut self, name: &'static str) {
+        self.bytes(name);
+    }
+
     /// Consumes a number from 0 to 2^63 - 1.
     pub fn number(&mut self, name: &'static str) -> Result<Option<u64>, ApiError> {
-        let is_valid = |text: &str, number: u64| !text.starts_with('+') && i64::try_from(number).is_ok();
-        self.parsed(name, "a whole number", |text| text.parse().ok().filter(|number| is_valid(text, *number)))
+        self.parsed(name, "a whole number", |text| {
+            let number: u64 = text.parse().ok()?;
+            let is_valid = !text.starts_with('+') && i64::try_from(number).is_ok();
+            is_valid.then_some(number)
+        })
     }
 
     pub fn signed(&mut self, name: &'static str) -> Result<Option<i64>, ApiError> {
@@ -90,7 +100,8 @@ impl<'a> Parameters<'a> {
     /// Consumes `consistency=` and rejects all other parameters.
     pub fn only_consistency(mut self) -> Result<Consistency, ApiError> {
         let consistency = self.consistency()?;
-        self.reject_unused().map(|()| consistency)
+        self.reject_unused()?;
+        Ok(consistency)
     }
 
     /// Consumes a range, if there is one: `prefix=`, or `start=` and `end=`, or `key=`.
@@ -132,7 +143,8 @@ const MILLIS_MAX: u64 = 10 * 366 * 24 * 3_600_000;
 
 pub fn parse_millis(text: &str) -> Option<u64> {
     let millis = raftkv_kv::duration::parse(text)?.as_millis();
-    u64::try_from(millis).ok().filter(|millis| (1..=MILLIS_MAX).contains(millis))
+    let millis = u64::try_from(millis).ok()?;
+    (1..=MILLIS_MAX).contains(&millis).then_some(millis)
 }
 
 #[cfg(test)]

@@ -1,16 +1,21 @@
 //! `GET /v1/browse`: the keys under a prefix, grouped like the entries of a directory.
 //!
+//! For example, the keys `app/a`, `app/db/x` and `app/db/y` appear under the prefix `app/` as the
+//! key `app/a` and the *group* `app/db/` with a count of 2.
+//!
 //! The handler skips each group with a new range read, and takes the counts from the store's tree
 //! without a scan. So the time for a page does not depend on the number of keys. With `search=` or
 //! `only=`, a page may end early, even without entries. It then has a cursor, and `remaining` tells
 //! how many keys are left to examine.
 
-use raftkv_kv::{Consistency, KeyEntry, KeyRange, Query, Session};
+use bytes::Bytes;
+use raftkv_kv::{Consistency, Header, KeyEntry, KeyRange, Query, Session};
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
 use super::{HandlerResult, Request, Success, cursor};
 use crate::error::ApiError;
+use crate::rest::parameters::Parameters;
 
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1000;
@@ -60,98 +65,190 @@ struct Preview {
 }
 
 pub async fn get(mut request: Request<'_>) -> HandlerResult {
-    let parameters = &mut request.parameters;
-    let prefix = parameters.bytes("prefix").unwrap_or_default().into_owned();
-    let limit = parameters.number("limit")?.unwrap_or(LIMIT_DEFAULT);
-    if !(1..=LIMIT_MAX).contains(&limit) {
-        return Err(ApiError::bad_request(format!("limit= must be from 1 to {LIMIT_MAX}")));
-    }
-    let ([], next_key) = cursor::decode(&parameters.bytes("cursor").unwrap_or_default())?;
-    let mut is_delimiter = [false; 256];
-    let search = parameters.bytes("search").map(|search| lowercase(&search));
-    let delimiters = parameters.bytes("delimiters").unwrap_or(b"/".into());
-    // `search=` matches what follows the folder of the prefix, at any depth.
-    let folder_bytes = prefix.iter().rposition(|byte| delimiters.contains(byte)).map_or(0, |at| at + 1);
-    let is_match = |key: &[u8]| search.as_deref().is_none_or(|search| lowercase(&key[folder_bytes..]).contains(search));
-    for byte in delimiters.iter() {
-        is_delimiter[usize::from(*byte)] = search.is_none();
-    }
-    let (wants_prefixes, wants_kvs) = match parameters.bytes("only").as_deref() {
-        None => (true, true),
-        Some(b"prefixes") => (true, false),
-        Some(b"kvs") => (false, true),
-        Some(_) => return Err(ApiError::bad_request("only= must be prefixes or kvs")),
-    };
-    let wants_preview = parameters.flag("preview")?;
-    let mut consistency = parameters.consistency()?;
-    parameters.reject_unused()?;
-
+    let options = Options::parse(&mut request.parameters)?;
     let kv = request.kv;
-    let all = KeyRange::Prefix(prefix[..].into());
-    let end = all.end();
-    let from = |start: &[u8]| KeyRange::Span { start: start.to_vec().into(), end: end.clone().map(Into::into) };
-    let mut start = next_key.max(prefix.clone());
+    let scanned = scan(kv, &options).await?;
+
+    let mut entries = Vec::with_capacity(scanned.entries.len());
+    for entry in scanned.entries {
+        if !options.wants_preview {
+            entries.push((entry, None));
+        } else if let Some((entry, preview)) = preview(kv, entry).await? {
+            entries.push((entry, Some(preview)));
+        }
+    }
+    let kvs = entries.iter().map(|(entry, preview)| Listed {
+        entry: fields::entry(&entry.key, &entry.found, options.wants_preview),
+        preview: *preview,
+    });
+
+    let count = |keys: KeyRange<'_>| kv.count_stale(&keys).map(|count| count.value.keys).map_err(ApiError::read);
+    let mut prefixes = Vec::new();
+    for group in &scanned.groups {
+        prefixes.push(Group { key: fields::key(group), count: count(KeyRange::Prefix(group[..].into()))? });
+    }
+    let total = count(KeyRange::Prefix(options.prefix[..].into()))?;
+
+    let mut page = Page { count: total, remaining: 0, prefixes, kvs: kvs.collect(), cursor: None };
+    if let Some(next_key) = &scanned.next_key {
+        page.remaining = count(options.keys_from(next_key))?;
+        page.cursor = Some(cursor::encode([], next_key));
+    }
+    Success::large_json(scanned.header, &page, request.client)
+}
+
+/// The parameters of a request.
+struct Options {
+    prefix: Vec<u8>,
+    /// The first key of the page: the cursor, or the prefix.
+    start: Vec<u8>,
+    /// The first key after all keys with the prefix, if there is one.
+    end: Option<Vec<u8>>,
+    limit: u64,
+    /// For each byte value, whether it ends the name of a group.
+    is_delimiter: [bool; 256],
+    /// The text to search for, in lowercase.
+    search: Option<String>,
+    /// The length of the prefix up to its last delimiter. A search ignores this part of each key.
+    folder_bytes: usize,
+    wants_groups: bool,
+    wants_keys: bool,
+    wants_preview: bool,
+    consistency: Consistency,
+}
+
+impl Options {
+    fn parse(parameters: &mut Parameters<'_>) -> Result<Self, ApiError> {
+        let prefix = parameters.bytes("prefix").unwrap_or_default().into_owned();
+        let limit = parameters.number("limit")?.unwrap_or(LIMIT_DEFAULT);
+        if !(1..=LIMIT_MAX).contains(&limit) {
+            return Err(ApiError::bad_request(format!("limit= must be from 1 to {LIMIT_MAX}")));
+        }
+        let ([], next_key) = cursor::decode(&parameters.bytes("cursor").unwrap_or_default())?;
+        let start = next_key.max(prefix.clone());
+        let end = KeyRange::Prefix(prefix[..].into()).end();
+
+        let search = parameters.bytes("search").map(|search| lowercase(&search));
+        let delimiters = parameters.bytes("delimiters").unwrap_or(b"/".into());
+        let mut is_delimiter = [false; 256];
+        for &byte in delimiters.iter() {
+            is_delimiter[usize::from(byte)] = true;
+        }
+        let folder_bytes = prefix.iter().rposition(|byte| delimiters.contains(byte)).map_or(0, |at| at + 1);
+
+        let (wants_groups, wants_keys) = match parameters.bytes("only").as_deref() {
+            None => (true, true),
+            Some(b"prefixes") => (true, false),
+            Some(b"kvs") => (false, true),
+            Some(_) => return Err(ApiError::bad_request("only= must be prefixes or kvs")),
+        };
+        let wants_preview = parameters.flag("preview")?;
+        let consistency = parameters.consistency()?;
+        parameters.reject_unused()?;
+        Ok(Options {
+            prefix,
+            start,
+            end,
+            limit,
+            is_delimiter,
+            search,
+            folder_bytes,
+            wants_groups,
+            wants_keys,
+            wants_preview,
+            consistency,
+        })
+    }
+
+    /// Returns the keys with the prefix, from `start` on.
+    fn keys_from(&self, start: &[u8]) -> KeyRange<'static> {
+        KeyRange::Span { start: start.to_vec().into(), end: self.end.clone().map(Into::into) }
+    }
+
+    /// Returns the group that a key belongs to, if any. A search lists keys at any depth instead.
+    fn group_of(&self, key: &Bytes) -> Option<Bytes> {
+        if self.search.is_some() {
+            return None;
+        }
+        let name = &key[self.prefix.len()..];
+        let delimiter = name.iter().position(|byte| self.is_delimiter[usize::from(*byte)])?;
+        Some(key.slice(..=self.prefix.len() + delimiter))
+    }
+
+    fn matches_search(&self, key: &[u8]) -> bool {
+        match &self.search {
+            Some(search) => lowercase(&key[self.folder_bytes..]).contains(search),
+            None => true,
+        }
+    }
+}
+
+/// The groups and the keys of one page.
+struct Scanned {
+    header: Header,
+    groups: Vec<Bytes>,
+    entries: Vec<KeyEntry>,
+    /// Where the next page starts, or `None` if this is the last page.
+    next_key: Option<Vec<u8>>,
+}
+
+/// Reads keys in batches until the page is full.
+async fn scan(kv: Session<'_>, options: &Options) -> Result<Scanned, ApiError> {
+    let mut start = options.start.clone();
+    let mut consistency = options.consistency;
     let mut groups = Vec::new();
     let mut entries = Vec::new();
     let mut batches = 0;
-    let (header, has_more) = 'page: loop {
-        let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(from(&start)) };
+    loop {
+        let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(options.keys_from(&start)) };
         let batch = kv.list(query, consistency).await.map_err(ApiError::read)?;
+        let header = batch.header;
         // One read barrier covers the later range reads, too.
         consistency = Consistency::Stale;
+
         for entry in batch.value.page.entries {
+            // Skips the other keys of the previous group.
             if entry.key < start {
                 continue;
             }
-            let name = &entry.key[prefix.len()..];
-            let delimiter = name.iter().position(|byte| is_delimiter[usize::from(*byte)]);
-            let is_wanted = if delimiter.is_some() { wants_prefixes } else { wants_kvs && is_match(&entry.key) };
-            if is_wanted && (groups.len() + entries.len()) as u64 == limit {
-                break 'page (batch.header, true);
+            let group = options.group_of(&entry.key);
+            let is_wanted = match group {
+                Some(_) => options.wants_groups,
+                None => options.wants_keys && options.matches_search(&entry.key),
+            };
+            let is_full = (groups.len() + entries.len()) as u64 == options.limit;
+            if is_wanted && is_full {
+                return Ok(Scanned { header, groups, entries, next_key: Some(start) });
             }
-            if let Some(at) = delimiter {
-                let group = entry.key.slice(..=prefix.len() + at);
-                let next = KeyRange::Prefix(group[..].into()).end();
+
+            if let Some(group) = group {
+                let group_end = KeyRange::Prefix(group[..].into()).end();
                 if is_wanted {
                     groups.push(group);
                 }
-                let Some(next) = next else { break 'page (batch.header, false) };
-                start = next;
+                match group_end {
+                    Some(group_end) => start = group_end,
+                    None => return Ok(Scanned { header, groups, entries, next_key: None }),
+                }
             } else {
+                // Appending a zero byte gives the next possible key.
                 start = [&entry.key[..], &[0]].concat();
                 if is_wanted {
-                    entries.push((entry, None));
+                    entries.push(entry);
                 }
             }
         }
+
+        let has_more = batch.value.page.more && options.end.as_ref().is_none_or(|end| start < *end);
+        if !has_more {
+            return Ok(Scanned { header, groups, entries, next_key: None });
+        }
         batches += 1;
-        let has_more = batch.value.page.more && end.as_ref().is_none_or(|end| start < *end);
-        if !has_more || batches == BATCHES_MAX {
-            break (batch.header, has_more);
+        if batches == BATCHES_MAX {
+            return Ok(Scanned { header, groups, entries, next_key: Some(start) });
         }
         tokio::task::consume_budget().await;
-    };
-    if wants_preview {
-        for (entry, _) in std::mem::take(&mut entries) {
-            if let Some((entry, preview)) = preview(kv, entry).await? {
-                entries.push((entry, Some(preview)));
-            }
-        }
     }
-    let count = |keys: &KeyRange<'_>| kv.count_stale(keys).map(|count| count.value.keys).map_err(ApiError::read);
-    let mut prefixes = Vec::new();
-    for group in &groups {
-        prefixes.push(Group { key: fields::key(group), count: count(&KeyRange::Prefix(group[..].into()))? });
-    }
-    let kvs = entries.iter().map(|(entry, preview)| Listed {
-        entry: fields::entry(&entry.key, &entry.found, wants_preview),
-        preview: *preview,
-    });
-    let total = count(&all)?;
-    let remaining = if has_more { count(&from(&start))? } else { 0 };
-    let cursor = has_more.then(|| cursor::encode([], &start));
-    let page = Page { count: total, remaining, prefixes, kvs: kvs.collect(), cursor };
-    Success::large_json(header, &page, request.client)
 }
 
 fn lowercase(bytes: &[u8]) -> String {

@@ -1,4 +1,6 @@
-//! The opaque cursors of lists, levels and the history. A cursor says where the next page starts.
+//! The opaque cursors of `/v1/kv`, `/v1/browse` and `/v1/history`. A cursor says where the next
+//! page starts. Each handler chooses the numbers that it needs, such as the revision of the first
+//! page.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Buf;

@@ -47,6 +47,7 @@ struct Recent {
     bytes: usize,
 }
 
+/// The encoded result of one read by a watcher.
 #[derive(Debug)]
 struct Part {
     keys: KeyRange<'static>,
@@ -68,33 +69,37 @@ impl SharedEvents {
     ) -> Result<Option<Encoded>, kv::Error> {
         watcher.wait_for_turn().await;
         let from = watcher.position();
-        // A long-poll response ends at another position than a part of a stream.
+        // Only streams use the cache. A long poll reads on to the end of its revision.
         let may_share = matches!(format, Format::Stream { .. });
-        let is_next =
-            |part: &&Part| may_share && part.from == from && part.format == format && part.keys == *watcher.keys();
-        let fits = |part: &&Part| account.has_space(part.events.text.len());
-        if let Some(Part { next, events, .. }) = self.0.lock().parts.iter().find(is_next).filter(fits) {
-            watcher.follow(*next, events.text.len())?;
-            return Ok(Some(events.clone()));
+        if may_share {
+            let recent = self.0.lock();
+            if let Some(part) = recent.find(watcher.keys(), format, from)
+                && account.has_space(part.events.text.len())
+            {
+                watcher.follow(part.next, part.events.text.len())?;
+                return Ok(Some(part.events.clone()));
+            }
         }
+
         let Events { mut events, mut continues, .. } = watcher.read()?;
         if events.is_empty() {
             return Ok(None);
         }
-        // Large values are shared with the store until they are encoded.
-        let mut charge = account.charge(0);
         let (Format::Stream { prev } | Format::LongPoll { prev }) = format;
-        let omitted = |event: &Event| event.before.as_ref().filter(|_| !prev).map_or(0, |before| before.value.len());
-        let size = |events: &[Event]| events.iter().map(|event| event.size_bytes() - omitted(event)).sum::<usize>();
-        let mut bytes = size(&events);
-        // A client may continue a long poll at the next revision, so this one must be complete.
+        let mut bytes = size_bytes(&events, prev);
+        // A client may start its next long poll at the next revision, so the last revision must be
+        // complete.
         while continues && !may_share && bytes < POLL_BYTES_MAX {
             watcher.wait_for_turn().await;
-            let rest = watcher.read_until(events[events.len() - 1].revision)?;
-            bytes += size(&rest.events);
+            let last_revision = events[events.len() - 1].revision;
+            let rest = watcher.read_until(last_revision)?;
+            bytes += size_bytes(&rest.events, prev);
             events.extend(rest.events);
-            continues = rest.continues && watcher.position().revision == events[events.len() - 1].revision;
+            continues = rest.continues && watcher.position().revision == last_revision;
         }
+
+        // Until now, the events have shared their large values with the store. Encoding copies them.
+        let mut charge = account.charge(0);
         charge.grow(bytes).await?;
         let revision = watcher.seen();
         let text = match format {
@@ -102,16 +107,34 @@ impl SharedEvents {
             Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),
         };
         let events = Encoded { text: text.into(), revision };
-        let keys = watcher.keys().clone();
-        let next = watcher.position();
         if may_share {
+            let keys = watcher.keys().clone();
+            let next = watcher.position();
             self.0.lock().keep(Part { keys, format, from, next, events: events.clone() });
         }
         Ok(Some(events))
     }
 }
 
+/// Returns the size of events. Their previous values count only with `prev`.
+fn size_bytes(events: &[Event], prev: bool) -> usize {
+    let mut bytes = 0;
+    for event in events {
+        bytes += event.size_bytes();
+        if !prev && let Some(before) = &event.before {
+            bytes -= before.value.len();
+        }
+    }
+    bytes
+}
+
 impl Recent {
+    /// Returns the part that a watcher of these keys needs next.
+    fn find(&self, keys: &KeyRange<'static>, format: Format, from: WatchPosition) -> Option<&Part> {
+        self.parts.iter().find(|part| part.from == from && part.format == format && part.keys == *keys)
+    }
+
+    /// Adds a part, and drops the oldest parts that exceed the limits.
     fn keep(&mut self, part: Part) {
         self.bytes += part.events.text.len();
         self.parts.push_back(part);

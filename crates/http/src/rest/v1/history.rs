@@ -1,5 +1,7 @@
 //! `GET /v1/history`: the changes of a range with their time and user, from the newest to the
 //! oldest. Also resolves the moments that other reads accept.
+//!
+//! A *moment* is a revision, an RFC 3339 time, or a duration ago such as `10m`.
 
 use raftkv_http_types::OldestMoment;
 use raftkv_kv::moment::{self, Time};
@@ -57,10 +59,11 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let cursor = request.parameters.bytes("cursor").map(|cursor| decode(&cursor)).transpose()?;
     let consistency = request.parameters.consistency()?;
     let (after, before) = match cursor {
-        // The cursor has the revisions, because a duration means a later one with each page.
+        // The cursor already has the revisions of the first page. A relative moment such as `10m`
+        // would resolve to a later revision with each page.
         Some(cursor) => {
-            request.parameters.bytes("since");
-            request.parameters.bytes("at");
+            request.parameters.ignore("since");
+            request.parameters.ignore("at");
             cursor
         }
         None => {
@@ -70,13 +73,17 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         }
     };
     request.reject_unused()?;
+
     let query = HistoryQuery { keys, after, before, limit: limit as usize };
     let Revisioned { header, value: (page, oldest) } =
         request.kv.history(query, consistency).await.map_err(ApiError::read)?;
     // A compaction between two pages must not look like the end.
-    if oldest.revision > before.revision || (1..oldest.revision).contains(&after) {
+    let is_start_compacted = after != 0 && after < oldest.revision;
+    let is_end_compacted = before.revision < oldest.revision;
+    if is_start_compacted || is_end_compacted {
         return Err(ApiError::read_failed(raftkv_kv::Error::BeforeHistory(oldest)).header(header));
     }
+
     let response = Page {
         revision: header.revision,
         oldest: OldestMoment { revision: oldest.revision, time: Time(oldest.unix_millis).into() },
@@ -106,10 +113,15 @@ impl<'a> Change<'a> {
             version: revisions.version,
             lease: revisions.lease,
         };
-        let time = Time(origin.unix_millis);
-        let [after, prev] = [after, before].map(|found| found.as_ref().map(version));
-        let key = fields::key(key);
-        Change { revision: *revision, time, user: change.user(), r#type: change.kind(), key, after, prev }
+        Change {
+            revision: *revision,
+            time: Time(origin.unix_millis),
+            user: change.user(),
+            r#type: change.kind(),
+            key: fields::key(key),
+            after: after.as_ref().map(version),
+            prev: before.as_ref().map(version),
+        }
     }
 }
 
@@ -136,6 +148,7 @@ impl Request<'_> {
         let now = Time(self.api.service.now().unix_millis);
         let moment = str::from_utf8(text).ok().and_then(|text| moment::parse(text, now));
         let invalid = || ApiError::bad_request(format!("{name}= must be {}, not {}", moment::FORMS, quoted(text)));
-        Ok(self.kv.revision_at(keys, moment.ok_or_else(invalid)?).await.map_err(ApiError::read)?.value)
+        let moment = moment.ok_or_else(invalid)?;
+        Ok(self.kv.revision_at(keys, moment).await.map_err(ApiError::read)?.value)
     }
 }

@@ -11,6 +11,7 @@ use crate::rest::target;
 
 const ALLOW: &str = "GET, HEAD, PUT, POST, DELETE";
 
+/// Responds to a request for the collection, `/v1/kv`.
 pub async fn all(request: Request<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => list::get(request).await,
@@ -37,10 +38,12 @@ async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let Revisioned { header, value } = request.kv.get(key, revision, consistency).await.map_err(ApiError::read)?;
     let found = value.ok_or_else(|| missing(header))?;
     let etag = found.revisions.modify;
-    let (status, content) = match *request.method {
-        _ if request.headers.has_etag(etag) => (StatusCode::NOT_MODIFIED, Content::None),
-        Method::HEAD => (StatusCode::OK, Content::Length(found.value.len())),
-        _ => (StatusCode::OK, Content::Value(found.value)),
+    let (status, content) = if request.headers.has_etag(etag) {
+        (StatusCode::NOT_MODIFIED, Content::None)
+    } else if request.method == Method::HEAD {
+        (StatusCode::OK, Content::Length(found.value.len()))
+    } else {
+        (StatusCode::OK, Content::Value(found.value))
     };
     Ok(Success { etag: Some(etag), ..Success::new(status, header, content) })
 }
@@ -108,7 +111,8 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 /// `DELETE /v1/kv?prefix=`
 async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
-    // Unlike other flags, this one is not set by an empty value, which may be an unset variable.
+    // Unlike other flags, `all=` with an empty value is an error, because the value may come from
+    // an unset shell variable.
     let all = match request.parameters.bytes("all").as_deref() {
         None | Some(b"false") => false,
         Some(b"true") => true,
@@ -123,8 +127,8 @@ async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     Ok(Success::json(header, &serde_json::json!({ "revision": header.revision, "deleted": count })))
 }
 
-/// Returns a range, or with `all` the whole store. A range must not mean the whole store, because
-/// an unset variable in a script looks the same.
+/// Returns the keys that a delete names. Only `all` selects the whole store: an empty prefix is
+/// rejected, because `?prefix=$UNSET` in a script would delete everything.
 pub fn keys_to_delete(range: Option<KeyRange<'static>>, all: bool) -> Result<KeyRange<'static>, ApiError> {
     match (range, all) {
         (None, true) => Ok(KeyRange::ALL),
@@ -146,17 +150,17 @@ async fn transact(
     let txn = vec![Block { when: preconditions.compares, then: vec![op], or_else: Vec::new() }];
     let Revisioned { header, value: mut result } =
         kv.transact(txn, preconditions.idempotency_key.as_deref()).await.map_err(ApiError::write)?;
-    match result.results.pop() {
-        Some(value) => Ok(Revisioned { header, value }),
-        None => {
-            // This member has applied the transaction, so its own state is new enough.
-            let read = match kv.get(key, Some(header.revision), Consistency::Stale).await {
-                Ok(read) => read,
-                // That revision may have been compacted.
-                Err(_) => kv.get(key, None, Consistency::Stale).await.map_err(ApiError::read)?,
-            };
-            let revision = read.value.map(|found| found.revisions.modify);
-            Err(ApiError::condition(revision).header(header))
-        }
+    if let Some(value) = result.results.pop() {
+        return Ok(Revisioned { header, value });
     }
+
+    // A precondition has failed. This member has applied the transaction, so a stale read is new
+    // enough to find the revision of the key.
+    let read = match kv.get(key, Some(header.revision), Consistency::Stale).await {
+        Ok(read) => read,
+        // That revision may have been compacted.
+        Err(_) => kv.get(key, None, Consistency::Stale).await.map_err(ApiError::read)?,
+    };
+    let revision = read.value.map(|found| found.revisions.modify);
+    Err(ApiError::condition(revision).header(header))
 }

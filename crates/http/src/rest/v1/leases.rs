@@ -12,6 +12,7 @@ use super::{HandlerResult, Request, Success};
 use crate::error::ApiError;
 use crate::rest::headers::is_read;
 
+/// Responds to a request for the collection, `/v1/leases`.
 pub async fn all(request: Request<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => list(request).await,

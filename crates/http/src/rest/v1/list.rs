@@ -27,11 +27,13 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let count_only = parameters.flag("count_only")?;
     let consistency = parameters.consistency()?;
     if cursor.is_some() {
-        // The cursor has the revision, because a duration means a later one with each page.
-        parameters.bytes("at");
+        // The cursor already has the revision of the first page. A relative moment such as `10m`
+        // would resolve to a later revision with each page.
+        parameters.ignore("at");
     }
     let revision = request.revision(&keys).await?;
     request.parameters.reject_unused()?;
+
     let query = |limit| Query { revision, limit, keys_only, count: true, ..Query::new(keys.clone()) };
     if count_only {
         let Revisioned { header, value: list } =
@@ -39,6 +41,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         let page = serde_json::json!({ "revision": list.revision, "count": list.page.count, "kvs": [] });
         return Ok(Success::json(header, &page));
     }
+
     if request.headers.accepts("ndjson") {
         if cursor.is_some() {
             return Err(ApiError::bad_request("an NDJSON list does not accept a cursor"));
@@ -47,8 +50,9 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         let parts = request.kv.parts(query, consistency).await.map_err(ApiError::read)?;
         return Ok(Success::stream(parts.header, LINES, ResponseBody::stream(lines(parts.value, keys_only))));
     }
+
     let mut query = query(limit.unwrap_or(LIMIT_DEFAULT));
-    let mut count_before = None;
+    let mut count_from_cursor = None;
     if let Some(cursor) = cursor {
         let ([cluster_id, first_revision, count], last_key) = cursor::decode(&cursor)?;
         let cluster_id = ClusterId::new(cluster_id).ok_or_else(cursor::invalid)?;
@@ -57,13 +61,16 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         }
         request.kv.check_cluster_id(cluster_id).await.map_err(ApiError::read)?;
         query = Query { keys: keys.after(&last_key), revision: Some(first_revision), count: false, ..query };
-        count_before = Some(count);
+        count_from_cursor = Some(count);
     }
+
     let Revisioned { header, value: list } = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
     let List { revision, page } = list;
-    let count = count_before.or(page.count).expect("the first page has the count");
+    let count = count_from_cursor.or(page.count).expect("the first page has the count");
     let mut response = Page { revision, count, kvs: fields::entries(&page.entries, !keys_only), cursor: None };
-    if let Some(last) = page.entries.last().filter(|_| page.more) {
+    if page.more
+        && let Some(last) = page.entries.last()
+    {
         let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
         response.cursor = Some(cursor::encode([cluster_id.get(), revision, count], &last.key));
     }

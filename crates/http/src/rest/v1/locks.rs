@@ -46,15 +46,18 @@ async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
     let wait = Duration::from_millis(request.parameters.millis("wait")?.unwrap_or(0));
     let description = request.parameters.bytes("value").unwrap_or_default().into_owned();
     let lease = lease(&mut request)?;
+
     let period = request.api.availability.period();
     if !period.is_available {
         return Err(ApiError::write_failed(raftkv_kv::Error::NotApplied(Rejection::NoLeader)));
     }
-    // A member without a leader would not see the release. The client may be in the queue by then.
+    // The wait ends if this member becomes unavailable, because it would not see the release. The
+    // outcome is then unknown: the lease may already be in the queue.
     let acquire = period.ended.run_until_cancelled(request.kv.try_lock(name, lease, description.clone().into(), wait));
     let acquired = request.client.wait(acquire).await.flatten();
     let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_kv::Error::Unknown))?;
     let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
+
     let advice =
         if wait.is_zero() { "" } else { "; this lease stays in the queue, so repeat the request or send DELETE" };
     let locked = || ApiError::new(StatusCode::CONFLICT, format!("another client holds the lock{advice}"));
@@ -69,9 +72,14 @@ async fn release(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
 
 /// Consumes `lease=`, and rejects all other parameters.
 fn lease(request: &mut Request<'_>) -> Result<u64, ApiError> {
-    let lease = request.parameters.number("lease")?.filter(|lease| *lease != 0);
+    let lease = request.parameters.number("lease")?;
     request.reject_unused()?;
-    lease.ok_or_else(|| ApiError::bad_request("not applied: lease= is missing; get one with POST /v1/leases?ttl=15s"))
+    match lease {
+        None | Some(0) => {
+            Err(ApiError::bad_request("not applied: lease= is missing; get one with POST /v1/leases?ttl=15s"))
+        }
+        Some(lease) => Ok(lease),
+    }
 }
 
 fn describe<'a>(held: &'a LockKey, value: &'a [u8]) -> Holder<'a> {

@@ -15,6 +15,7 @@ use crate::request_body::RequestBody;
 /// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
+/// Responds to a request for the collection, `/v1/members`.
 pub async fn all(request: Request<'_>) -> HandlerResult {
     match *request.method {
         Method::GET | Method::HEAD => list(request).await,
@@ -36,7 +37,8 @@ pub async fn positions(request: Request<'_>) -> HandlerResult {
     Ok(Success::json(header, &json!({ "positions": value })))
 }
 
-/// Responds once all members have verified themselves. A finding is a result, not an error.
+/// Responds once all members have checked their memory and files. Corruption is reported in the
+/// body, not as an HTTP error.
 pub async fn verify(request: Request<'_>) -> HandlerResult {
     request.reject_unused()?;
     let Revisioned { header, value } = request.kv.verify().await.map_err(ApiError::write)?;
@@ -65,29 +67,35 @@ async fn add(mut request: Request<'_>) -> HandlerResult {
 
 /// Responds to a request for `ID`, `ID/promote` or `ID/lead`.
 pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
-    let (id, action) = path.split_once('/').map_or((path, None), |(id, action)| (id, Some(action)));
+    let (id, action) = match path.split_once('/') {
+        Some((id, action)) => (id, Some(action)),
+        None => (path, None),
+    };
     let id = member_id(id.as_bytes(), "a member ID must be a positive integer")?;
     // Membership changes are idempotent, so the idempotency key is not needed.
     request.headers.idempotency_key()?;
-    let change = match *request.method {
-        Method::POST if action == Some("promote") => Change::Promote(id),
-        Method::POST if action == Some("lead") => Change::Lead(id),
-        _ if matches!(action, Some("promote" | "lead")) => return Err(ApiError::method("POST")),
-        _ if action.is_some() => return Err(ApiError::no_path()),
-        Method::GET | Method::HEAD => {
-            let Revisioned { header, value: members } = members(&mut request).await?;
-            let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header);
-            let member = members.iter().find(|member| member.status.id == id).ok_or_else(missing)?;
-            return Ok(Success::json(header, &describe(member, request.client.is_tls)));
-        }
-        Method::PUT => return put(request, id).await,
-        Method::DELETE => Change::Remove(id),
-        _ => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
+    let change = match (action, request.method) {
+        (None, &Method::GET | &Method::HEAD) => return get(request, id).await,
+        (None, &Method::PUT) => return put(request, id).await,
+        (None, &Method::DELETE) => Change::Remove(id),
+        (None, _) => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
+        (Some("promote"), &Method::POST) => Change::Promote(id),
+        (Some("lead"), &Method::POST) => Change::Lead(id),
+        (Some("promote" | "lead"), _) => return Err(ApiError::method("POST")),
+        (Some(_), _) => return Err(ApiError::no_path()),
     };
     request.reject_unused()?;
     let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let changed = membership.reconfigure(change).await.map_err(ApiError::change)?;
     Ok(Success::done(changed.header))
+}
+
+async fn get(mut request: Request<'_>, id: u64) -> HandlerResult {
+    let Revisioned { header, value: members } = members(&mut request).await?;
+    let Some(member) = members.iter().find(|member| member.status.id == id) else {
+        return Err(ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header));
+    };
+    Ok(Success::json(header, &describe(member, request.client.is_tls)))
 }
 
 /// Adds a member or changes its URLs. With `If-Match: *`, the member must exist.
@@ -118,6 +126,11 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
 
 fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> Value {
     let Profile { name, client_urls, .. } = &status.profile;
+    let up = match lag {
+        Some(lag) => Some(lag.is_up),
+        // Without the leader's report, this member's own connection to the peer decides.
+        None => status.connection.as_ref().map(|peer| peer.stream_in),
+    };
     json!(raftkv_http_types::Member {
         id: status.id,
         name: name.clone(),
@@ -126,20 +139,25 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
         secrets: status.secrets.clone(),
         votes: status.votes,
         leads: *leads,
-        up: lag.map(|lag| lag.is_up).or(status.connection.as_ref().map(|peer| peer.stream_in)),
+        up,
         behind: lag.map(|lag| lag.entries),
         leader_priority: lag.and_then(|lag| lag.priority),
     })
 }
 
-/// Parses a member ID in canonical form. `/03` may be a key.
+/// Parses a member ID. Only the canonical form is accepted, because a client that sends `/03`
+/// probably means a key.
 pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
     let number = std::str::from_utf8(id).ok().and_then(|id| id.parse::<u64>().ok());
-    match number.filter(|number| number.to_string().as_bytes() == id) {
-        Some(0) => Err(ApiError::bad_request("not applied: ID 0 is reserved; IDs start at 1")),
-        Some(id) => Ok(id),
-        None => Err(ApiError::bad_request(usage)),
+    let Some(number) = number else { return Err(ApiError::bad_request(usage)) };
+    let is_canonical = number.to_string().as_bytes() == id;
+    if !is_canonical {
+        return Err(ApiError::bad_request(usage));
     }
+    if number == 0 {
+        return Err(ApiError::bad_request("not applied: ID 0 is reserved; IDs start at 1"));
+    }
+    Ok(number)
 }
 
 /// Reads a body with the peer URLs of a member.

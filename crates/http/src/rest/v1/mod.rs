@@ -96,7 +96,8 @@ impl Success {
         Success::new(StatusCode::OK, header, Content::Json(fields::line(value).into()))
     }
 
-    /// Like [`Success::json`], for a value that contains stored data.
+    /// Like [`Success::json`], for a value that may be large. The encoding is charged to the memory
+    /// budget.
     fn large_json(header: Header, value: &impl Serialize, client: &Client) -> HandlerResult {
         let json = json::encode_json(client.account(), "", value, "\n").ok_or_else(ApiError::evicted)?;
         Ok(Success::new(StatusCode::OK, header, Content::Json(json)))
@@ -109,7 +110,8 @@ impl Success {
 
 type HandlerResult = Result<Success, ApiError>;
 
-/// Responds to a request whose path starts with [`PREFIX`]. `kv` is an error if the client was not admitted.
+/// Responds to a request whose path starts with [`PREFIX`]. `kv` is an error if the request has
+/// already been rejected, for example for wrong credentials.
 pub async fn respond(
     request: HttpRequest<'_>,
     kv: Result<Session<'_>, ApiError>,
@@ -121,25 +123,38 @@ pub async fn respond(
     let path = &uri.path()[PREFIX.len()..];
     let is_idempotent = headers.is_idempotent();
     let is_event_source = path == "watch" && headers.accept.as_ref() == Some(&EVENTS);
-    let result = match kv.and_then(|kv| Ok((kv, Parameters::parse(uri.query())?))) {
-        Ok((kv, parameters)) => {
-            routes::respond(Request { api, client, kv, events, method, headers, parameters, body }, path).await
-        }
+    let result = match kv {
+        Ok(kv) => match Parameters::parse(uri.query()) {
+            Ok(parameters) => {
+                let request = Request { api, client, kv, events, method, headers, parameters, body };
+                routes::respond(request, path).await
+            }
+            Err(rejection) => Err(rejection),
+        },
         Err(rejection) => Err(rejection),
     };
-    let at = |header: Header| builder.raft(header, api.service.leadership().leader).store_revision(header.revision);
+
+    let builder_at =
+        |header: Header| builder.raft(header, api.service.leadership().leader).store_revision(header.revision);
     let Success { status, header, etag, about_bytes, content } = match result {
         Ok(success) => success,
+        // A browser's `EventSource` would never reconnect after a 503.
         Err(rejection) if is_event_source && rejection.status == StatusCode::SERVICE_UNAVAILABLE => {
-            return at(api.service.position()).content(StatusCode::OK, EVENTS, RECONNECT);
+            return builder_at(api.service.position()).content(StatusCode::OK, EVENTS, RECONNECT);
         }
         Err(rejection) => {
             let header = rejection.header.unwrap_or_else(|| api.service.position());
-            return at(header).problem(&rejection, !is_read(method), is_idempotent);
+            return builder_at(header).problem(&rejection, !is_read(method), is_idempotent);
         }
     };
-    let builder = if let Some(revision) = etag { at(header).revision(revision) } else { at(header) };
-    let builder = if let Some(bytes) = about_bytes { builder.estimated_length(bytes) } else { builder };
+
+    let mut builder = builder_at(header);
+    if let Some(revision) = etag {
+        builder = builder.revision(revision);
+    }
+    if let Some(bytes) = about_bytes {
+        builder = builder.estimated_length(bytes);
+    }
     match content {
         Content::None => builder.empty(status),
         Content::Json(json) => builder.content(status, JSON, json),
@@ -156,6 +171,8 @@ async fn openapi(request: Request<'_>) -> HandlerResult {
     Ok(Success::new(StatusCode::OK, request.api.service.position(), Content::Json(OPENAPI.into())))
 }
 
+/// `POST /v1/compact`: discards the history before a revision. With `bump`, it first raises the
+/// store's revision to that number.
 async fn compact(mut request: Request<'_>) -> HandlerResult {
     let bump = request.parameters.flag("bump")?;
     let revision = request.parameters.number("revision")?;

@@ -32,6 +32,7 @@ struct Permission {
     end_base64: Option<String>,
 }
 
+/// Responds to a request for the collection, `/v1/roles`.
 pub async fn all(mut request: Request<'_>) -> HandlerResult {
     request.reject_unused()?;
     match *request.method {

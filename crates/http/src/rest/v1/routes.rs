@@ -18,37 +18,48 @@ const KEY: &str = "kv/";
 /// Serves a request, given the rest of its path.
 type Handler = for<'a> fn(Request<'a>, &'a str) -> BoxFuture<'a, HandlerResult>;
 
-/// A path, its only method, its operation and its handler. A path that ends with a slash is a
-/// prefix. A handler for several methods checks them itself.
-type Route = (&'static str, Option<&'static str>, Operation, Handler);
+struct Route {
+    /// The path below `/v1/`. If it ends with a slash, it is a prefix.
+    path: &'static str,
+    /// `None` if the handler serves several methods, and checks them itself.
+    only_method: Option<&'static str>,
+    operation: Operation,
+    handler: Handler,
+}
+
+const fn route(path: &'static str, only_method: Option<&'static str>, operation: Operation, handler: Handler) -> Route {
+    Route { path, only_method, operation, handler }
+}
 
 const ROUTES: &[Route] = &[
-    ("kv", None, Operation::List, |request, _| Box::pin(keys::all(request))),
-    ("txn", Some("POST"), Operation::Txn, |request, _| Box::pin(txn::post(request))),
-    ("watch", Some("GET"), Operation::Watch, |request, _| Box::pin(watch::get(request))),
-    ("leases", None, Operation::Lease, |request, _| Box::pin(leases::all(request))),
-    ("leases/", None, Operation::Lease, |request, id| Box::pin(leases::respond(request, id))),
-    ("locks/", None, Operation::Lock, |request, name| Box::pin(locks::respond(request, name))),
-    ("browse", Some("GET"), Operation::List, |request, _| Box::pin(browse::get(request))),
-    ("history", Some("GET"), Operation::List, |request, _| Box::pin(history::get(request))),
-    ("compact", Some("POST"), Operation::Compact, |request, _| Box::pin(compact(request))),
-    ("backup", Some("GET"), Operation::Backup, |request, _| Box::pin(backup::get(request))),
-    ("members", None, Operation::Members, |request, _| Box::pin(members::all(request))),
-    ("members/", None, Operation::Members, |request, rest| Box::pin(members::respond(request, rest))),
-    ("discovery", Some("GET"), Operation::Members, |request, _| Box::pin(members::discover(request))),
-    ("positions", Some("GET"), Operation::Status, |request, _| Box::pin(members::positions(request))),
-    ("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
-    ("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
-    ("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),
-    ("users", None, Operation::Auth, |request, _| Box::pin(users::all(request))),
-    ("users/", None, Operation::Auth, |request, rest| Box::pin(users::respond(request, rest))),
-    ("roles", None, Operation::Auth, |request, _| Box::pin(roles::all(request))),
-    ("roles/", None, Operation::Auth, |request, rest| Box::pin(roles::respond(request, rest))),
-    ("openapi.json", None, Operation::Other, |request, _| Box::pin(openapi(request))),
+    route("kv", None, Operation::List, |request, _| Box::pin(keys::all(request))),
+    route("txn", Some("POST"), Operation::Txn, |request, _| Box::pin(txn::post(request))),
+    route("watch", Some("GET"), Operation::Watch, |request, _| Box::pin(watch::get(request))),
+    route("leases", None, Operation::Lease, |request, _| Box::pin(leases::all(request))),
+    route("leases/", None, Operation::Lease, |request, id| Box::pin(leases::respond(request, id))),
+    route("locks/", None, Operation::Lock, |request, name| Box::pin(locks::respond(request, name))),
+    route("browse", Some("GET"), Operation::List, |request, _| Box::pin(browse::get(request))),
+    route("history", Some("GET"), Operation::List, |request, _| Box::pin(history::get(request))),
+    route("compact", Some("POST"), Operation::Compact, |request, _| Box::pin(compact(request))),
+    route("backup", Some("GET"), Operation::Backup, |request, _| Box::pin(backup::get(request))),
+    route("members", None, Operation::Members, |request, _| Box::pin(members::all(request))),
+    route("members/", None, Operation::Members, |request, rest| Box::pin(members::respond(request, rest))),
+    route("discovery", Some("GET"), Operation::Members, |request, _| Box::pin(members::discover(request))),
+    route("positions", Some("GET"), Operation::Status, |request, _| Box::pin(members::positions(request))),
+    route("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
+    route("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
+    route("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),
+    route("users", None, Operation::Auth, |request, _| Box::pin(users::all(request))),
+    route("users/", None, Operation::Auth, |request, rest| Box::pin(users::respond(request, rest))),
+    route("roles", None, Operation::Auth, |request, _| Box::pin(roles::all(request))),
+    route("roles/", None, Operation::Auth, |request, rest| Box::pin(roles::respond(request, rest))),
+    route("openapi.json", None, Operation::Other, |request, _| Box::pin(openapi(request))),
 ];
 
 fn find(path: &str) -> Option<&'static Route> {
-    ROUTES.iter().find(|(name, ..)| if name.ends_with('/') { path.starts_with(name) } else { path == *name })
+    ROUTES
+        .iter()
+        .find(|route| if route.path.ends_with('/') { path.starts_with(route.path) } else { path == route.path })
 }
 
 /// Calls the handler for a path.
@@ -60,11 +71,15 @@ pub(super) async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
     if let Some(key) = path.strip_prefix(KEY) {
         return keys::respond(request, key).await;
     }
-    let &(name, method, _, handler) = find(path).ok_or_else(ApiError::no_path)?;
-    match method {
-        Some(only) if request.method != only => Err(ApiError::method(only)),
-        _ => handler(request, &path[name.len()..]).await,
+
+    let route = find(path).ok_or_else(ApiError::no_path)?;
+    if let Some(only_method) = route.only_method
+        && request.method != only_method
+    {
+        return Err(ApiError::method(only_method));
     }
+    let rest = &path[route.path.len()..];
+    (route.handler)(request, rest).await
 }
 
 /// Returns the operation of a request, whether or not it is valid.
@@ -76,6 +91,6 @@ pub fn operation(method: &Method, path: &str) -> Operation {
         Method::DELETE if has_keys => Operation::Delete,
         _ if has_keys && !is_read(method) => Operation::Put,
         _ if is_key => Operation::Get,
-        _ => find(path).map_or(Operation::Other, |&(_, _, operation, _)| operation),
+        _ => find(path).map_or(Operation::Other, |route| route.operation),
     }
 }

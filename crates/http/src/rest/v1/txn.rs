@@ -117,33 +117,43 @@ struct Append {
 pub async fn post(mut request: Request<'_>) -> HandlerResult {
     let idempotency_key = request.headers.idempotency_key()?;
     request.reject_unused()?;
+
     let too_large =
         || ApiError::too_large("a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes");
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
     json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
     let txn: Txn = offload(text.bytes.len() > raftkv_budget::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
         .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
+
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
-    let lists: [fn(&Block<'_>) -> usize; 3] =
-        [|block| block.when.len(), |block| block.then.len(), |block| block.or_else.len()];
-    if lists.iter().any(|len| blocks.iter().map(len).sum::<usize>() > ITEMS_MAX) {
-        let reason = format!("a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
-        return Err(ApiError::too_large(&reason));
-    }
+    check_size(&blocks)?;
+
     let Revisioned { header, value: result } =
         request.kv.transact(blocks, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
     let response = TxnResponse { revision: Some(header.revision), ..TxnResponse::new(&result) };
     Success::large_json(header, &response, request.client)
 }
 
-/// Adds a transaction's block, followed by its nested blocks. Returns its index.
+fn check_size(blocks: &[Block<'_>]) -> Result<(), ApiError> {
+    let conditions: usize = blocks.iter().map(|block| block.when.len()).sum();
+    let then_ops: usize = blocks.iter().map(|block| block.then.len()).sum();
+    let else_ops: usize = blocks.iter().map(|block| block.or_else.len()).sum();
+    if conditions > ITEMS_MAX || then_ops > ITEMS_MAX || else_ops > ITEMS_MAX {
+        let reason = format!("a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
+        return Err(ApiError::too_large(&reason));
+    }
+    Ok(())
+}
+
+/// Adds a transaction to the flat list of blocks that the store takes, followed by its nested
+/// transactions. Returns the index of its block.
 fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, ApiError> {
     let index = blocks.len();
     blocks.push(Block::default());
-    let when = txn.when.into_iter().map(Compare::read).collect::<Result<_, _>>()?;
-    let then = txn.then.into_iter().map(|op| op.read(blocks)).collect::<Result<_, _>>()?;
-    let or_else = txn.or_else.into_iter().map(|op| op.read(blocks)).collect::<Result<_, _>>()?;
+    let when = txn.when.into_iter().map(Compare::convert).collect::<Result<_, _>>()?;
+    let then = txn.then.into_iter().map(|op| op.convert(blocks)).collect::<Result<_, _>>()?;
+    let or_else = txn.or_else.into_iter().map(|op| op.convert(blocks)).collect::<Result<_, _>>()?;
     blocks[index] = Block { when, then, or_else };
     Ok(index as u32)
 }
@@ -157,7 +167,7 @@ fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiErr
 }
 
 impl Compare {
-    fn read(self) -> Result<kv::Compare<'static>, ApiError> {
+    fn convert(self) -> Result<kv::Compare<'static>, ApiError> {
         let mut relation = self.is;
         let value = bytes("value", self.value, self.value_base64)?;
         let mut operands = vec![
@@ -171,9 +181,11 @@ impl Compare {
             if self.is != Relation::Equal {
                 return Err(ApiError::bad_request("exists supports only the relation ="));
             }
+            // A missing key has version 0.
             relation = if exists { Relation::NotEqual } else { Relation::Equal };
             operands.push(Some(Operand::Version(0)));
         }
+
         let mut operands = operands.into_iter().flatten();
         let (Some(operand), None) = (operands.next(), operands.next()) else {
             return Err(ApiError::bad_request(
@@ -181,16 +193,16 @@ impl Compare {
             ));
         };
         let Compare { key, key_base64, prefix, start, end, .. } = self;
-        let keys = Range { key, key_base64, prefix, start, end, limit: None, all: false, prev: false }.read()?;
+        let keys = Range { key, key_base64, prefix, start, end, limit: None, all: false, prev: false }.convert()?;
         Ok(kv::Compare { keys, relation, operand })
     }
 }
 
 impl Op {
     /// Converts the operation. A nested transaction becomes another block.
-    fn read(self, blocks: &mut Vec<Block<'static>>) -> Result<kv::Op<'static>, ApiError> {
+    fn convert(self, blocks: &mut Vec<Block<'static>>) -> Result<kv::Op<'static>, ApiError> {
         match self {
-            Op::Put(put) => put.read(),
+            Op::Put(put) => put.convert(),
             Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
             Op::Delete(range @ Range { all, prev, .. }) => {
                 Ok(kv::Op::Delete { keys: keys_to_delete(range.keys()?, all)?, prev })
@@ -201,7 +213,7 @@ impl Op {
             }
             Op::Get(range) => {
                 let limit = range.limit.unwrap_or(u64::MAX);
-                Ok(kv::Op::Get(Query { limit, ..Query::new(range.read()?) }))
+                Ok(kv::Op::Get(Query { limit, ..Query::new(range.convert()?) }))
             }
             Op::Add(add) => Ok(kv::Op::Add { key: key(add.key, add.key_base64)?.into(), by: add.by }),
             Op::Append(append) => Ok(kv::Op::Append {
@@ -214,7 +226,7 @@ impl Op {
 }
 
 impl Put {
-    fn read(self) -> Result<kv::Op<'static>, ApiError> {
+    fn convert(self) -> Result<kv::Op<'static>, ApiError> {
         let invalid_ttl = || ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d");
         let ttl_millis = match self.ttl {
             Some(ttl) => Some(parse_millis(&ttl).ok_or_else(invalid_ttl)?),
@@ -241,7 +253,7 @@ impl Range {
         range([key, prefix, start, end]).map_err(|_| invalid_range())
     }
 
-    fn read(self) -> Result<KeyRange<'static>, ApiError> {
+    fn convert(self) -> Result<KeyRange<'static>, ApiError> {
         self.keys()?.ok_or_else(invalid_range)
     }
 }

@@ -22,6 +22,7 @@ struct NewPassword {
     password: String,
 }
 
+/// Responds to a request for the collection, `/v1/users`.
 pub async fn all(mut request: Request<'_>) -> HandlerResult {
     request.reject_unused()?;
     match *request.method {

@@ -32,15 +32,16 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let revision = parameters.number("revision")?;
     let prev = parameters.flag("prev")?;
     let wait_millis = parameters.millis("wait")?;
-    let last = parameters.bytes("last_event_id");
+    let id_in_query = parameters.bytes("last_event_id");
     parameters.reject_unused()?;
     let period = request.api.availability.period();
     if !period.is_available {
         return Err(no_leader());
     }
-    let header = request.headers.last_event_id.as_ref().map(|id| id.as_bytes());
+
+    let id_in_header = request.headers.last_event_id.as_ref().map(|id| id.as_bytes());
     // The header wins: a reconnecting browser reuses the URL, and sends the last event ID.
-    let watch = match header.or(last.as_deref()) {
+    let watch = match id_in_header.or(id_in_query.as_deref()) {
         Some(id) => {
             let (position, cluster_id) = parse_id(id)
                 .ok_or_else(|| ApiError::bad_request("invalid event ID; pass the last event's ID unchanged"))?;
@@ -50,12 +51,13 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         None => request.kv.watch(range, revision).await,
     };
     let Revisioned { header, value: watcher } = watch.map_err(ApiError::read)?;
+
     let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
     let format = if wait_millis.is_some() { Format::LongPoll { prev } } else { Format::Stream { prev } };
     let mut reader =
         Reader { watcher, client: request.client.clone(), events: request.events.clone(), format, cluster_id, period };
     if let Some(millis) = wait_millis {
-        return wait(reader, Duration::from_millis(millis), header).await;
+        return long_poll(reader, Duration::from_millis(millis), header).await;
     }
     // A compacted position fails immediately, with a status that stops a browser's retries.
     let first = reader.next().await.map_err(ApiError::read_failed)?;
@@ -69,6 +71,7 @@ struct Reader {
     events: Arc<SharedEvents>,
     format: Format,
     cluster_id: ClusterId,
+    /// Ends when the member becomes unavailable.
     period: Period,
 }
 
@@ -97,7 +100,7 @@ fn no_leader() -> ApiError {
 }
 
 /// Responds with the first events, or with none after `time` or on shutdown.
-async fn wait(mut reader: Reader, time: Duration, header: Header) -> HandlerResult {
+async fn long_poll(mut reader: Reader, time: Duration, header: Header) -> HandlerResult {
     let deadline = Instant::now() + time;
     let Encoded { text, revision } = loop {
         if let Some(found) = reader.next().await.map_err(ApiError::read_failed)? {
@@ -115,6 +118,14 @@ async fn wait(mut reader: Reader, time: Duration, header: Header) -> HandlerResu
     Ok(Success::new(StatusCode::OK, Header { revision, ..header }, Content::Json(text)))
 }
 
+/// Why a stream has stopped waiting.
+enum Wakeup {
+    Changed,
+    ProgressDue,
+    /// The client has left, the server stops, or the member has become unavailable.
+    Ended,
+}
+
 /// Returns events until the client leaves, the server stops or becomes unavailable, or the position
 /// is compacted.
 fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Bytes> {
@@ -126,20 +137,27 @@ fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Byte
             match found {
                 Ok(Some(events)) => yield events.text,
                 Ok(None) => {}
-                Err(error) => return yield encode_error(error),
-            }
-            let changed = tokio::select! {
-                biased;
-                changed = reader.changed() => Some(changed),
-                _ = progress.tick() => None,
-            };
-            match changed {
-                Some(true) => {}
-                Some(false) if reader.period.ended.is_cancelled() => {
-                    return yield (reader.progress() + RECONNECT).into();
+                Err(error) => {
+                    yield encode_error(error);
+                    return;
                 }
-                Some(false) => return,
-                None => yield reader.progress().into(),
+            }
+
+            let wakeup = tokio::select! {
+                biased;
+                is_changed = reader.changed() => if is_changed { Wakeup::Changed } else { Wakeup::Ended },
+                _ = progress.tick() => Wakeup::ProgressDue,
+            };
+            match wakeup {
+                Wakeup::Changed => {}
+                Wakeup::ProgressDue => yield reader.progress().into(),
+                Wakeup::Ended => {
+                    let is_unavailable = reader.period.ended.is_cancelled();
+                    if is_unavailable {
+                        yield (reader.progress() + RECONNECT).into();
+                    }
+                    return;
+                }
             }
             found = reader.next().await;
         }
