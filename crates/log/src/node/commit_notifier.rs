@@ -24,10 +24,6 @@ use super::timer::Timer;
 /// entries or a heartbeat.
 const WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// The context of an append response from a follower with watchers. Raft does not use that field,
-/// so a leader of version 0.1 ignores it.
-pub const WATCHERS_CONTEXT: &[u8] = b"w";
-
 #[derive(Default)]
 pub struct CommitNotifier {
     /// Indexes that a follower's client is waiting for.

@@ -12,6 +12,7 @@
 //!    report each by its number to [`Core::persisted`].
 
 mod flow_control;
+pub mod raft_rs;
 mod read_index;
 mod ready;
 
@@ -19,14 +20,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
-use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
+use raft::{Config, ReadOnlyOption, SnapshotStatus, StateRole};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::flow_control::APPENDS_MAX;
+use self::raft_rs::RaftRs;
 pub use self::ready::Effects;
 #[cfg(test)]
 pub use self::tests::bootstrap;
-use super::logger;
 use super::memory_log::MemoryLog;
 use super::notice::Notice;
 use super::retention::IN_FLIGHT_BYTES_MAX;
@@ -36,8 +37,10 @@ use crate::status::{Progress, ProgressState, Role};
 
 /// The raft state machine of one node.
 pub struct Core {
-    raw: RawNode<MemoryLog>,
+    raft: RaftRs,
     election_ticks: usize,
+    /// See [`Start::message_bytes_max`].
+    message_bytes_max: u64,
     /// Seeds this node's election timeouts.
     seed: u64,
     /// Whether this node lets the other voters campaign first.
@@ -138,8 +141,9 @@ impl Core {
         let last_written_index = base.index + entries.len() as u64;
         let log = MemoryLog::new(base, applied.get_conf_state().clone(), hard_state, entries);
         Core {
-            raw: RawNode::new(&config, log, &logger::into_tracing()).expect("configuration and log are valid"),
+            raft: RaftRs::new(&config, log),
             election_ticks,
+            message_bytes_max,
             seed: xxh3_64_with_seed(&id.to_le_bytes(), seed),
             campaigns_late: false,
             waiting_messages: VecDeque::new(),
@@ -161,67 +165,71 @@ impl Core {
     }
 
     pub fn status(&self) -> CoreStatus {
-        let raft = &self.raw.raft;
-        let commit = raft.raft_log.committed;
-        CoreStatus { id: raft.id, term: raft.term, leader: raft.leader_id, commit, last: raft.raft_log.last_index() }
+        CoreStatus {
+            id: self.raft.id(),
+            term: self.raft.term(),
+            leader: self.raft.leader(),
+            commit: self.raft.commit_index(),
+            last: self.raft.last_index(),
+        }
     }
 
     pub fn is_leader(&self) -> bool {
-        self.raw.raft.state == StateRole::Leader
+        self.raft.role() == StateRole::Leader
     }
 
     pub fn role(&self) -> Role {
-        match self.raw.raft.state {
+        match self.raft.role() {
             StateRole::Leader => Role::Leader,
             StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-            StateRole::Follower if self.raw.raft.promotable() => Role::Follower,
+            StateRole::Follower if self.raft.is_voter() => Role::Follower,
             StateRole::Follower => Role::Learner,
         }
     }
 
     /// Returns the voters and learners as of the last applied entry.
     pub fn conf_state(&self) -> &ConfState {
-        &self.raw.store().conf_state
+        &self.raft.store().conf_state
     }
 
     pub fn is_member(&self, id: u64) -> bool {
-        self.raw.raft.prs().get(id).is_some()
+        self.raft.progress(id).is_some()
     }
 
     /// Whether this node is the only voter, so that its own vote wins an election.
     ///
     /// In a joint configuration, this holds for both halves.
     fn is_only_voter(&self) -> bool {
-        let (id, members) = (self.raw.raft.id, self.conf_state());
+        let id = self.raft.id();
+        let members = self.conf_state();
         members.voters.iter().chain(&members.voters_outgoing).all(|voter| *voter == id)
     }
 
     /// Returns the term of the entry at `index` if the entry, or at least its term, is in memory.
     pub fn term_at(&self, index: u64) -> Option<u64> {
-        let log = &self.raw.raft.raft_log;
-        (log.first_index() - 1 <= index && index <= log.last_index()).then(|| log.term(index).ok()).flatten()
+        self.raft.term_at(index)
     }
 
     /// Returns the hash of the log through `index`, if that entry has reached the in-memory log and
     /// is still there.
     pub fn log_hash(&self, index: u64) -> Option<u64> {
-        let is_stored = index < self.raw.raft.raft_log.unstable.offset && !self.is_restoring();
-        if is_stored { self.raw.store().hash(index) } else { None }
+        let is_stored = index < self.raft.unstable().offset && !self.is_restoring();
+        if is_stored { self.raft.store().hash(index) } else { None }
     }
 
     /// Sets the hash of the log through `index`, at startup or after a snapshot is installed.
     pub fn set_log_hash(&mut self, index: u64, hash: u64) {
-        self.raw.mut_store().set_hash(index, hash);
+        self.raft.mut_store().set_hash(index, hash);
     }
 
     /// Returns the index of the last entry in the log.
     pub fn last_index(&self) -> u64 {
-        self.raw.raft.raft_log.last_index()
+        self.raft.last_index()
     }
 
     /// Returns the index up to which this node's entries are durable.
     pub fn durable_index(&self) -> u64 {
-        self.raw.raft.raft_log.persisted
+        self.raft.durable_index()
     }
 
     /// Whether every entry is durable, including those not yet issued for writing.
@@ -240,12 +248,11 @@ impl Core {
         // being restored has replaced them.
         if self.is_leader() || !(would_win_too_early || is_writing_vote || self.is_restoring()) {
             self.replace_election_timeout();
-            self.raw.tick();
+            self.raft.tick();
         }
         // A learner never campaigns, so raft would remember a silent leader forever.
-        let raft = &mut self.raw.raft;
-        if raft.state == StateRole::Follower && !raft.promotable() && raft.pass_election_timeout() {
-            raft.leader_id = raft::INVALID_ID;
+        if self.role() == Role::Learner && self.raft.has_election_timed_out() {
+            self.raft.forget_leader();
         }
     }
 
@@ -258,9 +265,8 @@ impl Core {
     /// early as any other, because no other voter has won by then.
     fn replace_election_timeout(&mut self) {
         let delay = if self.campaigns_late() && self.role() == Role::Follower { self.election_ticks } else { 0 };
-        let raft = &mut self.raw.raft;
-        let random = xxh3_64_with_seed(&raft.term.to_le_bytes(), self.seed) % self.election_ticks as u64;
-        raft.set_randomized_election_timeout(delay + self.election_ticks + random as usize);
+        let random = xxh3_64_with_seed(&self.raft.term().to_le_bytes(), self.seed) % self.election_ticks as u64;
+        self.raft.set_election_timeout(delay + self.election_ticks + random as usize);
     }
 
     /// Makes this node campaign later than the other voters. It votes as early as before.
@@ -278,17 +284,14 @@ impl Core {
     /// This follower then responds to candidates immediately, and only the random part of its own
     /// election timeout remains.
     pub fn end_lease(&mut self) {
-        let raft = &mut self.raw.raft;
-        if raft.state == StateRole::Follower {
-            raft.election_elapsed = raft.election_elapsed.max(self.election_ticks);
-        }
+        self.raft.end_lease();
     }
 
     /// Starts an election, provided that all writes so far are durable.
     pub fn campaign(&mut self) {
         if self.durable_write == self.last_write
             && self.log_is_durable()
-            && let Err(error) = self.raw.campaign()
+            && let Err(error) = self.raft.campaign()
         {
             tracing::debug!(%error, "raft did not start an election");
         }
@@ -300,22 +303,19 @@ impl Core {
         if kind == MessageType::MsgReadIndex && self.is_leader() {
             return self.on_read_index(message);
         }
-        if kind == MessageType::MsgHeartbeatResponse
-            && self.raw.raft.read_only.pending_read_index.contains_key(&message.context[..])
-        {
+        if kind == MessageType::MsgHeartbeatResponse && self.raft.is_read_pending(&message.context) {
             self.read_quorum.insert(from);
         }
         let is_empty = message.entries.is_empty();
-        let committed = self.raw.raft.raft_log.committed;
-        if let Err(error) = self.raw.step(message) {
+        let committed = self.raft.commit_index();
+        if let Err(error) = self.raft.step(message) {
             tracing::debug!(%error, "raft ignored a message");
         }
         match kind {
             // A commit notification needs no response: the entries have their own. If that was
             // lost, the leader sends another empty append. It commits nothing new, and gets one.
-            MessageType::MsgAppend if is_empty && self.raw.raft.raft_log.committed > committed => {
-                let response = self.raw.raft.msgs.pop().map(|response| (response.get_msg_type(), response.reject));
-                assert_eq!(response, Some((MessageType::MsgAppendResponse, false)), "raft accepted the append");
+            MessageType::MsgAppend if is_empty && self.raft.commit_index() > committed => {
+                self.raft.drop_append_response();
             }
             MessageType::MsgAppendResponse => drop(self.unacked_probes.remove(&from)),
             MessageType::MsgHeartbeatResponse if self.is_leader() => self.probe_for_losses(from),
@@ -327,8 +327,7 @@ impl Core {
     ///
     /// Fails with `NoLeader` if this node is not the leader, even if another node is.
     pub fn propose(&mut self, writes: Vec<Writes>) -> Result<(), Rejection> {
-        let raft = &self.raw.raft;
-        if !self.is_leader() || raft.lead_transferee.is_some() {
+        if !self.is_leader() || self.is_transferring() {
             return Err(Rejection::NoLeader);
         }
         if writes.is_empty() {
@@ -338,11 +337,11 @@ impl Core {
             let (context, data) = writes.into_entry();
             Entry { context, data, ..Entry::default() }
         });
-        let mut message = Message { from: raft.id, entries: entries.collect(), ..Message::default() };
+        let mut message = Message { from: self.raft.id(), entries: entries.collect(), ..Message::default() };
         message.set_msg_type(MessageType::MsgPropose);
         // A leader drops a proposal only if too much is uncommitted. Then it has appended nothing.
-        self.raw.step(message).map_err(|_| Rejection::Busy)?;
-        self.sent_commit = self.raw.raft.raft_log.committed;
+        self.raft.step(message).map_err(|_| Rejection::Busy)?;
+        self.sent_commit = self.raft.commit_index();
         Ok(())
     }
 
@@ -350,16 +349,15 @@ impl Core {
     ///
     /// They learn of it with the next entries, a heartbeat, or [`Core::send_commit`].
     pub fn unsent_commits(&self) -> Range<u64> {
-        let raft = &self.raw.raft;
-        let leads_others = self.is_leader() && raft.prs().iter().len() > 1;
-        let sent = if leads_others { self.sent_commit } else { raft.raft_log.committed };
-        sent + 1..raft.raft_log.committed + 1
+        let leads_others = self.is_leader() && self.raft.member_count() > 1;
+        let sent = if leads_others { self.sent_commit } else { self.raft.commit_index() };
+        sent + 1..self.raft.commit_index() + 1
     }
 
     /// Sends the commit index to all followers.
     pub fn send_commit(&mut self) {
-        self.sent_commit = self.raw.raft.raft_log.committed;
-        self.raw.raft.bcast_append();
+        self.sent_commit = self.raft.commit_index();
+        self.raft.broadcast_append();
     }
 
     /// Proposes a membership change.
@@ -370,93 +368,79 @@ impl Core {
         if !self.may_change() {
             return Err(raft::Error::ProposalDropped);
         }
-        self.raw.propose_conf_change(Vec::new(), change)
+        self.raft.propose_conf_change(change)
     }
 
     /// Whether a membership change can be proposed now.
     pub fn may_change(&self) -> bool {
-        self.is_leader() && self.raw.raft.lead_transferee.is_none() && !self.raw.raft.has_pending_conf()
+        self.is_leader() && !self.is_transferring() && !self.raft.has_pending_change()
     }
 
     /// Proposes a notice. Fails unless this node is the leader and is not transferring leadership.
     pub fn propose_notice(&mut self, notice: &Notice) -> raft::Result<()> {
-        self.raw.propose(Vec::new(), notice.to_bytes())?;
-        self.last_notice = LogPosition { term: self.raw.raft.term, index: self.last_index() };
+        self.raft.propose(notice.to_bytes())?;
+        self.last_notice = LogPosition { term: self.raft.term(), index: self.last_index() };
         Ok(())
     }
 
     /// Whether this leader [may change](Core::may_change) the membership, and has also applied all
     /// notices in its log.
     pub fn is_settled(&self) -> bool {
-        let applied = LogPosition { term: self.raw.raft.term, index: self.raw.raft.raft_log.applied };
+        let applied = LogPosition { term: self.raft.term(), index: self.raft.applied_index() };
         self.may_change() && self.last_notice <= applied
     }
 
     /// Whether this node has applied an entry of its current term. A leader then knows everything
     /// committed in earlier terms.
     pub fn has_applied_own_term(&self) -> bool {
-        let raft = &self.raw.raft;
-        self.term_at(raft.raft_log.applied) == Some(raft.term)
+        self.term_at(self.raft.applied_index()) == Some(self.raft.term())
     }
 
     /// Sends heartbeats ahead of the next tick, if this node is the leader. A follower's response
     /// resumes its replication.
     pub fn send_heartbeats(&mut self) {
-        self.raw.ping();
+        self.raft.ping();
     }
 
     /// Sends a heartbeat to every peer. The responses echo `number` as their context.
     pub fn send_liveness_probes(&mut self, number: u64) {
-        let raft = &mut self.raw.raft;
-        let from = raft.id;
-        let term = raft.term;
-        let committed = raft.raft_log.committed;
-        let heartbeat = |(to, progress): (&u64, &raft::Progress)| {
-            // Never send a commit index beyond what the follower is known to have.
-            let commit = committed.min(progress.matched);
-            let context = number.to_le_bytes().to_vec().into();
-            let mut message = Message { from, to: *to, term, commit, context, ..Message::default() };
-            message.set_msg_type(MessageType::MsgHeartbeat);
-            message
-        };
-        let others = raft.prs().iter().filter(|(id, _)| **id != from);
-        let heartbeats: Vec<Message> = others.map(heartbeat).collect();
-        raft.msgs.extend(heartbeats);
+        self.raft.send_liveness_probes(number);
     }
 
     /// Starts a leadership transfer to the live voter with the longest log. Ties rotate from the
     /// highest ID to the lowest, because a voter may reject the transfer.
     ///
     /// Returns false if there is no such voter.
-    pub fn transfer_leadership(&mut self, is_up: impl Fn(u64) -> bool) -> bool {
-        let raft = &self.raw.raft;
+    pub fn transfer_leadership(&mut self, is_candidate: impl Fn(u64) -> bool) -> bool {
         if !self.is_leader() {
             return false;
         }
-        let is_candidate = |id: u64| id != raft.id && is_up(id) && raft.prs().conf().voters().contains(id);
-        let candidates = raft.prs().iter().filter(|(id, _)| is_candidate(**id));
-        let best = candidates.max_by_key(|(id, progress)| (progress.matched, **id < self.last_successor, **id));
-        let next = best.map(|(id, _)| *id);
-        if let Some(next) = next {
-            self.last_successor = next;
-            self.raw.transfer_leader(next);
-        }
-        next.is_some()
+        let voters = &self.conf_state().voters;
+        let candidates = self.raft.peers().filter(|(id, _)| is_candidate(*id) && voters.contains(id));
+        let best = candidates.max_by_key(|(id, progress)| {
+            let is_next_in_rotation = *id < self.last_successor;
+            (progress.matched, is_next_in_rotation, *id)
+        });
+        let Some((successor, _)) = best else { return false };
+
+        self.last_successor = successor;
+        self.raft.transfer_leader(successor);
+        true
     }
 
     /// Whether the target of this node's last leadership transfer leads now.
     pub fn follows_successor(&self) -> bool {
-        self.last_successor != 0 && self.last_successor == self.raw.raft.leader_id
+        self.last_successor != 0 && self.last_successor == self.raft.leader()
     }
 
     /// Whether this leader has begun a leadership transfer, and has not given up on it.
     pub fn is_transferring(&self) -> bool {
-        self.raw.raft.lead_transferee.is_some()
+        self.raft.transferee().is_some()
     }
 
     /// Returns a member's replication progress, if this node is the leader.
     pub fn progress(&self, id: u64) -> Option<Progress> {
-        let progress = self.raw.raft.prs().get(id).filter(|_| self.is_leader())?;
+        let progress = self.raft.progress(id).filter(|_| self.is_leader())?;
         Some(Progress {
             matched: progress.matched,
             next: progress.next_idx,
@@ -465,7 +449,7 @@ impl Core {
                 raft::ProgressState::Replicate => ProgressState::Replicate,
                 raft::ProgressState::Snapshot => ProgressState::Snapshot,
             },
-            active: progress.recent_active || id == self.raw.raft.id,
+            active: progress.recent_active || id == self.raft.id(),
         })
     }
 
@@ -473,21 +457,21 @@ impl Core {
     ///
     /// If this leader is sending a snapshot, the index is at least that of the snapshot.
     pub fn reached(&self, id: u64) -> Option<u64> {
-        let progress = self.raw.raft.prs().get(id).filter(|_| self.is_leader())?;
+        let progress = self.raft.progress(id).filter(|_| self.is_leader())?;
         Some(progress.matched.max(progress.pending_snapshot))
     }
 
     /// Whether a snapshot is being sent to this member.
     pub fn is_sending_snapshot(&self, id: u64) -> bool {
-        self.raw.raft.prs().get(id).is_some_and(|progress| progress.pending_snapshot > 0)
+        self.raft.progress(id).is_some_and(|progress| progress.pending_snapshot > 0)
     }
 
     /// Records the index of the snapshot that the node sends for raft's `message`. Returns false if
     /// raft no longer waits for that transfer.
     pub fn begin_snapshot_transfer(&mut self, message: &Message, index: u64) -> bool {
-        let is_wanted = self.is_leader() && message.term == self.raw.raft.term && self.is_sending_snapshot(message.to);
-        if is_wanted && let Some(progress) = self.raw.raft.mut_prs().get_mut(message.to) {
-            progress.pending_snapshot = index;
+        let is_wanted = self.is_leader() && message.term == self.raft.term() && self.is_sending_snapshot(message.to);
+        if is_wanted {
+            self.raft.set_snapshot_index(message.to, index);
         }
         is_wanted
     }
@@ -498,46 +482,46 @@ impl Core {
     pub fn report_snapshot(&mut self, id: u64, delivered: bool) {
         if self.is_member(id) {
             let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
-            self.raw.report_snapshot(id, status);
+            self.raft.report_snapshot(id, status);
         }
     }
 
     pub fn report_unreachable(&mut self, id: u64) {
         self.unacked_probes.remove(&id);
         if self.is_member(id) {
-            self.raw.report_unreachable(id);
+            self.raft.report_unreachable(id);
         }
     }
 
     /// Whether a received snapshot is being made durable, or will be from the next iteration on.
     pub fn is_restoring(&self) -> bool {
-        self.restoring.is_some() || self.raw.raft.raft_log.unstable.snapshot.is_some()
+        self.restoring.is_some() || self.raft.unstable().snapshot.is_some()
     }
 
     /// Returns the position of the last entry dropped from memory.
     pub fn compacted_to(&self) -> LogPosition {
-        self.raw.store().start()
+        self.raft.store().start()
     }
 
     /// Returns the size of the in-memory log.
     pub fn log_memory_bytes(&self) -> u64 {
-        self.raw.store().memory_bytes()
+        self.raft.store().memory_bytes()
     }
 
     /// Estimates the memory of the entries after `index`.
     pub fn log_memory_bytes_after(&self, index: u64) -> u64 {
-        self.raw.store().memory_bytes_between(index, self.last_index())
+        self.raft.store().memory_bytes_between(index, self.last_index())
     }
 
     /// Drops the oldest entries, up to `index`, until the in-memory log fits in `bytes_max`. The
     /// entries must be applied.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
-        self.raw.mut_store().shrink(index, bytes_max);
+        self.raft.mut_store().shrink(index, bytes_max);
     }
 
     /// Returns the total size of the entries appended since startup.
     pub fn appended_bytes(&self) -> u64 {
-        self.raw.store().appended_bytes()
+        self.raft.store().appended_bytes()
     }
 }
 

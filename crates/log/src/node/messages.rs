@@ -11,7 +11,7 @@ use tracing::{debug, info, warn};
 
 use super::admit::{AdmitError, admit};
 use super::call::{Call, to_json};
-use super::commit_notifier::WATCHERS_CONTEXT;
+use super::core::raft_rs;
 use super::durable_log::OnDurable;
 use super::integrity::Loss;
 use super::members::DirectoryCheck;
@@ -46,9 +46,9 @@ impl<A: Send + 'static> Node<A> {
         let header = self.header();
         let has_watchers = self.integrity.checks.has_watchers.load(Ordering::Relaxed);
         let add_header = |mut message: Message| {
-            self.succession.mark_transfer(&mut message);
+            self.succession.tag_transfer(&mut message);
             if has_watchers && message.get_msg_type() == MessageType::MsgAppendResponse {
-                message.context = WATCHERS_CONTEXT.into();
+                raft_rs::tag_watchers(&mut message);
             }
             // The log may have changed while a former leader's append waited for the disk.
             let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
@@ -179,14 +179,12 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// On a slow link, heartbeats queue behind a large message for longer than the election timeout.
     /// The follower must not campaign then, and it must respond, or the leader would lose its quorum.
-    /// The heartbeat has no commit index and no context, so it commits nothing and confirms no read.
     fn on_partial_message(&mut self, peer: u64) -> Result<(), Stopped> {
         let status = self.core.status();
         if peer != status.leader {
             return Ok(());
         }
-        let mut heartbeat = Message { from: peer, to: status.id, term: status.term, ..Message::default() };
-        heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+        let heartbeat = raft_rs::forge_heartbeat(peer, status.id, status.term);
         self.on_message(heartbeat, None)
     }
 
@@ -257,7 +255,7 @@ impl<A: Send + 'static> Node<A> {
             }
             MessageType::MsgAppendResponse => {
                 self.peer_table.note_append_response(message.from, self.now);
-                self.peer_table.note_watchers(message.from, message.context == WATCHERS_CONTEXT);
+                self.peer_table.note_watchers(message.from, raft_rs::has_watchers_tag(&message));
                 self.core.step(message);
             }
             MessageType::MsgHeartbeatResponse => {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
 
-use super::core::Core;
+use super::core::{Core, raft_rs};
 use super::members::Members;
 use crate::transport::Health;
 
@@ -161,9 +161,9 @@ impl PeerTable {
 
     /// Records a heartbeat response from the current term, if it belongs to a liveness check.
     pub fn note_heartbeat_response(&mut self, response: &Message) {
-        if let Ok(number) = response.context[..].try_into() {
+        if let Some(number) = raft_rs::liveness_probe_number(response) {
             let peer = self.row(response.from);
-            peer.last_check = peer.last_check.max(u64::from_le_bytes(number));
+            peer.last_check = peer.last_check.max(number);
         }
     }
 

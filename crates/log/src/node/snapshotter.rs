@@ -18,7 +18,7 @@ use tokio::task::{JoinError, JoinSet};
 use tracing::{info, warn};
 
 use super::commits::Commits;
-use super::core::Core;
+use super::core::{Core, raft_rs};
 use super::durable_log::DurableLog;
 use super::members::Members;
 use super::peer_table::PeerTable;
@@ -276,7 +276,7 @@ impl Snapshotter {
         let about_bytes = self.retention.file_bytes();
         self.work.spawn(async move {
             let (meta, data) = copy.await;
-            message.mut_snapshot().set_metadata(metadata(&meta));
+            raft_rs::set_snapshot_metadata(&mut message, metadata(&meta));
             let write: WriteSnapshot = Box::new(move |out| files.send(&meta, out, data).map_err(io::Error::other));
             Finished::Copied(Box::new(message), OutgoingSnapshot { about_bytes, write })
         });

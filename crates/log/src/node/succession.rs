@@ -21,7 +21,7 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_base::rare_paths::count_reached;
 use tracing::{info, warn};
 
-use super::core::Core;
+use super::core::{Core, raft_rs};
 use super::leader_failures::LeaderFailures;
 use super::peer_table::PeerTable;
 use super::reach_check::{Ask, Question, ReachCheck};
@@ -51,9 +51,6 @@ const BACKOFF_MAX: u64 = 600;
 /// The length of the probation, in election timeouts.
 const PROBATION_MIN: u64 = 60;
 const PROBATION_MAX: u64 = 3600;
-
-/// The context of a `MsgTimeoutNow` that an operator has requested. Raft and version 0.1 ignore it.
-const OPERATOR_CONTEXT: &[u8] = b"operator";
 
 /// The worst thing about a member, from worse to better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -244,17 +241,17 @@ impl Succession {
         begins
     }
 
-    /// Marks an outgoing message if it completes an operator's transfer.
-    pub fn mark_transfer(&self, message: &mut Message) {
+    /// Tags an outgoing message if it completes an operator's transfer.
+    pub fn tag_transfer(&self, message: &mut Message) {
         if self.is_operator_transfer && message.get_msg_type() == MessageType::MsgTimeoutNow {
-            message.context = OPERATOR_CONTEXT.into();
+            raft_rs::tag_operator(message);
         }
     }
 
     /// Handles the leader's `MsgTimeoutNow`, which starts the election for the next term.
     pub fn on_transfer(&mut self, message: &Message) {
         self.failures.note_transfer(message.term + 1);
-        if message.context == OPERATOR_CONTEXT {
+        if raft_rs::has_operator_tag(message) {
             self.note_chosen(message.term + 1);
         }
     }
@@ -264,7 +261,7 @@ impl Succession {
         if core.status().leader == 0 {
             self.failures.note_voting(message.from);
         }
-        if message.get_msg_type() == MessageType::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER {
+        if raft_rs::is_transfer_vote_request(message) {
             self.failures.note_transfer(message.term);
         }
     }
@@ -585,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_operators_transfer_is_marked() {
+    fn only_an_operators_transfer_is_tagged() {
         let Cluster { mut succession, mut core, table } = cluster([healthy(), healthy(), preferred(healthy())], &ALL);
         let mut chosen_term_at_target = |is_operator| {
             match is_operator {
@@ -593,7 +590,7 @@ mod tests {
                 false => assert!(succession.transfer_to_best(&mut core, &table, 0, |_| true)),
             }
             let mut message = core.handle_ready().messages.pop().unwrap();
-            succession.mark_transfer(&mut message);
+            succession.tag_transfer(&mut message);
             let mut target = Succession::default();
             target.on_transfer(&message);
             target.chosen_term.map(|term| term - message.term)

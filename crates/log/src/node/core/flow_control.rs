@@ -9,7 +9,7 @@
 use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, ProgressState};
 
-use super::Core;
+use super::{Core, raft_rs};
 
 /// Window size per follower, in full-size messages. The last message may exceed it. The transport's
 /// queue holds twice as much.
@@ -24,35 +24,34 @@ impl Core {
         if !self.is_leader() {
             return;
         }
-        let raft = &self.raw.raft;
         // Usually none: each follower has been sent everything.
-        let waiting = raft.prs().iter().filter(|(id, progress)| {
+        let waiting = self.raft.peers().filter(|(_, progress)| {
             let (has_window, is_held) = (self.has_window(progress), progress.ins.full());
-            **id != raft.id && (has_window == is_held || has_window && self.lacks_entries(progress))
+            has_window == is_held || has_window && self.lacks_entries(progress)
         });
-        let waiting: Vec<u64> = waiting.map(|(id, _)| *id).collect();
+        let waiting: Vec<u64> = waiting.map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|id| self.send_entries_to(id));
     }
 
     fn send_entries_to(&mut self, id: u64) {
         loop {
-            let progress = self.raw.raft.prs().get(id).expect("it is a member");
+            let progress = self.raft.progress(id).expect("it is a member");
             let next = progress.next_idx;
             let has_window = self.has_window(progress);
             let lacks_entries = self.lacks_entries(progress);
             let was_held = progress.ins.full();
-            self.raw.raft.adjust_max_inflight_msgs(id, if has_window { APPENDS_MAX } else { 0 });
+            self.raft.limit_appends(id, if has_window { APPENDS_MAX } else { 0 });
             // A follower that was held has missed the commit notifications, even if it lacks
             // nothing.
             if has_window && (lacks_entries || was_held) {
-                self.raw.raft.send_append(id);
+                self.raft.send_append(id);
             }
             if !has_window || !lacks_entries {
                 return;
             }
-            if self.raw.raft.prs().get(id).is_some_and(|progress| progress.next_idx == next) {
+            if self.raft.progress(id).is_some_and(|progress| progress.next_idx == next) {
                 // Too many appends are in flight, or the follower needs a snapshot.
-                return self.raw.raft.adjust_max_inflight_msgs(id, 0);
+                return self.raft.limit_appends(id, 0);
             }
         }
     }
@@ -64,15 +63,16 @@ impl Core {
         if progress.state != ProgressState::Replicate {
             return false;
         }
-        let (log, next) = (&self.raw.raft.raft_log, progress.next_idx);
-        let window_bytes = WINDOW_MESSAGES * self.raw.raft.max_msg_size;
+        let unstable = self.raft.unstable();
+        let next = progress.next_idx;
+        let window_bytes = WINDOW_MESSAGES * self.message_bytes_max;
         // Fast path: the whole in-memory log fits in the window.
-        if self.raw.store().memory_bytes() + (log.unstable.entries_size as u64) < window_bytes {
+        if self.raft.store().memory_bytes() + (unstable.entries_size as u64) < window_bytes {
             return true;
         }
         // This iteration's entries are not in the in-memory log yet.
-        let new_bytes = if next > log.unstable.offset { log.unstable.entries_size as u64 } else { 0 };
-        let in_flight_bytes = self.raw.store().memory_bytes_between(progress.matched, next - 1) + new_bytes;
+        let new_bytes = if next > unstable.offset { unstable.entries_size as u64 } else { 0 };
+        let in_flight_bytes = self.raft.store().memory_bytes_between(progress.matched, next - 1) + new_bytes;
         in_flight_bytes < window_bytes
     }
 
@@ -85,16 +85,11 @@ impl Core {
     /// It arrives after everything in flight. If anything was lost, the follower rejects the
     /// append, and raft retransmits the entries.
     pub(super) fn probe_for_losses(&mut self, id: u64) {
-        let raft = &self.raw.raft;
-        let is_full = |progress: &&Progress| progress.state == ProgressState::Replicate && progress.ins.full();
-        let Some(index) = raft.prs().get(id).filter(is_full).map(|progress| progress.next_idx - 1) else { return };
-        let Some(log_term) = self.term_at(index) else { return };
-        let from = raft.id;
-        let term = raft.term;
-        let commit = raft.raft_log.committed;
-        let mut message = Message { from, to: id, term, index, log_term, commit, ..Message::default() };
-        message.set_msg_type(MessageType::MsgAppend);
-        self.raw.raft.msgs.push(message);
+        let Some(progress) = self.raft.progress(id) else { return };
+        if progress.state == ProgressState::Replicate && progress.ins.full() {
+            let last_sent = progress.next_idx - 1;
+            self.raft.send_empty_append(id, last_sent);
+        }
     }
 
     /// Strips the entries from a retry of an unacknowledged probe.
@@ -106,10 +101,10 @@ impl Core {
         for message in messages {
             if message.get_msg_type() == MessageType::MsgAppend
                 && !message.entries.is_empty()
-                && self.raw.raft.prs().get(message.to).is_some_and(|progress| progress.state == ProgressState::Probe)
+                && self.raft.progress(message.to).is_some_and(|progress| progress.state == ProgressState::Probe)
                 && self.unacked_probes.insert(message.to, message.index) == Some(message.index)
             {
-                message.entries.clear();
+                raft_rs::strip_entries(message);
             }
         }
     }

@@ -31,7 +31,7 @@ impl Core {
     /// Returns the effects of the events since the last iteration.
     pub fn handle_ready(&mut self) -> Effects {
         let mut effects = Effects::default();
-        self.raw.mut_store().free_dropped();
+        self.raft.mut_store().free_dropped();
         self.release_messages(&mut effects);
         self.send_entries();
         if !self.early_reads.is_empty() {
@@ -40,13 +40,13 @@ impl Core {
         if let Some((_, snapshot)) = self.restoring.take_if(|(write, _)| *write <= self.durable_write) {
             effects.restored = Some(snapshot);
         }
-        while self.raw.has_ready() {
-            let mut ready = self.raw.ready();
+        while self.raft.has_ready() {
+            let mut ready = self.raft.ready();
             let number = ready.number();
             let mut snapshot = None;
             if !ready.snapshot().is_empty() {
                 let metadata = ready.snapshot().get_metadata().clone();
-                self.raw.mut_store().restore(&metadata);
+                self.raft.mut_store().restore(&metadata);
                 self.last_written_index = metadata.index;
                 self.replacing_write = number;
                 snapshot = Some(LogPosition { term: metadata.term, index: metadata.index });
@@ -58,14 +58,14 @@ impl Core {
                     self.replacing_write = number;
                 }
                 self.last_written_index = last.index;
-                self.raw.mut_store().append(entries.clone());
+                self.raft.mut_store().append(entries.clone());
             }
             if let Some(hard_state) = ready.hs() {
-                self.raw.mut_store().hard_state = hard_state.clone();
+                self.raft.mut_store().hard_state = hard_state.clone();
                 self.has_unwritten_hard_state = true;
             }
             if ready.must_sync() {
-                let hard_state = &self.raw.store().hard_state;
+                let hard_state = &self.raft.store().hard_state;
                 let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
                 if self.written_vote != vote {
                     self.written_vote = vote;
@@ -83,7 +83,7 @@ impl Core {
             self.strip_duplicate_probes(&mut messages);
             self.send_after(self.vote_write, messages, &mut effects);
             self.send_after(self.last_write, ready.take_persisted_messages(), &mut effects);
-            self.raw.advance_append_async(ready);
+            self.raft.advance_append_async(ready);
             let changes = effects.changes.len();
             self.take_committed(committed, &mut effects);
             // Elections use the membership that is known to be committed. If a power cut made all
@@ -110,15 +110,15 @@ impl Core {
             return;
         }
         self.durable_write = number;
-        self.raw.on_persist_ready(number);
+        self.raft.on_persist_ready(number);
         if let Some((_, snapshot)) = self.restoring.as_ref().filter(|(write, _)| *write <= number) {
-            self.raw.advance_apply_to(snapshot.index);
+            self.raft.advance_apply_to(snapshot.index);
         }
     }
 
     /// Returns the hard state if it has unwritten changes, and marks it as written.
     pub fn unwritten_hard_state(&mut self) -> Option<HardState> {
-        std::mem::take(&mut self.has_unwritten_hard_state).then(|| self.raw.store().hard_state.clone())
+        std::mem::take(&mut self.has_unwritten_hard_state).then(|| self.raft.store().hard_state.clone())
     }
 
     /// Sends messages as soon as the write with this number is durable.
@@ -168,7 +168,7 @@ impl Core {
             }
         }
         extend(&mut effects.committed, committed);
-        self.raw.advance_apply_to(last);
+        self.raft.advance_apply_to(last);
     }
 
     /// Applies a membership change, and returns it.
@@ -180,14 +180,13 @@ impl Core {
             tracing::error!(%error, "skipped a malformed membership change");
             return None;
         }
-        let id = self.raw.raft.id;
+        let id = self.raft.id();
         let takes_own_vote =
             |single: &ConfChangeSingle| single.get_change_type() != ConfChangeType::AddNode && single.node_id == id;
         if self.is_leader() && change.changes.iter().any(takes_own_vote) {
             // An earlier leader has proposed this. Raft does not make a leader step down when it
             // applies its own removal or demotion.
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, raft::INVALID_ID);
+            self.raft.become_leaderless_follower();
         }
         let applied = match change.get_changes() {
             // A replacement changes only one voter, so it needs no joint consensus. Raft would
@@ -197,13 +196,13 @@ impl Core {
                     changes: vec![single.clone()].into(),
                     ..ConfChangeV2::default()
                 };
-                self.raw.apply_conf_change(&alone(removal)).and_then(|_| self.raw.apply_conf_change(&alone(addition)))
+                self.raft.apply_conf_change(&alone(removal)).and_then(|_| self.raft.apply_conf_change(&alone(addition)))
             }
-            _ => self.raw.apply_conf_change(&change),
+            _ => self.raft.apply_conf_change(&change),
         };
         match applied {
             Ok(conf_state) => {
-                self.raw.mut_store().conf_state = conf_state;
+                self.raft.mut_store().conf_state = conf_state;
                 Some(change)
             }
             Err(error) => {

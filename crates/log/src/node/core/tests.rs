@@ -553,7 +553,7 @@ fn voter_that_is_up_with_longest_log_takes_over() {
         settle(&mut core, others);
     }
     assert!(core.transfer_leadership(|id| id != 4));
-    assert_eq!(core.raw.raft.lead_transferee, Some(3));
+    assert_eq!(core.raft.transferee(), Some(3));
     assert_eq!(core.propose(write(2)), Err(Rejection::NoLeader), "the next leader would lack it");
     assert_eq!(
         (core.may_change(), core.propose_change(ConfChangeV2::default())),

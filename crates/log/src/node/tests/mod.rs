@@ -222,7 +222,7 @@ impl Peers for FakePeers {
                 && response.get_msg_type() == MessageType::MsgAppendResponse
                 && self.state().watched.contains(&message.to)
             {
-                response.context = commit_notifier::WATCHERS_CONTEXT.into();
+                core::raft_rs::tag_watchers(response);
             }
             response.into_iter().for_each(|response| self.deliver(response));
         }
