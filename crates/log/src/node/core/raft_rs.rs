@@ -259,7 +259,7 @@ impl RaftRs {
     /// Corrects the index of the snapshot that raft has asked this leader to send to a follower.
     pub fn set_snapshot_index(&mut self, to: u64, index: u64) {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(to) {
-            progress.pending_snapshot = index;
+            progress.become_snapshot(index);
         }
     }
 }
