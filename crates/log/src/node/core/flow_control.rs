@@ -3,8 +3,12 @@
 //! Raft limits the number of in-flight appends, but not their size. On a slow link they would
 //! overflow the transport's queue, and raft would keep retransmitting what was dropped.
 //!
-//! So raft itself sends entries only to followers that have been sent all earlier ones. The others
+//! So the leader gives each follower a *window*: a limit on the bytes that are sent but not yet
+//! acknowledged. It *pauses* a follower whose window is full, by setting raft's limit to 0 appends.
+//! Raft itself then sends entries only to followers that have been sent all earlier ones. The others
 //! get theirs from [`Core::send_entries`], as far as the window allows.
+//!
+//! A *probe* is an append with which the leader finds out where a follower's log ends.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Progress, ProgressState};
@@ -25,33 +29,52 @@ impl Core {
             return;
         }
         // Usually none: each follower has been sent everything.
-        let waiting = self.raft.peers().filter(|(_, progress)| {
-            let (has_window, is_held) = (self.has_window(progress), progress.ins.full());
-            has_window == is_held || has_window && self.lacks_entries(progress)
-        });
-        let waiting: Vec<u64> = waiting.map(|(id, _)| id).collect();
-        waiting.into_iter().for_each(|id| self.send_entries_to(id));
+        let mut followers = Vec::new();
+        for (id, progress) in self.raft.peers() {
+            if self.needs_flow_control(progress) {
+                followers.push(id);
+            }
+        }
+        for id in followers {
+            self.fill_window(id);
+        }
     }
 
-    fn send_entries_to(&mut self, id: u64) {
+    /// Whether a follower must be paused, resumed, or sent more entries.
+    fn needs_flow_control(&self, progress: &Progress) -> bool {
+        if self.has_window(progress) {
+            is_paused(progress) || self.lacks_entries(progress)
+        } else {
+            !is_paused(progress)
+        }
+    }
+
+    /// Sends appends to a follower until it has been sent all entries, or must be paused.
+    fn fill_window(&mut self, id: u64) {
         loop {
-            let progress = self.raft.progress(id).expect("it is a member");
-            let next = progress.next_idx;
-            let has_window = self.has_window(progress);
-            let lacks_entries = self.lacks_entries(progress);
-            let was_held = progress.ins.full();
-            self.raft.limit_appends(id, if has_window { APPENDS_MAX } else { 0 });
-            // A follower that was held has missed the commit notifications, even if it lacks
-            // nothing.
-            if has_window && (lacks_entries || was_held) {
-                self.raft.send_append(id);
-            }
-            if !has_window || !lacks_entries {
+            let progress = self.raft.progress(id).expect("the follower is a member");
+            if !self.has_window(progress) {
+                self.raft.limit_appends(id, 0);
                 return;
             }
-            if self.raft.progress(id).is_some_and(|progress| progress.next_idx == next) {
+            let next_before = progress.next_idx;
+            let lacks_entries = self.lacks_entries(progress);
+            let was_paused = is_paused(progress);
+
+            self.raft.limit_appends(id, APPENDS_MAX);
+            // A paused follower has missed the commit notifications, even if it lacks no entries.
+            if lacks_entries || was_paused {
+                self.raft.send_append(id);
+            }
+            if !lacks_entries {
+                return;
+            }
+
+            let progress = self.raft.progress(id).expect("the follower is a member");
+            if progress.next_idx == next_before {
                 // Too many appends are in flight, or the follower needs a snapshot.
-                return self.raft.limit_appends(id, 0);
+                self.raft.limit_appends(id, 0);
+                return;
             }
         }
     }
@@ -86,7 +109,7 @@ impl Core {
     /// append, and raft retransmits the entries.
     pub(super) fn probe_for_losses(&mut self, id: u64) {
         let Some(progress) = self.raft.progress(id) else { return };
-        if progress.state == ProgressState::Replicate && progress.ins.full() {
+        if progress.state == ProgressState::Replicate && is_paused(progress) {
             let last_sent = progress.next_idx - 1;
             self.raft.send_empty_append(id, last_sent);
         }
@@ -99,13 +122,24 @@ impl Core {
     /// and the next append carries the entries again.
     pub(super) fn strip_duplicate_probes(&mut self, messages: &mut [Message]) {
         for message in messages {
-            if message.get_msg_type() == MessageType::MsgAppend
-                && !message.entries.is_empty()
-                && self.raft.progress(message.to).is_some_and(|progress| progress.state == ProgressState::Probe)
-                && self.unacked_probes.insert(message.to, message.index) == Some(message.index)
-            {
+            if message.get_msg_type() != MessageType::MsgAppend || message.entries.is_empty() {
+                continue;
+            }
+            let is_probe =
+                self.raft.progress(message.to).is_some_and(|progress| progress.state == ProgressState::Probe);
+            if !is_probe {
+                continue;
+            }
+
+            let previous_probe = self.unacked_probes.insert(message.to, message.index);
+            if previous_probe == Some(message.index) {
                 raft_rs::strip_entries(message);
             }
         }
     }
+}
+
+/// Whether a follower has reached raft's limit of in-flight appends, which may be 0.
+fn is_paused(progress: &Progress) -> bool {
+    progress.ins.full()
 }
