@@ -1,15 +1,15 @@
-//! The raft state machine of one node.
+//! The core: one node's raft state machine, built on raft-rs (see [`raft_rs`]).
 //!
-//! No message is sent before the state that it depends on is durable.
+//! The core holds each message until the state that it depends on is durable. For that purpose it
+//! numbers its *writes*: the appends to the write-ahead log that it asks the caller for.
 //!
-//! The core is pure: it has no clock, no I/O and no channels. Both the node's task and the
-//! simulation drive it.
+//! The core is pure: it has no clock, no I/O and no channels. The node's task drives it.
 //!
 //! The caller alternates between two steps:
 //!
 //! 1. Feed in events with [`Core::tick`], [`Core::step`], [`Core::propose`] and the like.
-//! 2. Call [`Core::handle_ready`] and do what it asks for. Make the writes durable in their order, and
-//!    report each by its number to [`Core::persisted`].
+//! 2. Call [`Core::handle_ready`] and do what it asks for. Make the writes durable in their order,
+//!    and report each by its number to [`Core::persisted`].
 
 mod flow_control;
 pub mod raft_rs;
@@ -38,6 +38,7 @@ use crate::status::{Progress, ProgressState, Role};
 /// The raft state machine of one node.
 pub struct Core {
     raft: RaftRs,
+    /// The minimum election timeout.
     election_ticks: usize,
     /// See [`Start::message_bytes_max`].
     message_bytes_max: u64,
@@ -45,8 +46,7 @@ pub struct Core {
     seed: u64,
     /// Whether this node lets the other voters campaign first.
     campaigns_late: bool,
-    /// Messages that wait until the write with the given number is durable.
-    waiting_messages: VecDeque<(u64, Vec<Message>)>,
+    waiting_messages: VecDeque<WaitingMessages>,
     /// Number of the last write issued.
     last_write: u64,
     /// Number of the last write that was reported durable.
@@ -75,8 +75,20 @@ pub struct Core {
     has_unwritten_hard_state: bool,
     /// The target of the last leadership transfer, or 0.
     last_successor: u64,
-    /// A received snapshot that is being made durable, and the number of its write.
-    restoring: Option<(u64, SnapshotMetadata)>,
+    restoring: Option<Restoring>,
+}
+
+/// Messages that wait until the write with this number is durable.
+#[derive(Debug)]
+struct WaitingMessages {
+    write: u64,
+    messages: Vec<Message>,
+}
+
+/// A received snapshot that is being made durable, and the number of its write.
+struct Restoring {
+    write: u64,
+    snapshot: SnapshotMetadata,
 }
 
 #[derive(PartialEq)]
@@ -96,6 +108,7 @@ pub struct Start {
     pub hard_state: HardState,
     /// Contiguous entries that extend at least to the last applied one.
     pub entries: Vec<Entry>,
+    /// The minimum election timeout.
     pub election_ticks: usize,
     /// Seeds the randomized election timeouts.
     pub seed: u64,
@@ -121,9 +134,11 @@ impl Core {
         let Start { id, base, applied, mut hard_state, entries, election_ticks, seed, message_bytes_max } = start;
         hard_state.term = hard_state.term.max(applied.term);
         hard_state.commit = hard_state.commit.max(applied.index);
+
         let config = Config {
             id,
             election_tick: election_ticks,
+            // Leaves room for the timeout of a node that campaigns late.
             max_election_tick: 3 * election_ticks,
             heartbeat_tick: 1,
             applied: applied.index,
@@ -137,6 +152,7 @@ impl Core {
             skip_bcast_commit: true,
             ..Config::default()
         };
+
         let written_vote = Vote { term: hard_state.term, candidate: hard_state.vote };
         let last_written_index = base.index + entries.len() as u64;
         let log = MemoryLog::new(base, applied.get_conf_state().clone(), hard_state, entries);
@@ -246,10 +262,13 @@ impl Core {
         let is_writing_vote = self.durable_write < self.vote_write;
         // Before an election, raft reads the entries that it has not applied. A snapshot that is
         // being restored has replaced them.
-        if self.is_leader() || !(would_win_too_early || is_writing_vote || self.is_restoring()) {
+        let is_restoring = self.is_restoring();
+        let must_not_campaign = would_win_too_early || is_writing_vote || is_restoring;
+        if self.is_leader() || !must_not_campaign {
             self.replace_election_timeout();
             self.raft.tick();
         }
+
         // A learner never campaigns, so raft would remember a silent leader forever.
         if self.role() == Role::Learner && self.raft.has_election_timed_out() {
             self.raft.forget_leader();
@@ -261,8 +280,8 @@ impl Core {
     /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
     /// timeout is also between one and two times the minimum (Raft paper, §5.2).
     ///
-    /// A follower that campaigns late waits for one more minimum. As a candidate, it retries as
-    /// early as any other, because no other voter has won by then.
+    /// A follower that campaigns late waits one minimum timeout longer. As a candidate, it retries
+    /// as early as any other, because no other voter has won by then.
     fn replace_election_timeout(&mut self) {
         let delay = if self.campaigns_late() && self.role() == Role::Follower { self.election_ticks } else { 0 };
         let random = xxh3_64_with_seed(&self.raft.term().to_le_bytes(), self.seed) % self.election_ticks as u64;
@@ -281,43 +300,49 @@ impl Core {
 
     /// Ends the lease of a leader that is presumed dead.
     ///
-    /// This follower then responds to candidates immediately, and only the random part of its own
-    /// election timeout remains.
+    /// The *lease* is the minimum election timeout after the leader's last message, during which a
+    /// follower ignores candidates. Afterwards, only the random part of its own timeout remains.
     pub fn end_lease(&mut self) {
         self.raft.end_lease();
     }
 
     /// Starts an election, provided that all writes so far are durable.
     pub fn campaign(&mut self) {
-        if self.durable_write == self.last_write
-            && self.log_is_durable()
-            && let Err(error) = self.raft.campaign()
-        {
+        if self.durable_write != self.last_write || !self.log_is_durable() {
+            return;
+        }
+        if let Err(error) = self.raft.campaign() {
             tracing::debug!(%error, "raft did not start an election");
         }
     }
 
     /// Steps raft with a message that `admit` has accepted.
     pub fn step(&mut self, message: Message) {
-        let (from, kind) = (message.from, message.get_msg_type());
+        let from = message.from;
+        let kind = message.get_msg_type();
         if kind == MessageType::MsgReadIndex && self.is_leader() {
             return self.on_read_index(message);
         }
         if kind == MessageType::MsgHeartbeatResponse && self.raft.is_read_pending(&message.context) {
             self.read_quorum.insert(from);
         }
+
         let is_empty = message.entries.is_empty();
         let committed = self.raft.commit_index();
         if let Err(error) = self.raft.step(message) {
             tracing::debug!(%error, "raft ignored a message");
         }
+
         match kind {
-            // A commit notification needs no response: the entries have their own. If that was
-            // lost, the leader sends another empty append. It commits nothing new, and gets one.
+            // A commit notification needs no response, because the follower acknowledges the entries
+            // anyway. If that acknowledgement is lost, the leader sends another empty append, which
+            // commits nothing new and therefore gets a response.
             MessageType::MsgAppend if is_empty && self.raft.commit_index() > committed => {
                 self.raft.drop_append_response();
             }
-            MessageType::MsgAppendResponse => drop(self.unacked_probes.remove(&from)),
+            MessageType::MsgAppendResponse => {
+                self.unacked_probes.remove(&from);
+            }
             MessageType::MsgHeartbeatResponse if self.is_leader() => self.probe_for_losses(from),
             _ => {}
         }
@@ -333,6 +358,7 @@ impl Core {
         if writes.is_empty() {
             return Ok(());
         }
+
         let entries = writes.into_iter().map(|writes| {
             let (context, data) = writes.into_entry();
             Entry { context, data, ..Entry::default() }
@@ -407,8 +433,8 @@ impl Core {
         self.raft.send_liveness_probes(number);
     }
 
-    /// Starts a leadership transfer to the live voter with the longest log. Ties rotate from the
-    /// highest ID to the lowest, because a voter may reject the transfer.
+    /// Starts a leadership transfer to the voter with the longest log among the candidates. Ties
+    /// rotate from the highest ID to the lowest, because a voter may reject the transfer.
     ///
     /// Returns false if there is no such voter.
     pub fn transfer_leadership(&mut self, is_candidate: impl Fn(u64) -> bool) -> bool {
@@ -440,7 +466,10 @@ impl Core {
 
     /// Returns a member's replication progress, if this node is the leader.
     pub fn progress(&self, id: u64) -> Option<Progress> {
-        let progress = self.raft.progress(id).filter(|_| self.is_leader())?;
+        if !self.is_leader() {
+            return None;
+        }
+        let progress = self.raft.progress(id)?;
         Some(Progress {
             matched: progress.matched,
             next: progress.next_idx,
@@ -457,7 +486,10 @@ impl Core {
     ///
     /// If this leader is sending a snapshot, the index is at least that of the snapshot.
     pub fn reached(&self, id: u64) -> Option<u64> {
-        let progress = self.raft.progress(id).filter(|_| self.is_leader())?;
+        if !self.is_leader() {
+            return None;
+        }
+        let progress = self.raft.progress(id)?;
         Some(progress.matched.max(progress.pending_snapshot))
     }
 
@@ -486,6 +518,7 @@ impl Core {
         }
     }
 
+    /// Reports that messages to a member may have been lost.
     pub fn report_unreachable(&mut self, id: u64) {
         self.unacked_probes.remove(&id);
         if self.is_member(id) {

@@ -37,7 +37,7 @@ impl Core {
     /// Handles a follower's request at the leader.
     pub(super) fn on_read_index(&mut self, request: Message) {
         if !self.raft.has_committed_in_term() {
-            // Raft would drop it, and the follower would retry only on its next tick.
+            // Raft would drop the request, and the follower would retry only on its next tick.
             self.early_reads.insert(request.from, request);
         } else if self.raft.is_quorum_with([request.from]) {
             self.raft.respond_to_read_index(request);
@@ -48,10 +48,10 @@ impl Core {
 
     /// Handles the requests that arrived before this leader's first commit.
     pub(super) fn retry_early_reads(&mut self) {
-        while (!self.is_leader() || self.raft.has_committed_in_term())
-            && let Some((_, request)) = self.early_reads.pop_first()
-        {
-            if self.is_leader() {
+        if !self.is_leader() {
+            self.early_reads.clear();
+        } else if self.raft.has_committed_in_term() {
+            for request in std::mem::take(&mut self.early_reads).into_values() {
                 self.on_read_index(request);
             }
         }

@@ -1,12 +1,16 @@
 //! One iteration of the core: what it asks the caller to write, send and apply, and in which order.
+//!
+//! Raft hands out its work in numbered batches, each called a `Ready`. A disk write has the number
+//! of its `Ready`. The *hard state* is the term, the vote and the commit index.
 
 use protobuf::Message as _;
-use raft::ReadState;
 use raft::eraftpb::{
-    ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata,
+    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType,
+    SnapshotMetadata,
 };
+use raft::{ReadState, Ready};
 
-use super::{Core, Vote};
+use super::{Core, Restoring, Vote, WaitingMessages};
 use crate::cluster::LogPosition;
 use crate::wal::Append;
 
@@ -37,46 +41,17 @@ impl Core {
         if !self.early_reads.is_empty() {
             self.retry_early_reads();
         }
-        if let Some((_, snapshot)) = self.restoring.take_if(|(write, _)| *write <= self.durable_write) {
-            effects.restored = Some(snapshot);
+        if let Some(restored) = self.restoring.take_if(|restoring| restoring.write <= self.durable_write) {
+            effects.restored = Some(restored.snapshot);
         }
+
         while self.raft.has_ready() {
             let mut ready = self.raft.ready();
             let number = ready.number();
-            let mut snapshot = None;
-            if !ready.snapshot().is_empty() {
-                let metadata = ready.snapshot().get_metadata().clone();
-                self.raft.mut_store().restore(&metadata);
-                self.last_written_index = metadata.index;
-                self.replacing_write = number;
-                snapshot = Some(LogPosition { term: metadata.term, index: metadata.index });
-                self.restoring = Some((number, metadata));
-            }
-            let entries = ready.take_entries();
-            if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
-                if first.index <= self.last_written_index {
-                    self.replacing_write = number;
-                }
-                self.last_written_index = last.index;
-                self.raft.mut_store().append(entries.clone());
-            }
-            if let Some(hard_state) = ready.hs() {
-                self.raft.mut_store().hard_state = hard_state.clone();
-                self.has_unwritten_hard_state = true;
-            }
-            if ready.must_sync() {
-                let hard_state = &self.raft.store().hard_state;
-                let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
-                if self.written_vote != vote {
-                    self.written_vote = vote;
-                    self.vote_write = number;
-                }
-                self.last_write = number;
-                let hard_state = self.unwritten_hard_state();
-                effects.writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
-            }
+            self.issue_write(&mut ready, &mut effects);
             let committed = ready.take_committed_entries();
             effects.reads.append(&mut ready.take_read_states());
+
             // A leader's messages rely on its term and vote only. Most others rely on everything
             // written before.
             let mut messages = ready.take_messages();
@@ -84,41 +59,97 @@ impl Core {
             self.send_after(self.vote_write, messages, &mut effects);
             self.send_after(self.last_write, ready.take_persisted_messages(), &mut effects);
             self.raft.advance_append_async(ready);
-            let changes = effects.changes.len();
+
+            let changes_before = effects.changes.len();
             self.take_committed(committed, &mut effects);
-            // Elections use the membership that is known to be committed. If a power cut made all
-            // members forget that a removal was committed, they would request a vote from the
-            // removed member, which may be gone.
-            if effects.changes.len() > changes
-                && let Some(hard_state) = self.unwritten_hard_state()
-            {
-                self.last_write = number;
-                effects.writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
+            if effects.changes.len() > changes_before {
+                self.write_commit_index(number, &mut effects);
             }
         }
         effects
+    }
+
+    /// Copies the snapshot, the entries and the hard state of `ready` to the in-memory log, in this
+    /// order, and asks the caller to write them.
+    fn issue_write(&mut self, ready: &mut Ready, effects: &mut Effects) {
+        let number = ready.number();
+        let mut snapshot = None;
+        if !ready.snapshot().is_empty() {
+            let metadata = ready.snapshot().get_metadata().clone();
+            self.raft.mut_store().restore(&metadata);
+            self.last_written_index = metadata.index;
+            self.replacing_write = number;
+            snapshot = Some(LogPosition { term: metadata.term, index: metadata.index });
+            self.restoring = Some(Restoring { write: number, snapshot: metadata });
+        }
+
+        let entries = ready.take_entries();
+        if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
+            if first.index <= self.last_written_index {
+                self.replacing_write = number;
+            }
+            self.last_written_index = last.index;
+            self.raft.mut_store().append(entries.clone());
+        }
+
+        if let Some(hard_state) = ready.hs() {
+            self.raft.mut_store().hard_state = hard_state.clone();
+            self.has_unwritten_hard_state = true;
+        }
+
+        // A new commit index alone needs no write.
+        if ready.must_sync() {
+            let hard_state = &self.raft.store().hard_state;
+            let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
+            if self.written_vote != vote {
+                self.written_vote = vote;
+                self.vote_write = number;
+            }
+            self.last_write = number;
+            let hard_state = self.unwritten_hard_state();
+            effects.writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
+        }
+    }
+
+    /// Asks the caller to write the commit index now, because a membership change is committed.
+    ///
+    /// Elections use the membership that is known to be committed. If a power cut made all members
+    /// forget that a removal was committed, they would request a vote from the removed member,
+    /// which may be gone.
+    fn write_commit_index(&mut self, number: u64, effects: &mut Effects) {
+        if let Some(hard_state) = self.unwritten_hard_state() {
+            self.last_write = number;
+            effects.writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
+        }
     }
 
     /// Reports that the write with this number, and all before it, are durable.
     pub fn persisted(&mut self, number: u64) {
         let is_known = self.durable_write <= number && number <= self.last_write;
         assert!(is_known, "write {number} is durable after {}, of {} writes", self.durable_write, self.last_write);
-        // Raft identifies entries by index and term. One leader may replace entries, and the next
-        // may bring them back. After the first of these writes, raft would count them as durable,
-        // although the second still removes them.
+
+        // Raft identifies entries by index and term. Suppose that write 1 appends an entry, write 2
+        // replaces it for a new leader, and write 3 brings it back for a third leader. After write
+        // 1, raft would count the entry as durable, although write 2 is about to remove it.
         if number < self.replacing_write {
             return;
         }
         self.durable_write = number;
         self.raft.on_persist_ready(number);
-        if let Some((_, snapshot)) = self.restoring.as_ref().filter(|(write, _)| *write <= number) {
-            self.raft.advance_apply_to(snapshot.index);
+        if let Some(restoring) = &self.restoring
+            && restoring.write <= number
+        {
+            self.raft.advance_apply_to(restoring.snapshot.index);
         }
     }
 
-    /// Returns the hard state if it has unwritten changes, and marks it as written.
+    /// Returns the hard state if it has unwritten changes. The caller must then write it.
     pub fn unwritten_hard_state(&mut self) -> Option<HardState> {
-        std::mem::take(&mut self.has_unwritten_hard_state).then(|| self.raft.store().hard_state.clone())
+        if !self.has_unwritten_hard_state {
+            return None;
+        }
+        self.has_unwritten_hard_state = false;
+        Some(self.raft.store().hard_state.clone())
     }
 
     /// Sends messages as soon as the write with this number is durable.
@@ -139,14 +170,14 @@ impl Core {
         if write <= self.durable_write {
             extend(&mut effects.messages, messages);
         } else {
-            self.waiting_messages.push_back((write, messages));
+            self.waiting_messages.push_back(WaitingMessages { write, messages });
         }
     }
 
     /// Sends the messages that waited for writes that are durable now.
     fn release_messages(&mut self, effects: &mut Effects) {
         // The waiting messages are not sorted by write: a leader's messages wait for its vote only.
-        self.waiting_messages.retain_mut(|(write, messages)| {
+        self.waiting_messages.retain_mut(|WaitingMessages { write, messages }| {
             let is_durable = *write <= self.durable_write;
             if is_durable {
                 extend(&mut effects.messages, std::mem::take(messages));
@@ -155,7 +186,7 @@ impl Core {
         });
     }
 
-    /// Adds committed entries to the iteration, and applies the membership changes among them.
+    /// Adds committed entries to the effects, and applies the membership changes among them.
     fn take_committed(&mut self, committed: Vec<Entry>, effects: &mut Effects) {
         let Some(last) = committed.last().map(|entry| entry.index) else {
             return;
@@ -180,6 +211,7 @@ impl Core {
             tracing::error!(%error, "skipped a malformed membership change");
             return None;
         }
+
         let id = self.raft.id();
         let takes_own_vote =
             |single: &ConfChangeSingle| single.get_change_type() != ConfChangeType::AddNode && single.node_id == id;
@@ -188,19 +220,8 @@ impl Core {
             // applies its own removal or demotion.
             self.raft.become_leaderless_follower();
         }
-        let applied = match change.get_changes() {
-            // A replacement changes only one voter, so it needs no joint consensus. Raft would
-            // enter that for any two changes.
-            [removal, addition] if addition.get_change_type() == ConfChangeType::AddLearnerNode => {
-                let alone = |single: &ConfChangeSingle| ConfChangeV2 {
-                    changes: vec![single.clone()].into(),
-                    ..ConfChangeV2::default()
-                };
-                self.raft.apply_conf_change(&alone(removal)).and_then(|_| self.raft.apply_conf_change(&alone(addition)))
-            }
-            _ => self.raft.apply_conf_change(&change),
-        };
-        match applied {
+
+        match self.change_membership(&change) {
             Ok(conf_state) => {
                 self.raft.mut_store().conf_state = conf_state;
                 Some(change)
@@ -211,6 +232,23 @@ impl Core {
             }
         }
     }
+
+    /// Passes a membership change to raft, and returns the new voters and learners.
+    fn change_membership(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
+        match change.get_changes() {
+            // A replacement changes only one voter, so it needs no joint consensus. Raft would
+            // enter joint consensus for any two changes, so it gets them one at a time.
+            [removal, addition] if addition.get_change_type() == ConfChangeType::AddLearnerNode => {
+                self.raft.apply_conf_change(&change_of(removal))?;
+                self.raft.apply_conf_change(&change_of(addition))
+            }
+            _ => self.raft.apply_conf_change(change),
+        }
+    }
+}
+
+fn change_of(single: &ConfChangeSingle) -> ConfChangeV2 {
+    ConfChangeV2 { changes: vec![single.clone()].into(), ..ConfChangeV2::default() }
 }
 
 /// Appends `more` to `all`. If `all` is empty, it takes over the allocation of `more`.
