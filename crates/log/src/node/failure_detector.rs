@@ -22,22 +22,23 @@ const SILENCE_MIN: Duration = Duration::from_millis(400);
 const SILENCE_TICKS_MIN: u64 = 4;
 
 /// Election timeouts for which heartbeats must be regular after a late one.
-const PROBATION_TIMEOUTS: u64 = 60;
+const REGULAR_TIMEOUTS: u64 = 60;
 
 /// Watches how regularly a follower hears from its leader.
 pub struct FailureDetector {
     timeout_ticks: u64,
     /// The early timeout: 40 % of the election timeout, subject to both minimums.
     suspect_ticks: u64,
-    /// A longer gap between two messages starts the probation. It is 150 ms by default.
+    /// A longer gap between two messages suspends the early timeout. The default is 150 ms.
     gap_max: Duration,
-    /// The last known leader. It stays while this member campaigns, to notice a false alarm.
+    /// The last known leader. It is kept during a campaign, so that a late message from that
+    /// leader still suspends the early timeout.
     watched: Leadership,
     /// When the current gap began. Ticks are too coarse to measure it.
     gap_start: Instant,
     /// Remaining ticks with a message from the leader before the early timeout applies. At startup,
     /// this is one election timeout.
-    probation_ticks: u64,
+    regular_ticks_needed: u64,
 }
 
 impl FailureDetector {
@@ -49,7 +50,7 @@ impl FailureDetector {
             gap_max: tick + tick * suspect_ticks as u32 / 8,
             watched: Leadership::default(),
             gap_start: Instant::now(),
-            probation_ticks: timeout_ticks,
+            regular_ticks_needed: timeout_ticks,
         }
     }
 
@@ -68,7 +69,7 @@ impl FailureDetector {
         }
         let now = Instant::now();
         if now - self.gap_start > self.gap_max {
-            self.probation_ticks = PROBATION_TIMEOUTS * self.timeout_ticks;
+            self.regular_ticks_needed = REGULAR_TIMEOUTS * self.timeout_ticks;
         }
         self.gap_start = now;
     }
@@ -78,9 +79,9 @@ impl FailureDetector {
     /// The silence is in ticks, because they stop while this member is paused.
     pub fn tick(&mut self, silent_ticks: u64) -> bool {
         if silent_ticks == 0 {
-            self.probation_ticks = self.probation_ticks.saturating_sub(1);
+            self.regular_ticks_needed = self.regular_ticks_needed.saturating_sub(1);
         }
-        silent_ticks == self.suspect_ticks && self.probation_ticks == 0
+        silent_ticks == self.suspect_ticks && self.regular_ticks_needed == 0
     }
 }
 
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn replaced_leader_causes_no_probation() {
+    async fn replaced_leader_keeps_early_timeout() {
         for (term, expected) in [(2, None), (3, Some(4))] {
             let mut detector = following(FailureDetector::new(10, TICK), 10);
             advance(5 * TICK).await;
