@@ -548,7 +548,14 @@ mod tests {
             table.note_message(2, 0);
             let (mut changes, (reply, mut outcome)) = (Changes::new(1, 1, VecDeque::new()), oneshot::channel());
             changes.accept(Change::Lead(2), reply, 50);
-            changes.propose(&mut core, &members, &table, &mut Succession::default(), &peers, 0);
+            changes.propose(
+                &mut core,
+                &members,
+                &table,
+                &mut Succession::new(std::time::Duration::from_millis(100), 10),
+                &peers,
+                0,
+            );
             let rejection = Err(Conflict::LowerPriority { member: 2, preferred: 1 }.into());
             assert_eq!(outcome.try_recv().ok(), (!is_upgraded).then_some(rejection));
             assert_eq!(core.is_transferring(), is_upgraded);

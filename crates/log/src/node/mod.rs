@@ -334,7 +334,7 @@ impl<A: Send + 'static> Node<A> {
             core,
             peer_table: PeerTable::new(id, election_ticks as u64),
             election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
-            succession: Succession::new(settings.tick),
+            succession: Succession::new(settings.tick, election_ticks),
             members,
             changes: Changes::new(id, boot, applied_changes),
             dead_voters: DeadVoters::new(settings.tick),

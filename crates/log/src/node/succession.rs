@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
+use raftkv_base::Backoff;
 use raftkv_base::rare_paths::count_reached;
 use tracing::{info, warn};
 
@@ -25,6 +26,7 @@ use super::core::{Core, raft_rs};
 use super::leader_failures::LeaderFailures;
 use super::peer_table::PeerTable;
 use super::reach_check::{Ask, Question, ReachCheck};
+use super::timer::ticks;
 use crate::status::Role;
 use crate::transport::Health;
 
@@ -42,15 +44,15 @@ const STABLE_TIMEOUTS: u64 = 5;
 /// The same for a leader with priority 0. It only needs to hear from all voters that are up.
 const PROMPT_TIMEOUTS: u64 = 1;
 
-/// Backoff between transfers, in election timeouts. It doubles each time, because writes wait
+/// The pause between transfers, in election timeouts. It doubles each time, because writes wait
 /// during a transfer that fails. A transfer that succeeds resets it.
-const BACKOFF_MIN: u64 = 2;
-const URGENT_BACKOFF_MAX: u64 = 32;
-const BACKOFF_MAX: u64 = 600;
+const COOLDOWN_MIN: u32 = 2;
+const URGENT_COOLDOWN_MAX: u32 = 32;
+const COOLDOWN_MAX: u32 = 600;
 
 /// The length of the probation, in election timeouts.
-const PROBATION_MIN: u64 = 60;
-const PROBATION_MAX: u64 = 3600;
+const PROBATION_MIN: u32 = 60;
+const PROBATION_MAX: u32 = 3600;
 
 /// The worst thing about a member, from worse to better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +72,6 @@ struct Rank {
 }
 
 /// Ranks the voters, and decides when the leader gives way. Times are in ticks.
-#[derive(Default)]
 pub struct Succession {
     /// The commit index at the start of the previous election timeout, and of the current one.
     recent_commits: [u64; 2],
@@ -85,14 +86,30 @@ pub struct Succession {
     is_operator_transfer: bool,
     /// The term for which an operator has chosen this member as the leader.
     chosen_term: Option<u64>,
-    backoff: Delay,
-    urgent_backoff: Delay,
-    probation: Delay,
+    /// Spaces out the transfers for a slow disk or for priority.
+    cooldown: Cooldown,
+    /// Spaces out the transfers of a leader that is corrupt, or whose disk is hung or full.
+    urgent_cooldown: Cooldown,
+    probation: Cooldown,
 }
 
 impl Succession {
-    pub fn new(tick: Duration) -> Self {
-        Succession { failures: LeaderFailures::new(tick), ..Succession::default() }
+    /// `timeout_ticks` is the minimum election timeout.
+    pub fn new(tick: Duration, timeout_ticks: usize) -> Self {
+        let timeout = tick * timeout_ticks as u32;
+        Succession {
+            recent_commits: [0; 2],
+            has_healthier: Streak::default(),
+            has_preferred: Streak::default(),
+            reach_check: ReachCheck::default(),
+            failures: LeaderFailures::new(tick),
+            passed_over: BTreeMap::new(),
+            is_operator_transfer: false,
+            chosen_term: None,
+            cooldown: Cooldown::new(COOLDOWN_MIN * timeout, COOLDOWN_MAX * timeout, tick),
+            urgent_cooldown: Cooldown::new(COOLDOWN_MIN * timeout, URGENT_COOLDOWN_MAX * timeout, tick),
+            probation: Cooldown::new(PROBATION_MIN * timeout, PROBATION_MAX * timeout, tick),
+        }
     }
 
     /// Starts a leadership transfer if one is due.
@@ -106,12 +123,12 @@ impl Succession {
             self.failures.note_leader(status.term, status.leader, table, now);
         }
         if core.follows_successor() {
-            self.backoff = Delay::default();
+            self.cooldown.reset();
         }
         if !core.is_leader() {
             self.has_healthier = Streak::default();
             self.has_preferred = Streak::default();
-            self.urgent_backoff = Delay::default();
+            self.urgent_cooldown.reset();
             self.reach_check.cancel();
             self.passed_over.clear();
             return;
@@ -139,11 +156,9 @@ impl Succession {
         let Some(outranked_ticks) = self.has_healthier.update(!healthier.is_empty(), now) else { return };
         let is_stable = outranked_ticks >= STABLE_TIMEOUTS * timeout;
         let is_urgent = own.condition < Condition::SlowDisk;
-        let is_due = match is_urgent {
-            true => self.urgent_backoff.begin(BACKOFF_MIN * timeout, URGENT_BACKOFF_MAX * timeout, now),
-            false => is_stable && self.backoff.begin(BACKOFF_MIN * timeout, BACKOFF_MAX * timeout, now),
-        };
-        if is_due {
+        let cooldown = if is_urgent { &mut self.urgent_cooldown } else { &mut self.cooldown };
+        if (is_urgent || is_stable) && !cooldown.is_active(now) {
+            cooldown.begin(now);
             self.give_way(&healthier, core, table, now);
         }
     }
@@ -160,7 +175,7 @@ impl Succession {
         let outranked_ticks = self.has_preferred.update(!preferred.is_empty(), now);
         let timeouts = if table.get(core.status().id).health.priority == 0 { PROMPT_TIMEOUTS } else { STABLE_TIMEOUTS };
         let is_stable = outranked_ticks.is_some_and(|ticks| ticks >= timeouts * timeout);
-        if !is_stable || now < self.backoff.until || core.is_transferring() {
+        if !is_stable || self.cooldown.is_active(now) || core.is_transferring() {
             return self.reach_check.cancel();
         }
         let up = table.live_voters(core, now);
@@ -177,7 +192,8 @@ impl Succession {
         if able.is_empty() {
             // The next check follows after another wait.
             self.has_preferred = Streak::default();
-        } else if self.backoff.begin(BACKOFF_MIN * timeout, BACKOFF_MAX * timeout, now) {
+        } else {
+            self.cooldown.begin(now);
             self.give_way(&able, core, table, now);
         }
     }
@@ -205,12 +221,11 @@ impl Succession {
     }
 
     fn give_way(&mut self, better: &[u64], core: &mut Core, table: &PeerTable, now: u64) {
-        let timeout = table.timeout_ticks();
         let own = Rank::of(core.status().id, core, table, now);
         count_reached("node: an outranked leader transfers leadership");
         warn!(condition = ?own.condition, own.priority, ?better, "transferring leadership to a better member");
-        if own.condition != Condition::Healthy {
-            self.probation.begin(PROBATION_MIN * timeout, PROBATION_MAX * timeout, now);
+        if own.condition != Condition::Healthy && !self.is_on_probation(now) {
+            self.probation.begin(now);
         }
         self.transfer_to_best(core, table, now, |id| better.contains(&id));
     }
@@ -274,7 +289,7 @@ impl Succession {
     }
 
     pub fn is_on_probation(&self, now: u64) -> bool {
-        now < self.probation.until
+        self.probation.is_active(now)
     }
 
     fn is_electable(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
@@ -329,20 +344,36 @@ impl Streak {
     }
 }
 
-/// A delay that doubles each time, until it has not been needed for its maximum length.
-#[derive(Default)]
-struct Delay {
-    ticks: u64,
+/// A waiting period that doubles each time. It starts over with the minimum after it has been
+/// inactive for longer than the maximum.
+struct Cooldown {
+    backoff: Backoff,
+    tick: Duration,
+    ticks_max: u64,
+    /// The tick at which the last period ends.
     until: u64,
 }
 
-impl Delay {
-    /// Begins the next delay. Returns false if the last one has not ended.
-    fn begin(&mut self, min: u64, max: u64, now: u64) -> bool {
-        let Some(unused_ticks) = now.checked_sub(self.until) else { return false };
-        self.ticks = if unused_ticks > max { min } else { (2 * self.ticks).clamp(min, max) };
-        self.until = now + self.ticks;
-        true
+impl Cooldown {
+    fn new(min: Duration, max: Duration, tick: Duration) -> Self {
+        Cooldown { backoff: Backoff::new(min, max), tick, ticks_max: ticks(max, tick), until: 0 }
+    }
+
+    fn is_active(&self, now: u64) -> bool {
+        now < self.until
+    }
+
+    fn begin(&mut self, now: u64) {
+        if now > self.until + self.ticks_max {
+            self.backoff.reset();
+        }
+        self.until = now + ticks(self.backoff.next_delay(), self.tick);
+    }
+
+    /// Ends the current period, and starts over with the minimum.
+    fn reset(&mut self) {
+        self.backoff.reset();
+        self.until = 0;
     }
 }
 
@@ -376,7 +407,7 @@ mod tests {
             table.note_health(id, health, 0);
             table.note_message(id, 0);
         }
-        Cluster { succession: Succession::new(Duration::from_millis(100)), core, table }
+        Cluster { succession: Succession::new(Duration::from_millis(100), 10), core, table }
     }
 
     /// Returns the tick and the target of each transfer. No target takes over.
@@ -591,7 +622,7 @@ mod tests {
             }
             let mut message = core.handle_ready().messages.pop().unwrap();
             succession.tag_transfer(&mut message);
-            let mut target = Succession::default();
+            let mut target = Succession::new(Duration::from_millis(100), 10);
             target.on_transfer(&message);
             target.chosen_term.map(|term| term - message.term)
         };
