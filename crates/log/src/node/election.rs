@@ -1,4 +1,9 @@
 //! Tracks the leader, and starts elections early when it can.
+//!
+//! Raft starts an election only after a timeout. The node uses [`Election`] to shorten that wait in
+//! three cases: at startup, when the leader's port refuses connections, and when the
+//! [`FailureDetector`] suspects the leader. In the last two cases, the node gives the core *fast
+//! ticks* between the regular ones, so that the election clock runs faster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +34,7 @@ pub struct Election {
     reported_gone: Leadership,
     /// Whether this member has neither known a leader nor run its one startup campaign.
     is_starting: bool,
-    /// The term in which a leader has last asked this member to succeed it.
+    /// The term that the last leadership transfer to this member would start.
     transferred_term: u64,
     metrics: Arc<Metrics>,
 }
@@ -66,20 +71,29 @@ impl Election {
         if members.may_vote() || core.is_leader() {
             core.tick();
         }
-        let follows = ![0, self.id].contains(&self.leader());
-        if follows && self.detector.tick(table.silent_ticks(self.leader(), now)) && may_campaign(core, members) {
-            count_reached("node: the leader has fallen silent");
-            info!(leader = self.leader(), "the leader has fallen silent");
-            self.speed_up_election(core);
+
+        let leader = self.leader();
+        if leader != 0 && leader != self.id {
+            self.check_leader(core, members, table.silent_ticks(leader, now));
         }
         self.campaign_at_start(core, members, table, true);
     }
 
+    /// Speeds up the next election if the failure detector suspects the leader.
+    fn check_leader(&mut self, core: &mut Core, members: &Members, silent_ticks: u64) {
+        let is_suspect = self.detector.tick(silent_ticks);
+        if is_suspect && may_campaign(core, members) {
+            count_reached("node: the leader has fallen silent");
+            info!(leader = self.leader(), "the leader has fallen silent");
+            self.speed_up_election(core);
+        }
+    }
+
     /// Campaigns at startup, as soon as a quorum is connected and has no leader.
     ///
-    /// Only the connected voter with the lowest ID does so. If a lower ID may still connect, it
-    /// waits for the next tick. Randomized timeouts remain the fallback, also if that voter
-    /// campaigns late.
+    /// Only the connected voter with the lowest ID does so. If a member with a lower ID may still
+    /// connect, the voter waits for the next call with `at_tick`. Randomized timeouts remain the
+    /// fallback, also if that voter campaigns late.
     pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, table: &PeerTable, at_tick: bool) {
         if !self.is_starting || !members.may_vote() || core.campaigns_late() {
             return;
@@ -145,6 +159,7 @@ impl Election {
         if leadership == self.leadership {
             return None;
         }
+
         if leadership.leader != self.leadership.leader {
             match leadership.leader {
                 0 => info!(term = leadership.term, "no leader"),
@@ -155,6 +170,7 @@ impl Election {
                 self.metrics.raft_leader_changes.inc();
             }
         }
+
         self.leadership = leadership;
         self.metrics.raft_term.set(leadership.term.cast_signed());
         self.metrics.raft_leader.set(leadership.leader.cast_signed());
@@ -171,7 +187,10 @@ impl Election {
 /// Returns the connected voter with the lowest ID, if a quorum is connected and has no leader.
 fn first_candidate(core: &Core, table: &PeerTable) -> Option<u64> {
     let voters = &core.conf_state().voters;
-    let is_connected = |id: &u64| *id == core.status().id || table.get(*id).is_attached && table.get(*id).is_leaderless;
+    let is_connected = |id: &u64| {
+        let peer = table.get(*id);
+        *id == core.status().id || (peer.is_attached && peer.is_leaderless)
+    };
     let connected = Vec::from_iter(voters.iter().copied().filter(is_connected));
     if connected.len() > voters.len() / 2 { connected.into_iter().min() } else { None }
 }

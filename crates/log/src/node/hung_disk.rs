@@ -7,7 +7,7 @@
 //!   timeout. This member is *left behind*. If it is the leader, it transfers leadership.
 //! - The write exceeds the request timeout.
 //!
-//! Time in the queue does not count.
+//! A write's time counts from when the WAL thread begins it, not from when the node queues it.
 
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use crate::metrics::Metrics;
 
 /// The hung disk detector. Times are in ticks.
 pub struct HungDisk {
+    /// The minimum election timeout.
     timeout: u64,
     request_timeout: u64,
     metrics: Arc<Metrics>,
@@ -34,7 +35,7 @@ pub struct HungDisk {
 /// The write in progress.
 #[derive(Default)]
 struct Write {
-    /// 0 if there is none.
+    /// 0 if the disk is idle.
     number: u64,
     began: u64,
     /// The shortest time in which others committed an entry that this disk does not have yet.
@@ -75,6 +76,7 @@ impl HungDisk {
             self.write = Write { number, began: now, ..Write::default() };
         }
         self.time_others(core, now);
+
         let write = &mut self.write;
         let ticks = now - write.began;
         if number != 0 && ticks >= self.timeout {
@@ -90,7 +92,8 @@ impl HungDisk {
             write.hangs = write.is_left_behind || ticks >= self.request_timeout;
         }
         self.metrics.wal_disk_hung.set(write.hangs.into());
-        // Writes are being rejected, so only a probe can show whether the other disks work.
+
+        // Client writes are rejected, so only a no-op entry can show whether the other disks work.
         if write.hangs && core.is_leader() && core.log_is_durable() {
             // The next tick retries on failure.
             core.propose_notice(&Notice::Probe).ok();
@@ -105,6 +108,7 @@ impl HungDisk {
             let took = now - self.timed_since;
             self.write.others_took = Some(self.write.others_took.map_or(took, |least| least.min(took)));
         }
+        // Time the next entry once this one is committed. If it does not exist yet, restart the clock.
         if index <= commit || last < index {
             self.timed_index = last + 1;
             self.timed_since = now;

@@ -1,7 +1,8 @@
-//! Decides which members have recently failed as the leader.
+//! Decides which members have recently failed as the leader. `Succession` does not transfer
+//! leadership to them for their priority.
 //!
-//! A leader has failed if an election without a transfer ends its term, or if it goes on probation
-//! for its health. A leader that crashes forgets that, so each voter keeps its own record. A
+//! A leader has failed if an election without a transfer ends its term, or if it gives up
+//! leadership for its health. A leader forgets its own crash, so each voter keeps a record. A
 //! graceful shutdown is no failure, because it begins with a transfer.
 //!
 //! A leader that takes part in the election of its successor has not failed either. It is running and
@@ -19,11 +20,17 @@ use super::timer::ticks;
 const FAILURE_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// Follows the leaders, and records their failures in the table of peers. Times are in ticks.
-#[derive(Default)]
 pub struct LeaderFailures {
     age_max: u64,
-    /// The last known term and its leader, unless that leader has transferred leadership.
-    last: Option<(u64, u64)>,
+    /// The leader to blame when a later term begins. `None` if that leader is known not to have
+    /// failed.
+    last: Option<Leader>,
+}
+
+#[derive(Clone, Copy)]
+struct Leader {
+    id: u64,
+    term: u64,
 }
 
 impl LeaderFailures {
@@ -31,23 +38,28 @@ impl LeaderFailures {
         LeaderFailures { age_max: ticks(FAILURE_AGE_MAX, tick), last: None }
     }
 
-    /// Records the leader of the current term, and blames its predecessor unless that gave way.
+    /// Records the leader of the current term, and the failure of its predecessor, if any.
     pub fn note_leader(&mut self, term: u64, leader: u64, table: &mut PeerTable, now: u64) {
-        if let Some((last_term, last_leader)) = self.last.replace((term, leader))
-            && last_term < term
+        if let Some(last) = self.last
+            && last.term < term
         {
-            table.note_failure(last_leader, now);
+            table.note_failure(last.id, now);
         }
+        self.last = Some(Leader { id: leader, term });
     }
 
     /// Records that a transfer has caused the election for `term`.
     pub fn note_transfer(&mut self, term: u64) {
-        self.last.take_if(|(last_term, _)| *last_term + 1 == term);
+        if self.last.is_some_and(|last| last.term + 1 == term) {
+            self.last = None;
+        }
     }
 
     /// Records that `member` has asked for a vote or responded, while this member knew no leader.
     pub fn note_voting(&mut self, member: u64) {
-        self.last.take_if(|(_, last_leader)| *last_leader == member);
+        if self.last.is_some_and(|last| last.id == member) {
+            self.last = None;
+        }
     }
 
     pub fn has_failed_recently(&self, member: u64, table: &PeerTable, now: u64) -> bool {

@@ -52,19 +52,22 @@ impl LivenessCheck {
         timeout: u64,
     ) -> Liveness {
         // The responses to an abandoned check prove nothing about the present.
-        self.current.take_if(|check| check.deadline < now);
+        if self.current.as_ref().is_some_and(|check| check.deadline < now) {
+            self.current = None;
+        }
         let check = self.current.get_or_insert_with(|| {
             self.last_number += 1;
-            let (change, number) = (change.clone(), self.last_number);
-            Check { change, number, sent_at: None, deadline: now + timeout }
+            Check { change: change.clone(), number: self.last_number, sent_at: None, deadline: now + timeout }
         });
         if check.change != *change {
             return Liveness::Unknown;
         }
+
         let own = core.status().id;
         let is_silent = |id: &&u64| **id != own && table.get(**id).last_check != check.number;
         let silent: Vec<u64> = voters.iter().filter(is_silent).copied().collect();
-        if silent.len() < voters.len().div_ceil(2) {
+        let alive = voters.len() - silent.len();
+        if alive > voters.len() / 2 {
             self.current = None;
             return Liveness::Majority;
         }
@@ -72,8 +75,10 @@ impl LivenessCheck {
             self.current = None;
             return Liveness::Silent(silent);
         }
+
         // The network may lose a heartbeat, so each tick sends another one.
-        if check.sent_at.replace(now) != Some(now) {
+        if check.sent_at != Some(now) {
+            check.sent_at = Some(now);
             core.send_liveness_probes(check.number);
         }
         Liveness::Unknown

@@ -23,7 +23,7 @@ pub struct PeerTable {
 pub struct Peer {
     /// The health in its last message.
     pub health: Health,
-    /// Whether it receives messages from this member.
+    /// Whether it has opened the stream on which it receives this member's messages.
     pub is_attached: bool,
     /// Whether it knew no leader when it accepted the last handshake.
     pub is_leaderless: bool,
@@ -95,12 +95,18 @@ impl PeerTable {
     /// Followers exchange no messages, so the count restarts with each leader and term. For a new
     /// member, it starts with the addition.
     pub fn silent_ticks(&self, id: u64, now: u64) -> u64 {
-        self.get(id).silent_since.filter(|_| id != self.id).map_or(0, |since| now.saturating_sub(since))
+        if id == self.id {
+            return 0;
+        }
+        self.get(id).silent_since.map_or(0, |since| now.saturating_sub(since))
     }
 
     /// Returns for how long a member has not been up. It restarts like [`PeerTable::silent_ticks`].
     pub fn down_ticks(&self, id: u64, now: u64) -> u64 {
-        self.get(id).down_since.filter(|_| !self.is_up(id, now)).map_or(0, |since| now - since)
+        if self.is_up(id, now) {
+            return 0;
+        }
+        self.get(id).down_since.map_or(0, |since| now - since)
     }
 
     /// Returns for how long a live member that lacks entries has accepted none from this leader.
@@ -108,7 +114,9 @@ impl PeerTable {
         self.get(id).stall.map_or(0, |stall| now - stall.since)
     }
 
-    /// Follows the membership, and records who is down and who lacks entries up to `published`.
+    /// Drops the rows of removed members, and records which members are down or stalled.
+    ///
+    /// `published` is the index of the last entry that this node has passed to its state machine.
     pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: u64) {
         self.rows.retain(|id, _| !members.is_removed(*id));
         for id in members.iter().map(|member| member.id) {
@@ -118,14 +126,20 @@ impl PeerTable {
             if is_up || peer.down_since.is_none() {
                 peer.down_since = Some(now);
             }
-            let lags_at =
-                core.reached(id).filter(|reached| is_up && *reached < published && !core.is_sending_snapshot(id));
-            if lags_at != peer.stall.map(|stall| stall.reached) {
-                peer.stall = lags_at.map(|reached| Stall { reached, since: now });
+
+            let should_advance = is_up && !core.is_sending_snapshot(id);
+            match core.reached(id) {
+                Some(reached) if should_advance && reached < published => {
+                    if peer.stall.is_none_or(|stall| stall.reached != reached) {
+                        peer.stall = Some(Stall { reached, since: now });
+                    }
+                }
+                Some(_) | None => peer.stall = None,
             }
         }
     }
 
+    /// Restarts [`PeerTable::silent_ticks`] and [`PeerTable::down_ticks`] for all members.
     pub fn leader_changed(&mut self) {
         for peer in self.rows.values_mut() {
             peer.silent_since = None;
@@ -139,7 +153,8 @@ impl PeerTable {
         peer.silent_since = Some(now + 1);
     }
 
-    /// Records a member's health. The start of its probation is a failure as the leader.
+    /// Records a member's health. A member that begins a probation has just given up leadership for
+    /// its health, which counts as a failure.
     pub fn note_health(&mut self, id: u64, health: Health, now: u64) {
         if health.is_on_probation && !self.get(id).health.is_on_probation {
             self.note_failure(id, now);
@@ -184,7 +199,9 @@ impl PeerTable {
     /// Records a broken connection or lost messages. The peer is down until its next message.
     pub fn note_unreachable(&mut self, id: u64) {
         let peer = self.row(id);
-        *peer = Peer { heard_at: None, is_attached: false, is_leaderless: false, ..*peer };
+        peer.heard_at = None;
+        peer.is_attached = false;
+        peer.is_leaderless = false;
     }
 
     /// Restarts [`PeerTable::stalled_ticks`].

@@ -1,4 +1,5 @@
-//! Finds out which voters a preferred member reaches, before the leader transfers leadership to it.
+//! Finds out which voters a *candidate* reaches: a member to which the leader wants to transfer
+//! leadership, because that member has a higher priority.
 //!
 //! Followers exchange no messages, so a broken link between two of them goes unnoticed until one of
 //! them leads. For example, member 2 leads, and the link between 1 and 3 is broken. Member 2 sends
@@ -28,7 +29,7 @@ const PADDED_BYTES: usize = 10 << 10;
 /// The voters that each candidate reaches. A candidate that has not responded is missing.
 pub type Reached = BTreeMap<u64, Vec<u64>>;
 
-/// Sends a question to its candidates. The node passes [`ask`].
+/// Sends a question to its candidates. The node passes [`ask`], and tests pass a fake.
 pub type Ask<'a> = &'a dyn Fn(&Question) -> oneshot::Receiver<Reached>;
 
 /// Which of the voters does each candidate reach?
@@ -40,24 +41,30 @@ pub struct Question {
 
 /// The leader's open question, if it has one.
 #[derive(Default)]
-pub struct ReachCheck(Option<(Question, oneshot::Receiver<Reached>)>);
+pub struct ReachCheck {
+    open: Option<OpenQuestion>,
+}
+
+struct OpenQuestion {
+    question: Question,
+    result: oneshot::Receiver<Reached>,
+}
 
 impl ReachCheck {
     /// Asks the question unless it is open already. Returns the result once, when it is complete.
     pub fn poll(&mut self, question: Question, ask: Ask<'_>) -> Option<Reached> {
-        self.0.take_if(|(open, _)| *open != question);
-        let (_, result) = self.0.get_or_insert_with(|| {
-            let result = ask(&question);
-            (question, result)
-        });
-        let reached = result.try_recv().ok()?;
-        self.0 = None;
+        if self.open.as_ref().is_some_and(|open| open.question != question) {
+            self.cancel();
+        }
+        let open = self.open.get_or_insert_with(|| OpenQuestion { result: ask(&question), question });
+        let reached = open.result.try_recv().ok()?;
+        self.open = None;
         Some(reached)
     }
 
     /// Drops the open question, so that no later transfer relies on an old result.
     pub fn cancel(&mut self) {
-        self.0 = None;
+        self.open = None;
     }
 }
 
@@ -66,7 +73,8 @@ impl ReachCheck {
 /// Version 0.1 ignores the call, so all candidates pass until all members are upgraded.
 pub fn ask(peers: &dyn Peers, members: &Members, question: &Question) -> oneshot::Receiver<Reached> {
     let (reply, result) = oneshot::channel();
-    if !members.shares_settings() {
+    let are_all_upgraded = members.shares_settings();
+    if !are_all_upgraded {
         channel::respond(reply, question.candidates.iter().map(|id| (*id, question.voters.clone())).collect());
         return result;
     }
@@ -76,7 +84,8 @@ pub fn ask(peers: &dyn Peers, members: &Members, question: &Question) -> oneshot
     result
 }
 
-/// Calls the voters on behalf of a candidate, and responds with itself and those that respond.
+/// Calls the voters on behalf of a candidate, and replies with the candidate's own ID and the IDs
+/// of the voters that have responded.
 pub fn respond(peers: &dyn Peers, members: &Members, voters: &[u64], reply: oneshot::Sender<Bytes>) {
     let own = members.own_id();
     let others = Vec::from_iter(members.iter().map(|member| member.id).filter(|id| *id != own && voters.contains(id)));

@@ -5,12 +5,14 @@
 //!
 //! A leader that is corrupt, or whose disk is hung or full, acts at once. One that is only slow, or
 //! has a lower priority, acts after [`STABLE_TIMEOUTS`], and passes over members that are on
-//! probation. For example, member 1 has a disk that stalls under load. It gives up leadership, and
-//! is on probation for one minute, then for two, and so on up to an hour.
+//! *probation*, because they have recently given up leadership for their health. For example,
+//! member 1 has a disk that stalls under load. It gives up leadership, and is on probation for one
+//! minute, the next time for two, and so on up to an hour.
 //!
-//! A transfer for priority is optional, so it must do no harm. It goes only to a member that reaches
-//! every voter that the leader reaches, and that has not failed as the leader in the last ten
-//! minutes. A transfer for health has neither condition.
+//! A *preferred* member has a higher priority than the leader. A transfer for priority is optional,
+//! so it must do no harm. It goes only to a member that reaches every voter that the leader reaches,
+//! and that has not failed as the leader in the last ten minutes. A transfer for health has neither
+//! condition.
 //!
 //! An operator's transfer overrules the priorities for one term, while that leader is healthy.
 
@@ -54,7 +56,7 @@ const COOLDOWN_MAX: u32 = 600;
 const PROBATION_MIN: u32 = 60;
 const PROBATION_MAX: u32 = 3600;
 
-/// The worst thing about a member, from worse to better.
+/// A member's most serious health problem. The variants are ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Condition {
     HungDisk,
@@ -64,6 +66,16 @@ enum Condition {
     Healthy,
 }
 
+impl Condition {
+    /// Whether a leader in this condition must transfer leadership at once.
+    fn is_urgent(self) -> bool {
+        match self {
+            Condition::HungDisk | Condition::FullDisk | Condition::Corrupt => true,
+            Condition::SlowDisk | Condition::Healthy => false,
+        }
+    }
+}
+
 /// How well a voter would lead. Health outranks priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
@@ -71,12 +83,25 @@ struct Rank {
     priority: u8,
 }
 
+/// How suitable a voter is as the target of a transfer. The fields are compared in order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Suitability {
+    /// The voter's condition, with no difference between a slow and a healthy disk.
+    coarse_condition: Condition,
+    /// A lagging voter would not take over in time, however high its rank is.
+    has_caught_up: bool,
+    rank: Rank,
+}
+
 /// Ranks the voters, and decides when the leader gives way. Times are in ticks.
 pub struct Succession {
-    /// The commit index at the start of the previous election timeout, and of the current one.
-    recent_commits: [u64; 2],
-    /// For how long a healthier member could have taken over, and one with a higher priority.
+    /// The commit index, sampled once per election timeout.
+    sampled_commit: u64,
+    /// The sample before that. A member that has this entry counts as caught up.
+    caught_up_index: u64,
+    /// For how long a healthier member could have taken over.
     has_healthier: Streak,
+    /// For how long a preferred member could have taken over.
     has_preferred: Streak,
     reach_check: ReachCheck,
     failures: LeaderFailures,
@@ -98,7 +123,8 @@ impl Succession {
     pub fn new(tick: Duration, timeout_ticks: usize) -> Self {
         let timeout = tick * timeout_ticks as u32;
         Succession {
-            recent_commits: [0; 2],
+            sampled_commit: 0,
+            caught_up_index: 0,
             has_healthier: Streak::default(),
             has_preferred: Streak::default(),
             reach_check: ReachCheck::default(),
@@ -116,7 +142,8 @@ impl Succession {
     pub fn tick(&mut self, core: &mut Core, table: &mut PeerTable, ask: Ask<'_>, now: u64) {
         let status = core.status();
         if now.is_multiple_of(table.timeout_ticks()) {
-            self.recent_commits = [self.recent_commits[1], status.commit];
+            self.caught_up_index = self.sampled_commit;
+            self.sampled_commit = status.commit;
         }
         // A learner gets no vote requests, so it cannot recognize a transfer.
         if status.leader != 0 && core.role() != Role::Learner {
@@ -125,6 +152,7 @@ impl Succession {
         if core.follows_successor() {
             self.cooldown.reset();
         }
+
         if !core.is_leader() {
             self.has_healthier = Streak::default();
             self.has_preferred = Streak::default();
@@ -133,6 +161,7 @@ impl Succession {
             self.passed_over.clear();
             return;
         }
+
         if Rank::of(status.id, core, table, now).condition != Condition::Healthy {
             self.chosen_term = None;
         }
@@ -149,13 +178,16 @@ impl Succession {
             match own.condition {
                 Condition::HungDisk | Condition::FullDisk => condition > Condition::FullDisk,
                 Condition::Corrupt => condition > Condition::Corrupt && is_electable,
-                _ => condition > own.condition && is_electable && !table.get(*id).health.is_on_probation,
+                Condition::SlowDisk | Condition::Healthy => {
+                    condition > own.condition && is_electable && !table.get(*id).health.is_on_probation
+                }
             }
         };
         let healthier: Vec<u64> = table.live_voters(core, now).into_iter().filter(is_healthier).collect();
+
         let Some(outranked_ticks) = self.has_healthier.update(!healthier.is_empty(), now) else { return };
         let is_stable = outranked_ticks >= STABLE_TIMEOUTS * timeout;
-        let is_urgent = own.condition < Condition::SlowDisk;
+        let is_urgent = own.condition.is_urgent();
         let cooldown = if is_urgent { &mut self.urgent_cooldown } else { &mut self.cooldown };
         if (is_urgent || is_stable) && !cooldown.is_active(now) {
             cooldown.begin(now);
@@ -167,41 +199,49 @@ impl Succession {
         let timeout = table.timeout_ticks();
         let mut preferred = Vec::new();
         for id in self.preferred(core, table, now) {
-            match table.get(id).health.is_on_probation || self.failures.has_failed_recently(id, table, now) {
-                true => self.pass_over(id, "it has recently failed as the leader".to_owned()),
-                false => preferred.push(id),
+            if table.get(id).health.is_on_probation || self.failures.has_failed_recently(id, table, now) {
+                self.pass_over(id, "it has recently failed as the leader".to_owned());
+            } else {
+                preferred.push(id);
             }
         }
+
         let outranked_ticks = self.has_preferred.update(!preferred.is_empty(), now);
         let timeouts = if table.get(core.status().id).health.priority == 0 { PROMPT_TIMEOUTS } else { STABLE_TIMEOUTS };
         let is_stable = outranked_ticks.is_some_and(|ticks| ticks >= timeouts * timeout);
         if !is_stable || self.cooldown.is_active(now) || core.is_transferring() {
-            return self.reach_check.cancel();
+            self.reach_check.cancel();
+            return;
         }
-        let up = table.live_voters(core, now);
-        let question = Question { candidates: preferred.clone(), voters: up.clone() };
-        let Some(reached) = self.reach_check.poll(question, ask) else { return };
-        let mut able = Vec::new();
+
+        let live_voters = table.live_voters(core, now);
+        let question = Question { candidates: preferred.clone(), voters: live_voters.clone() };
+        let Some(reports) = self.reach_check.poll(question, ask) else { return };
+        let mut connected = Vec::new();
         for id in preferred {
-            match reached.get(&id).map(|reached| up.iter().find(|voter| !reached.contains(voter))) {
-                Some(None) => able.push(id),
-                Some(Some(voter)) => self.pass_over(id, format!("it does not reach member {voter}")),
-                None => self.pass_over(id, "it does not report which voters it reaches".to_owned()),
+            let Some(reached) = reports.get(&id) else {
+                self.pass_over(id, "it does not report which voters it reaches".to_owned());
+                continue;
+            };
+            match live_voters.iter().find(|voter| !reached.contains(voter)) {
+                Some(voter) => self.pass_over(id, format!("it does not reach member {voter}")),
+                None => connected.push(id),
             }
         }
-        if able.is_empty() {
+
+        if connected.is_empty() {
             // The next check follows after another wait.
             self.has_preferred = Streak::default();
         } else {
             self.cooldown.begin(now);
-            self.give_way(&able, core, table, now);
+            self.give_way(&connected, core, table, now);
         }
     }
 
     /// Returns the voters that have a higher priority than this leader, and are at least as healthy.
     fn preferred(&self, core: &Core, table: &PeerTable, now: u64) -> Vec<u64> {
         let own = Rank::of(core.status().id, core, table, now);
-        if own.condition < Condition::SlowDisk || self.chosen_term == Some(core.status().term) {
+        if own.condition.is_urgent() || self.chosen_term == Some(core.status().term) {
             return Vec::new();
         }
         let is_preferred = |id: &u64| {
@@ -220,6 +260,7 @@ impl Succession {
         }
     }
 
+    /// Transfers leadership to one of the `better` members. An unhealthy leader goes on probation.
     fn give_way(&mut self, better: &[u64], core: &mut Core, table: &PeerTable, now: u64) {
         let own = Rank::of(core.status().id, core, table, now);
         count_reached("node: an outranked leader transfers leadership");
@@ -239,11 +280,16 @@ impl Succession {
         is_candidate: impl Fn(u64) -> bool,
     ) -> bool {
         let mut scores = BTreeMap::new();
-        for id in table.live_voters(core, now).into_iter().filter(|id| *id != core.status().id && is_candidate(*id)) {
+        for id in table.live_voters(core, now) {
+            if id == core.status().id || !is_candidate(id) {
+                continue;
+            }
             let rank = Rank::of(id, core, table, now);
-            // A lagging member would not take over in time, however good it is otherwise.
-            scores.insert(id, (rank.condition.min(Condition::SlowDisk), self.has_caught_up(id, core, table), rank));
+            let coarse_condition = rank.condition.min(Condition::SlowDisk);
+            let has_caught_up = self.has_caught_up(id, core, table);
+            scores.insert(id, Suitability { coarse_condition, has_caught_up, rank });
         }
+
         let Some(best) = scores.values().max() else { return false };
         self.is_operator_transfer = false;
         core.transfer_leadership(|id| scores.get(&id) == Some(best))
@@ -252,7 +298,9 @@ impl Succession {
     /// Starts an operator's transfer. Returns false if `member` is not a voter that is up.
     pub fn transfer_for_operator(&mut self, core: &mut Core, table: &PeerTable, now: u64, member: u64) -> bool {
         let begins = self.transfer_to_best(core, table, now, |id| id == member);
-        self.is_operator_transfer |= begins;
+        if begins {
+            self.is_operator_transfer = true;
+        }
         begins
     }
 
@@ -283,7 +331,8 @@ impl Succession {
 
     /// Records that an operator has chosen this member as the leader of `term`.
     pub fn note_chosen(&mut self, term: u64) {
-        if self.chosen_term.replace(term) != Some(term) {
+        if self.chosen_term != Some(term) {
+            self.chosen_term = Some(term);
             info!(term, "an operator has chosen this member as the leader; priorities do not apply in this term");
         }
     }
@@ -292,6 +341,7 @@ impl Succession {
         self.probation.is_active(now)
     }
 
+    /// Whether `member` would win an election quickly. See [`ELECTABLE_MILLIS_MAX`].
     fn is_electable(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
         let latency = |id| table.get(id).health.disk_latency;
         let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
@@ -300,16 +350,19 @@ impl Succession {
     }
 
     fn has_caught_up(&self, member: u64, core: &Core, table: &PeerTable) -> bool {
-        let has_entries = core.progress(member).is_some_and(|progress| progress.matched >= self.recent_commits[0]);
+        let has_entries = core.progress(member).is_some_and(|progress| progress.matched >= self.caught_up_index);
         has_entries && !table.get(member).health.is_congested
     }
 }
 
 /// Returns a voter to which `member` would transfer leadership because of its priority.
 pub fn preferred_to(member: u64, core: &Core, table: &PeerTable, now: u64) -> Option<u64> {
+    if !table.is_up(member, now) {
+        return None;
+    }
     let rank = |id| Rank::of(id, core, table, now);
     let outranks = |id: &u64| rank(*id) > rank(member) && rank(*id).priority > rank(member).priority;
-    table.live_voters(core, now).into_iter().find(outranks).filter(|_| table.is_up(member, now))
+    table.live_voters(core, now).into_iter().find(outranks)
 }
 
 impl Rank {
@@ -339,8 +392,12 @@ struct Streak {
 impl Streak {
     /// Returns the length of the streak in ticks, or `None` if the condition does not hold.
     fn update(&mut self, holds: bool, now: u64) -> Option<u64> {
-        self.since = holds.then(|| self.since.unwrap_or(now));
-        self.since.map(|since| now - since)
+        if !holds {
+            self.since = None;
+            return None;
+        }
+        let since = *self.since.get_or_insert(now);
+        Some(now - since)
     }
 }
 
