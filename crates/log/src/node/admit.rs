@@ -32,8 +32,13 @@ pub enum AdmitError {
 
 /// Decides whether raft may process `message`.
 pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
+    check_common_fields(message, core)?;
+    check_by_type(message, core)
+}
+
+/// Checks the rules that apply to all message types.
+fn check_common_fields(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let status = core.status();
-    let reject = |reason| Err(AdmitError::Invalid(reason));
     let kind = message.get_msg_type();
     if message.to != status.id {
         return reject("receiver");
@@ -44,7 +49,9 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
         return reject("sender");
     }
     // Only a read-index request carries no term.
-    if (message.term == 0) != (kind == MessageType::MsgReadIndex) || message.term > status.term + TERM_JUMP_MAX {
+    let has_term = message.term != 0;
+    let needs_term = kind != MessageType::MsgReadIndex;
+    if has_term != needs_term || message.term > status.term + TERM_JUMP_MAX {
         return reject("term");
     }
     if message.context.len() > CONTEXT_BYTES_MAX {
@@ -58,10 +65,16 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
     {
         return reject("entries");
     }
+    // Raft would overflow when it adds 1.
     if [message.index, message.commit, message.log_term, message.reject_hint, message.commit_term].contains(&u64::MAX) {
         return reject("number");
     }
-    match kind {
+    Ok(())
+}
+
+fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
+    let status = core.status();
+    match message.get_msg_type() {
         MessageType::MsgAppend => check_append(message, core),
         MessageType::MsgAppendResponse => {
             // Raft ignores responses of older terms. A newer term ends this node's leadership.
@@ -118,6 +131,10 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
     }
 }
 
+fn reject(reason: &'static str) -> Result<(), AdmitError> {
+    Err(AdmitError::Invalid(reason))
+}
+
 fn is_response(kind: MessageType) -> bool {
     matches!(
         kind,
@@ -134,7 +151,7 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let metadata = message.get_snapshot().get_metadata();
     let members = metadata.get_conf_state();
     if message.term == status.term && core.is_leader() {
-        return Err(AdmitError::Invalid("two leaders"));
+        return reject("two leaders");
     }
     if !message.get_snapshot().data.is_empty()
         || metadata.index <= BOOTSTRAP.index
@@ -142,27 +159,25 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
         || metadata.term == 0
         || metadata.term > message.term
     {
-        return Err(AdmitError::Invalid("snapshot position"));
+        return reject("snapshot position");
     }
     // Raft would discard the log from this index on.
-    if metadata.index <= status.commit && core.term_at(metadata.index).is_some_and(|term| term != metadata.term) {
-        return Err(AdmitError::Invalid("committed entry"));
+    if conflicts_with_committed(metadata.index, metadata.term, core) {
+        return reject("committed entry");
     }
-    let distinct = |ids: &[u64]| ids.iter().collect::<BTreeSet<_>>().len() == ids.len() && !ids.contains(&0);
-    let (voters, learners) = (&members.voters, &members.learners);
-    let is_valid = !voters.is_empty()
-        // This version never uses joint consensus.
-        && members.voters_outgoing.is_empty()
-        && members.learners_next.is_empty()
-        && !members.auto_leave
-        && distinct(&[voters.as_slice(), learners.as_slice()].concat())
-        && (voters.contains(&status.id) || learners.contains(&status.id));
-    if is_valid { Ok(()) } else { Err(AdmitError::Invalid("snapshot members")) }
+
+    // This version never uses joint consensus.
+    let is_joint = !members.voters_outgoing.is_empty() || !members.learners_next.is_empty() || members.auto_leave;
+    let ids: BTreeSet<u64> = members.voters.iter().chain(&members.learners).copied().collect();
+    let has_duplicates = ids.len() < members.voters.len() + members.learners.len();
+    if members.voters.is_empty() || is_joint || has_duplicates || ids.contains(&0) || !ids.contains(&status.id) {
+        return reject("snapshot members");
+    }
+    Ok(())
 }
 
 /// Checks that entries are contiguous, terms never decrease, and no committed entry is overwritten.
 fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
-    let reject = |reason| Err(AdmitError::Invalid(reason));
     let status = core.status();
     if message.term == status.term && core.is_leader() {
         return reject("two leaders");
@@ -172,7 +187,9 @@ fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
     if message.index == 0 || message.log_term == 0 {
         return reject("previous entry");
     }
-    let (mut index, mut term) = (message.index, message.log_term);
+
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in &message.entries {
         index = match index.checked_add(1) {
             Some(next) if next == entry.index && next != u64::MAX => next,
@@ -188,27 +205,33 @@ fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
         }
         term = entry.term;
         check_entry(entry)?;
-        if index <= status.commit && core.term_at(index).is_some_and(|term| term != entry.term) {
+        if conflicts_with_committed(index, entry.term, core) {
             return reject("committed entry");
         }
     }
     // Raft compares the previous entry before it appends, and panics on a conflict with a committed
     // one.
-    if message.index <= status.commit && core.term_at(message.index).is_some_and(|term| term != message.log_term) {
+    if conflicts_with_committed(message.index, message.log_term, core) {
         return reject("committed entry");
     }
     Ok(())
 }
 
+/// Whether this node has committed an entry of another term at `index`.
+fn conflicts_with_committed(index: u64, term: u64, core: &Core) -> bool {
+    index <= core.commit_index() && core.term_at(index).is_some_and(|own_term| own_term != term)
+}
+
 fn check_entry(entry: &Entry) -> Result<(), AdmitError> {
+    // Only an entry with client writes has a context, which describes them.
     let has_no_writes = entry.context.is_empty() && entry.data.len() <= COMMAND_BYTES_MAX;
     if !has_no_writes && Writes::read(entry.context.clone(), entry.data.clone()).is_none() {
-        return Err(AdmitError::Invalid("entry size"));
+        return reject("entry size");
     }
     match entry.get_entry_type() {
         EntryType::EntryNormal | EntryType::EntryConfChangeV2 => Ok(()),
         // No version writes this older type.
-        EntryType::EntryConfChange => Err(AdmitError::Invalid("entry type")),
+        EntryType::EntryConfChange => reject("entry type"),
     }
 }
 

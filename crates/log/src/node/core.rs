@@ -243,6 +243,11 @@ impl Core {
         self.raft.last_index()
     }
 
+    /// Returns the index of the last committed entry.
+    pub fn commit_index(&self) -> u64 {
+        self.raft.commit_index()
+    }
+
     /// Returns the index up to which this node's entries are durable.
     pub fn durable_index(&self) -> u64 {
         self.raft.durable_index()

@@ -1,5 +1,9 @@
 //! Sends raft messages, and handles peer events: messages, forwarded writes, handshakes and
 //! transport reports.
+//!
+//! A *packet* is a raft message with a header, which carries the sender's health, hashes and time.
+//! An incoming packet passes three steps, each of which may drop it. `on_packet` compares the
+//! hashes, `on_message` validates the message, and `step_if_able` gives it to the core.
 
 use std::sync::atomic::Ordering;
 
@@ -94,7 +98,8 @@ impl<A: Send + 'static> Node<A> {
                     self.connect_members();
                 }
             }
-            // Only a log that is still unused makes the next start decide again.
+            // A peer already has a cluster. This member stops, to decide again how to start, only if
+            // its own log is still unused.
             Event::Preempted { by } if self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none() => {
                 return Err(Stopped::Preempted { by });
             }
@@ -132,32 +137,51 @@ impl<A: Send + 'static> Node<A> {
                     self.election.on_leader_gone(&mut self.core, &self.members);
                 }
             }
-            Event::Rejected { peer, rejection: PeerRejection::OtherDirectory } => {
-                return self.on_unknown_directory(peer);
-            }
-            Event::Rejected { peer, rejection: PeerRejection::Superseded } => return Err(Stopped::Superseded { peer }),
-            Event::Rejected { rejection: PeerRejection::Removed, .. } => return Err(Stopped::Removed),
-            Event::Rejected { rejection: PeerRejection::Evicted, .. } => return Err(self.reported_eviction()),
-            Event::Rejected { peer, rejection: PeerRejection::Diverged } => return Err(Stopped::Diverged { peer }),
-            Event::Rejected { peer, rejection: PeerRejection::Replaced } => return Err(Stopped::Replaced { peer }),
-            Event::Rejected { peer, rejection } => debug!(peer, ?rejection, "rejected by a peer"),
+            Event::Rejected { peer, rejection } => return self.on_handshake_rejected(peer, rejection),
         }
         Ok(())
     }
 
-    /// Detects a rollback to a time when this member was the only voter. It then elects itself, and
-    /// accepts no messages from the real leader.
+    /// Stops this member if a peer's rejection shows that it must not take part in the cluster.
+    fn on_handshake_rejected(&mut self, peer: u64, rejection: PeerRejection) -> Result<(), Stopped> {
+        match rejection {
+            PeerRejection::OtherDirectory => self.on_unknown_directory(peer),
+            PeerRejection::Superseded => Err(Stopped::Superseded { peer }),
+            PeerRejection::Removed => Err(Stopped::Removed),
+            PeerRejection::Evicted => Err(self.reported_eviction()),
+            PeerRejection::Diverged => Err(Stopped::Diverged { peer }),
+            PeerRejection::Replaced => Err(Stopped::Replaced { peer }),
+            PeerRejection::BootstrapMismatch
+            | PeerRejection::AnotherCluster
+            | PeerRejection::WrongReceiver
+            | PeerRejection::Version
+            | PeerRejection::NotAMember => {
+                debug!(peer, ?rejection, "rejected by a peer");
+                Ok(())
+            }
+        }
+    }
+
+    /// Stops this member if it is the only voter, but a peer lists a voter that it has never known.
+    ///
+    /// Its data directory was then rolled back to a time when it was alone. Such a member elects
+    /// itself, and accepts no messages from the real leader.
     fn check_voters(&self, voters: &[u64]) -> Result<(), Stopped> {
         let knows_all_changes = self.core.conf_state().voters == [self.settings.id] && self.core.may_change();
-        match voters.iter().find(|id| self.members.get(**id).is_none() && !self.members.is_removed(**id)) {
-            Some(&id) if knows_all_changes => Err(Stopped::UnknownVoter { id }),
-            _ => Ok(()),
+        if !knows_all_changes {
+            return Ok(());
         }
+        for &id in voters {
+            if self.members.get(id).is_none() && !self.members.is_removed(id) {
+                return Err(Stopped::UnknownVoter { id });
+            }
+        }
+        Ok(())
     }
 
     /// Handles a peer that knows this member under a different directory ID.
     fn on_unknown_directory(&mut self, peer: u64) -> Result<(), Stopped> {
-        // Both belong to the same cluster, so this directory was wiped.
+        // The peer and this member belong to the same cluster, so this member's directory was wiped.
         if !self.members.vote_guard.is_fresh() || self.members.cluster_id().is_some() {
             return Err(Stopped::OtherDirectory { peer, is_new: self.members.vote_guard.is_fresh() });
         }
@@ -198,6 +222,8 @@ impl<A: Send + 'static> Node<A> {
         self.on_message(packet.message, packet.header.time)
     }
 
+    /// Validates a message, and records that its sender is alive.
+    ///
     /// `time` is the cluster's time, if the sender leads.
     fn on_message(&mut self, message: Message, time: Option<Timestamp>) -> Result<(), Stopped> {
         if self.members.may_be_of_older_cluster(message.from) {
@@ -216,6 +242,7 @@ impl<A: Send + 'static> Node<A> {
         if let Err(rejection) = admit(&message, &self.core) {
             return self.on_rejected(&message, rejection);
         }
+
         self.peer_table.note_message(message.from, self.now);
         self.election.heard(message.from);
         if is_about_a_vote(&message) {
@@ -227,6 +254,15 @@ impl<A: Send + 'static> Node<A> {
         {
             self.clock.follow(message.term, time);
         }
+
+        self.step_if_able(message);
+        Ok(())
+    }
+
+    /// Passes a valid message to the core, unless this member may not vote yet, or lacks the disk or
+    /// the memory for what the message asks.
+    #[inline]
+    fn step_if_able(&mut self, message: Message) {
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.members.may_vote() => {
                 self.members.vote_guard.hold_vote(message);
@@ -242,8 +278,15 @@ impl<A: Send + 'static> Node<A> {
             }
             // The leader must not count on this member, and the responses would block on the disk.
             MessageType::MsgHeartbeat if self.hung_disk.is_left_behind() => self.count_rejected("disk hung"),
-            // The leader retransmits it like a lost message.
-            MessageType::MsgAppend if !self.has_space_for(&message) => self.count_rejected("log full"),
+            MessageType::MsgAppend => {
+                let has_space = self.reserve_space(&message);
+                if has_space {
+                    self.core.step(message);
+                } else {
+                    // The leader retransmits the entries, as after a lost message.
+                    self.count_rejected("log full");
+                }
+            }
             MessageType::MsgReadIndex => {
                 // The follower's client is waiting. If the follower is missing committed entries,
                 // notify it immediately.
@@ -266,7 +309,6 @@ impl<A: Send + 'static> Node<A> {
             }
             _ => self.core.step(message),
         }
-        Ok(())
     }
 
     fn on_rejected(&mut self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
@@ -291,18 +333,28 @@ impl<A: Send + 'static> Node<A> {
         self.metrics.messages_rejected.get_or_create(&Reason { reason }).inc();
     }
 
-    fn has_space_for(&mut self, append: &Message) -> bool {
+    /// Reserves space in the WAL for an append. Returns false if the disk or the memory is full.
+    fn reserve_space(&mut self, append: &Message) -> bool {
+        if append.entries.is_empty() {
+            return true;
+        }
+
         // Uncommitted entries do not count, because only a later entry may be able to commit them.
-        // The backlog may fill the log's memory, because it grows while a snapshot is installed.
+        // The committed entries that wait to be applied may take all of the log's memory, because
+        // they pile up while a snapshot is installed.
         let queued_bytes = self.wal.queued_bytes();
         let has_memory = queued_bytes <= self.snapshotter.in_flight_bytes_max()
             && queued_bytes + self.commits.backlog_bytes() as u64 <= self.snapshotter.memory_bytes_max();
-        append.entries.is_empty() || has_memory && self.wal.reserve(append.entries.iter().map(entry_bytes).sum())
+        if !has_memory {
+            return false;
+        }
+        self.wal.reserve(append.entries.iter().map(entry_bytes).sum())
     }
 
     /// Steps raft with a received snapshot once its file is open.
     pub(super) fn on_received(&mut self, message: Message, received: Received) -> Result<(), Stopped> {
-        // A contradicting log may hold the only copy of acknowledged writes.
+        // If this member's log contradicts the sender's, it may hold the only copy of acknowledged
+        // writes, so the snapshot must not replace it.
         if self.snapshotter.is_installing() || self.integrity.has_loss() || self.integrity.contradicts(message.from) {
             return Ok(());
         }
@@ -320,6 +372,7 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
+    /// Responds to a peer's request outside of raft.
     fn on_call(&mut self, body: &[u8], reply: oneshot::Sender<Bytes>) {
         match serde_json::from_slice(body) {
             Ok(Call::Change(change)) => {
@@ -350,13 +403,21 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("forwarded command");
             return vec![Err(Rejection::NotUnderstood { member: self.settings.id }); proposals.len()];
         }
-        let check = |(_, command): &(_, Bytes)| match (self.rules.is_valid)(command) {
-            true => self.rules.check(command, &self.core, &self.members, &self.wal),
-            false => Err(Rejection::NotUnderstood { member: self.settings.id }),
-        };
-        let checked: Vec<_> = proposals.iter().map(check).collect();
-        let accepted = proposals.iter().zip(&checked).filter(|(_, checked)| checked.is_ok());
-        let commands: Vec<_> = accepted.map(|(proposal, _)| proposal.clone()).collect();
+
+        let mut checked = Vec::with_capacity(proposals.len());
+        let mut commands = Vec::new();
+        for (request, command) in proposals {
+            let result = if (self.rules.is_valid)(command) {
+                self.rules.check(command, &self.core, &self.members, &self.wal)
+            } else {
+                Err(Rejection::NotUnderstood { member: self.settings.id })
+            };
+            if result.is_ok() {
+                commands.push((*request, command.clone()));
+            }
+            checked.push(result);
+        }
+
         match self.append_commands(&commands) {
             Ok(()) => checked,
             Err(rejection) => vec![Err(rejection); proposals.len()],
@@ -366,7 +427,7 @@ impl<A: Send + 'static> Node<A> {
     fn append_commands(&mut self, commands: &[(RequestId, Bytes)]) -> Result<(), Rejection> {
         // If this member has just become the first leader, it must propose the cluster ID first.
         self.note_leadership();
-        // Each command was checked for a full disk.
+        // `Space::Frees` skips the check for a full disk, which each command has already passed.
         if let Some(rejection) = self.write_rejection(|| Space::Frees) {
             return Err(rejection);
         }
