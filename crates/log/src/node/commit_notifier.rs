@@ -28,9 +28,15 @@ const WAIT_MAX: Duration = Duration::from_millis(5);
 pub struct CommitNotifier {
     /// Indexes that a follower's client is waiting for.
     awaited: BTreeSet<u64>,
-    /// The oldest unsent commit as of the last call, and when it was first seen.
-    oldest_unsent: Option<(u64, Instant)>,
+    /// The oldest unsent commit, as of the last call of [`CommitNotifier::is_due`].
+    oldest_unsent: Option<UnsentCommit>,
     timer: Timer,
+}
+
+#[derive(Clone, Copy)]
+struct UnsentCommit {
+    index: u64,
+    since: Instant,
 }
 
 impl CommitNotifier {
@@ -54,12 +60,13 @@ impl CommitNotifier {
         if self.awaited.first().is_some_and(|index| unsent.contains(index)) {
             return true;
         }
+
         let now = Instant::now();
         let since = match self.oldest_unsent {
-            Some((oldest, since)) if oldest == unsent.start => since,
+            Some(oldest) if oldest.index == unsent.start => oldest.since,
             Some(_) | None => now,
         };
-        self.oldest_unsent = Some((unsent.start, since));
+        self.oldest_unsent = Some(UnsentCommit { index: unsent.start, since });
         let due = since + WAIT_MAX;
         if now < due {
             self.timer.set(due);
@@ -67,7 +74,7 @@ impl CommitNotifier {
         now >= due
     }
 
-    /// Waits until a notification may be due. If all commits are known, it never returns.
+    /// Waits until a notification may be due. Never returns unless `is_due` has postponed one.
     pub async fn due(&mut self) {
         self.timer.expired().await;
     }

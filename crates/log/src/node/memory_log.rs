@@ -2,6 +2,10 @@
 //!
 //! The node writes entries here before it tells raft that it has done so. The write-ahead log has
 //! them too, or will have them soon.
+//!
+//! Each entry is stored with the *log hash* up to its index, by which members compare their logs.
+//! Old entries leave in two steps: they are *dropped* from raft's view at once, and *freed* in small
+//! batches afterwards.
 
 use std::collections::VecDeque;
 
@@ -21,7 +25,7 @@ const FREED_MAX: Threshold = Threshold { normal: 2048, tiny: 1 };
 /// Maximum capacity that [`Storage::entries`] preallocates. Most iterations need less.
 const RESERVED_MAX: usize = 512;
 
-/// Memory overhead per entry: the struct itself and the queue's spare capacity.
+/// Memory overhead per entry: the struct itself and the queue's unused capacity.
 const ENTRY_BYTES: u64 = (size_of::<Entry>() + size_of::<Entry>() / 2) as u64;
 
 /// Entries that follow a known index and term.
@@ -31,10 +35,11 @@ pub struct MemoryLog {
     start: LogPosition,
     /// Dropped entries whose memory is not freed yet, then the entries after `start`.
     entries: VecDeque<Held>,
+    /// The number of dropped entries at the front of `entries`.
     dropped: usize,
     /// Entries appended since memory was last freed.
     appended: usize,
-    /// [`Held::end_bytes`] of the entry before the first one held.
+    /// [`Held::end_bytes`] of the entry at `start`.
     start_bytes: u64,
     /// The hash of the log through `start`.
     start_hash: u64,
@@ -69,7 +74,8 @@ impl MemoryLog {
         let Some(first) = entries.first() else {
             return;
         };
-        let (first, next) = (first.index, self.last() + 1);
+        let first = first.index;
+        let next = self.last() + 1;
         assert!(self.start.index < first && first <= next, "append at {first} to a log of {:?}..{next}", self.start);
         self.entries.truncate(self.position(first));
         self.appended += entries.len();
@@ -89,17 +95,23 @@ impl MemoryLog {
 
     /// Returns the hash of the log through `index`, if that is in memory.
     pub fn hash(&self, index: u64) -> Option<u64> {
-        match index.checked_sub(self.start.index)? {
-            0 => Some(self.start_hash),
-            _ => self.entries.get(self.position(index)).map(|held| held.hash),
+        if index < self.start.index {
+            return None;
         }
+        if index == self.start.index {
+            return Some(self.start_hash);
+        }
+        self.entries.get(self.position(index)).map(|held| held.hash)
     }
 
-    /// Sets the hash at `index`, from which those of all other entries follow.
+    /// Sets the hash at `index`, and shifts all other hashes by the same amount. That is correct
+    /// because the hash is a sum: see [`extend_hash`].
     pub fn set_hash(&mut self, index: u64, hash: u64) {
         let offset = hash.wrapping_sub(self.hash(index).expect("the entry is in memory"));
         self.start_hash = self.start_hash.wrapping_add(offset);
-        self.entries.iter_mut().for_each(|held| held.hash = held.hash.wrapping_add(offset));
+        for held in &mut self.entries {
+            held.hash = held.hash.wrapping_add(offset);
+        }
     }
 
     /// Drops the oldest entries, up to `index`, until the log fits in `bytes_max`.
@@ -117,7 +129,11 @@ impl MemoryLog {
 
     /// Frees the memory of some dropped entries.
     pub fn free_dropped(&mut self) {
-        let freed = self.dropped.min(FREED_MAX.get().max(2 * std::mem::take(&mut self.appended)));
+        // Freeing must outpace appending, or the dropped entries would pile up.
+        let freed_max = FREED_MAX.get().max(2 * self.appended);
+        self.appended = 0;
+
+        let freed = self.dropped.min(freed_max);
         self.entries.drain(..freed);
         self.dropped -= freed;
     }
@@ -142,11 +158,18 @@ impl MemoryLog {
 
     /// Estimates the memory usage of the retained entries in `after + 1..=last`.
     pub fn memory_bytes_between(&self, after: u64, last: u64) -> u64 {
-        let up_to = |index| match index <= self.start.index {
-            true => self.start_bytes,
-            false => self.entries.get(self.position(index)).map_or(self.end_bytes(), |held| held.end_bytes),
-        };
-        up_to(last).saturating_sub(up_to(after))
+        self.end_bytes_at(last).saturating_sub(self.end_bytes_at(after))
+    }
+
+    /// Returns [`Held::end_bytes`] at `index`, or at the nearest end of the log.
+    fn end_bytes_at(&self, index: u64) -> u64 {
+        if index <= self.start.index {
+            return self.start_bytes;
+        }
+        match self.entries.get(self.position(index)) {
+            Some(held) => held.end_bytes,
+            None => self.end_bytes(),
+        }
     }
 
     fn end_bytes(&self) -> u64 {
@@ -189,7 +212,7 @@ impl Storage for MemoryLog {
         let mut size = 0;
         let mut taken = Vec::with_capacity(RESERVED_MAX.min((high - low) as usize));
         for Held { entry, .. } in self.entries.range(self.position(low)..self.position(high)) {
-            // At least one, however large.
+            // Raft expects at least one entry, however large.
             size += u64::from(protobuf::Message::compute_size(entry));
             if size > max_size && !taken.is_empty() {
                 break;
@@ -229,8 +252,9 @@ impl Storage for MemoryLog {
 
 /// Returns the hash of a log through `entry`, given the hash before it. This is a frozen format.
 ///
-/// The leader's time and the request IDs identify writes, so their commands are left out. The hash
-/// of the state covers those. The hash is a sum, so a snapshot's also gives those of earlier entries.
+/// For client writes, only the entry's context is hashed: the leader's time and the request IDs
+/// identify the writes, and the hash of the state covers their commands. The log hash is a sum over
+/// the entries, so the hashes before a snapshot follow from the snapshot's hash by subtraction.
 pub fn extend_hash(previous: u64, entry: &Entry) -> u64 {
     let identity = if entry.context.is_empty() { &entry.data } else { &entry.context };
     previous.wrapping_add(xxh3_64_with_seed(identity, entry.term.rotate_left(40) ^ entry.index))

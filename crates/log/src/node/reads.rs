@@ -8,8 +8,8 @@
 //! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
 //! not wait for the round trip of another.
 //!
-//! While requests follow each other within those 2 ms, a leader asks only a quorum. It asks all
-//! followers again if that takes 2 ms, and on each tick.
+//! While requests follow each other within those 2 ms, a leader is *thrifty*: it asks only a quorum
+//! to confirm its leadership. It asks all followers again if that takes 2 ms, and on each tick.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -29,24 +29,30 @@ const READS_MAX: usize = 65_536;
 /// A simulated round trip takes at least 2 ms, so only a longer wait leads to thrifty requests there.
 const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
 
-/// The pending reads, in arrival order.
+/// The pending reads, in arrival order. Deadlines and `now` are in ticks.
 #[derive(Default)]
 pub struct Reads {
     node: u64,
     boot: u64,
     /// Reads that have no read index yet.
     waiting: VecDeque<Waiting>,
+    /// The number of the last read-index request.
     last_request: u64,
-    /// That request, unless the leader has changed since.
+    /// The last request, unless the leader has changed since.
     sent: Option<SentRequest>,
     timer: Timer,
-    /// Reads waiting for the node to reach their read index.
-    confirmed: VecDeque<(u64, Vec<Waiting>)>,
+    confirmed: VecDeque<Confirmed>,
+}
+
+/// Reads that wait for the node to reach their read index.
+struct Confirmed {
+    index: u64,
+    reads: Vec<Waiting>,
 }
 
 struct SentRequest {
     tick: u64,
-    /// When the next request stops waiting for its response.
+    /// When the next request may be sent, even if this one has no response yet.
     due: Instant,
     /// Whether its response is still awaited.
     is_open: bool,
@@ -66,7 +72,7 @@ impl Reads {
     }
 
     pub fn len(&self) -> usize {
-        self.waiting.len() + self.confirmed.iter().map(|(_, reads)| reads.len()).sum::<usize>()
+        self.waiting.len() + self.confirmed.iter().map(|confirmed| confirmed.reads.len()).sum::<usize>()
     }
 
     /// Accepts a read, or rejects it if too many wait.
@@ -83,19 +89,23 @@ impl Reads {
     /// Asks the leader for its commit index if reads wait for it.
     pub fn request_index(&mut self, core: &mut Core, now: u64) {
         let Some(newest) = self.waiting.back() else { return };
+        let has_new_reads = newest.request > self.last_request;
         if let Some(sent) = &mut self.sent
             && sent.is_open
-            && (sent.is_thrifty || newest.request > self.last_request)
+            && (sent.is_thrifty || has_new_reads)
         {
-            match sent.due {
-                due if due <= Instant::now() => sent.is_open = false,
-                due => self.timer.set(due),
+            if sent.due <= Instant::now() {
+                sent.is_open = false;
+            } else {
+                self.timer.set(sent.due);
             }
         }
+
         let Some(context) = self.next_request(now) else { return };
         let is_recent = |sent: &SentRequest| sent.tick == now && Instant::now() < sent.due;
         let is_thrifty = core.is_leader() && self.sent.as_ref().is_some_and(is_recent);
-        if core.read_index(context, is_thrifty) {
+        let is_sent = core.read_index(context, is_thrifty);
+        if is_sent {
             self.requested(now, is_thrifty);
         }
     }
@@ -125,8 +135,10 @@ impl Reads {
     /// A request may get lost, so the node retries on the next tick.
     fn next_request(&self, now: u64) -> Option<RequestId> {
         let is_open = self.sent.as_ref().is_some_and(|sent| sent.is_open && sent.tick == now);
-        let is_needed = !self.waiting.is_empty() && !is_open;
-        is_needed.then_some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
+        if self.waiting.is_empty() || is_open {
+            return None;
+        }
+        Some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
     }
 
     /// Records that the next request was sent.
@@ -143,18 +155,21 @@ impl Reads {
     ///
     /// All reads that arrived before the request may be served at `index`.
     fn on_response(&mut self, context: &[u8], index: u64) {
-        let Some(RequestId { counter, .. }) = RequestId::from_bytes(context)
-            .filter(|context| (context.node, context.boot) == (self.node, self.boot))
-            .filter(|context| context.counter <= self.last_request)
-        else {
+        let Some(RequestId { node, boot, counter }) = RequestId::from_bytes(context) else { return };
+        let is_own_request = node == self.node && boot == self.boot && counter <= self.last_request;
+        if !is_own_request {
             return;
-        };
-        if let Some(sent) = &mut self.sent {
-            sent.is_open &= counter != self.last_request;
+        }
+
+        if counter == self.last_request
+            && let Some(sent) = &mut self.sent
+        {
+            sent.is_open = false;
         }
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {
-            self.confirmed.push_back((index, self.waiting.drain(..served).collect()));
+            let reads = self.waiting.drain(..served).collect();
+            self.confirmed.push_back(Confirmed { index, reads });
         }
     }
 
@@ -166,8 +181,8 @@ impl Reads {
     /// Removes and returns the reads whose index is at most `published`.
     fn ready(&mut self, published: u64) -> Vec<ReadReply> {
         let mut ready = Vec::new();
-        while let Some((_, reads)) = self.confirmed.pop_front_if(|(index, _)| *index <= published) {
-            ready.extend(reads.into_iter().map(|waiting| waiting.reply));
+        while let Some(confirmed) = self.confirmed.pop_front_if(|confirmed| confirmed.index <= published) {
+            ready.extend(confirmed.reads.into_iter().map(|waiting| waiting.reply));
         }
         ready
     }
@@ -184,11 +199,13 @@ impl Reads {
         while let Some(waiting) = self.waiting.pop_front_if(|waiting| waiting.deadline <= now) {
             reject(waiting, Rejection::NoLeader);
         }
-        for (_, reads) in &mut self.confirmed {
-            let expired = reads.partition_point(|waiting| waiting.deadline <= now);
-            reads.drain(..expired).for_each(|waiting| reject(waiting, Rejection::Behind));
+        for Confirmed { reads, .. } in &mut self.confirmed {
+            let overdue = reads.partition_point(|waiting| waiting.deadline <= now);
+            for waiting in reads.drain(..overdue) {
+                reject(waiting, Rejection::Behind);
+            }
         }
-        self.confirmed.retain(|(_, reads)| !reads.is_empty());
+        self.confirmed.retain(|confirmed| !confirmed.reads.is_empty());
         expired
     }
 }
