@@ -2,6 +2,7 @@
 
 mod flow_control;
 mod follower;
+mod interventions;
 mod shortcuts;
 
 use std::collections::{BTreeMap, BTreeSet};

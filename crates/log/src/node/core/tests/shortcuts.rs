@@ -5,7 +5,7 @@ use MessageType::*;
 
 use super::*;
 
-fn message(kind: MessageType, from: u64, term: u64) -> Message {
+pub fn message(kind: MessageType, from: u64, term: u64) -> Message {
     let mut message = Message { from, to: 1, term, ..Message::default() };
     message.set_msg_type(kind);
     message
@@ -17,7 +17,7 @@ fn read(kind: MessageType, from: u64, term: u64) -> Message {
 }
 
 /// Returns what the core sends for a message, once its writes are durable.
-fn responses(core: &mut Core, message: Message) -> Vec<MessageType> {
+pub fn responses(core: &mut Core, message: Message) -> Vec<MessageType> {
     core.step(message);
     let Effects { writes, messages, .. } = core.handle_ready();
     writes.iter().for_each(|write| core.persisted(write.number));
@@ -48,6 +48,9 @@ fn new_leader_serves_no_read_before_first_commit() {
     responses(&mut core, message(MsgRequestVoteResponse, 2, 2));
     assert!(core.is_leader());
     assert_eq!(responses(&mut core, read(MsgReadIndex, 2, 0)), []);
+
+    let acknowledgement = Message { index: core.last_index(), ..message(MsgAppendResponse, 2, 2) };
+    assert!(responses(&mut core, acknowledgement).contains(&MsgReadIndexResp), "the request was held");
 }
 
 /// The old leader does not know of the election, and responds without asking the others.

@@ -1,0 +1,114 @@
+//! Tests of interventions in raft-rs. `docs/design/raft-rs.md` lists the others.
+
+use MessageType::*;
+
+use super::shortcuts::{message, responses};
+use super::*;
+
+/// Returns the leader of three voters. Member 2 has its entries, and member 3 has none.
+fn leader() -> Core {
+    let mut core = new_core(&[1, 2, 3], &[]);
+    core.campaign();
+    settle(&mut core, &[2]);
+    core
+}
+
+#[test]
+fn same_seed_gives_same_election_timeout() {
+    let mut timeouts = BTreeSet::new();
+    for _ in 0..20 {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        let mut ticks = 0;
+        while core.role() == Role::Follower {
+            core.tick();
+            ticks += 1;
+        }
+        timeouts.insert(ticks);
+    }
+    assert_eq!(timeouts.len(), 1, "{timeouts:?}");
+}
+
+#[test]
+fn learner_forgets_silent_leader() {
+    let mut core = new_core(&[2], &[1]);
+    for _ in 0..2 {
+        responses(&mut core, message(MsgHeartbeat, 2, 2));
+        (0..9).for_each(|_| core.tick());
+        assert_eq!(core.status().leader, 2);
+
+        (0..11).for_each(|_| core.tick());
+        assert_eq!(core.status().leader, 0);
+        assert_eq!(core.status().term, 2);
+    }
+}
+
+#[test]
+fn replication_resumes_after_the_sent_snapshot() {
+    let mut core = leader();
+    core.shrink(2, 0);
+    core.propose(write(1)).unwrap();
+    settle(&mut core, &[2]);
+    respond(&mut core, 3, MsgHeartbeatResponse, 0);
+    let placeholder = core.handle_ready().messages.pop().unwrap();
+    assert_eq!(placeholder.get_snapshot().get_metadata().index, 2);
+
+    assert!(core.begin_snapshot_transfer(&placeholder, 3));
+    core.report_snapshot(3, true);
+    assert_eq!(core.progress(3).unwrap().next, 4);
+}
+
+/// In particular, member 3 must not be told to commit entries that it lacks.
+#[test]
+fn liveness_probe_equals_rafts_heartbeat() {
+    let mut core = leader();
+    core.send_liveness_probes(7);
+    let mut probes = core.handle_ready().messages;
+    for probe in &mut probes {
+        probe.clear_context();
+    }
+
+    core.send_heartbeats();
+    assert_eq!(probes, core.handle_ready().messages);
+}
+
+#[test]
+fn liveness_probe_is_echoed_and_confirms_no_read() {
+    let mut cluster = Cluster::new(3);
+    cluster.node(1).core.campaign();
+    cluster.deliver_all(1);
+    let leader = &mut cluster.node(1).core;
+    leader.send_liveness_probes(1);
+    let probe = leader.handle_ready().messages.pop().unwrap();
+    cluster.deliver(probe);
+    let response = cluster.network.pop().unwrap();
+    assert_eq!(raft_rs::liveness_probe_number(&response), Some(1));
+
+    let leader = &mut cluster.node(1).core;
+    assert!(leader.read_index(request(1), false));
+    leader.step(response);
+    let effects = leader.handle_ready();
+    assert_eq!(effects.reads, []);
+    assert_eq!(raft_rs::liveness_probe_number(&effects.messages[0]), None, "a read is no liveness probe");
+}
+
+#[test]
+fn vote_request_reveals_a_transfer() {
+    for is_transfer in [false, true] {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        responses(&mut core, message(MsgHeartbeat, 2, 2));
+        if is_transfer {
+            let mut timeout_now = message(MsgTimeoutNow, 2, 2);
+            raft_rs::tag_operator(&mut timeout_now);
+            core.step(timeout_now);
+        } else {
+            core.campaign();
+            core.step(message(MsgRequestPreVoteResponse, 2, 3));
+        }
+        let vote = core.handle_ready().writes.pop().unwrap();
+        core.persisted(vote.number);
+
+        let request = core.handle_ready().messages.pop().unwrap();
+        assert_eq!(request.get_msg_type(), MsgRequestVote);
+        assert_eq!(raft_rs::is_transfer_vote_request(&request), is_transfer);
+    }
+}
