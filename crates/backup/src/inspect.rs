@@ -93,7 +93,7 @@ fn check_files(path: &Path, lines: &mut Vec<String>) -> Result<bool, Error> {
     }
     for (position, file) in &snapshots {
         let snapshot = format!("snapshot of entry {}, term {}", position.index, position.term);
-        match offline::verify_snapshot(file) {
+        match offline::verify_snapshot(file, offline::Trailer::Forbidden) {
             Ok(()) => lines.push(format!("{snapshot}: intact")),
             Err(error) => {
                 lines.push(format!("{snapshot}: {error}"));
@@ -110,7 +110,8 @@ fn file(path: &Path) -> Result<Findings, Error> {
     if opened.is_ok() && magic == *b"raftkvW\n" {
         return Err(Error::WalSegment(path.to_owned()));
     }
-    let SnapshotFile { position, cluster_id, data, .. } = offline::open_snapshot(path).map_err(Error::in_backup)?;
+    let SnapshotFile { position, cluster_id, data, .. } =
+        offline::open_snapshot(path, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
     let (state, corruption) = read_corrupt(data);
     let mut lines = vec![format!("backup or snapshot{}", of_cluster(cluster_id))];
     if let Some(corruption) = &corruption {

@@ -72,6 +72,8 @@ use std::iter;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use raftkv_etcd_proto::snapshot_trailer;
+use raftkv_log::offline::Trailer;
 
 pub use self::bucket::Bucket;
 pub use self::catalog::Catalog;
@@ -96,6 +98,10 @@ pub use self::timeline::TimelineId;
 
 /// While a file or an object with this suffix exists, the backup of that name is unfinished.
 const PARTIAL: &str = ".partial";
+
+/// A backup that `etcdctl snapshot save` has downloaded ends in padding and a hash. Readers skip
+/// both, because the backup has checksums of its own.
+const ETCDCTL_TRAILER: Trailer = Trailer::Optional(snapshot_trailer::size_bytes);
 
 const READ_BYTES: u64 = 256 << 10;
 

@@ -73,7 +73,9 @@ impl LocalBackup {
     /// Checks that the backup, which has this state, is what its name says.
     fn check_name(&self, state: &State) -> Result<(), Error> {
         let Some(name) = self.file.name() else { return Ok(()) };
-        let cluster_id = offline::open_snapshot(self.path()).map_err(|why| self.file.unusable(why))?.cluster_id;
+        let cluster_id = offline::open_snapshot(self.path(), crate::ETCDCTL_TRAILER)
+            .map_err(|why| self.file.unusable(why))?
+            .cluster_id;
         let end = state.journal().end();
         let has_hash = name.hash().is_none_or(|hash| hash == Hash::of(end));
         if !has_hash || cluster_id != Some(name.cluster_id) || state.revision() != name.revision {

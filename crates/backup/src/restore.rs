@@ -139,7 +139,7 @@ pub struct BackupHeader {
 impl BackupHeader {
     /// Reads the start of a backup.
     pub fn read(backup: &Path) -> Result<Self, Error> {
-        let file = offline::open_snapshot(backup).map_err(Error::in_backup)?;
+        let file = offline::open_snapshot(backup, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
         let revision = read_revision(file.data)?;
         Ok(BackupHeader {
             cluster_id: file.cluster_id,
@@ -158,13 +158,13 @@ impl BackupHeader {
 
 /// Checks that a backup is intact, and returns its header.
 pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
-    offline::verify_snapshot(backup).map_err(Error::in_backup)?;
+    offline::verify_snapshot(backup, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
     BackupHeader::read(backup)
 }
 
 /// Returns the state in a backup.
 pub fn read_backup(path: &Path) -> Result<State, Error> {
-    let backup = offline::open_snapshot(path).map_err(Error::in_backup)?;
+    let backup = offline::open_snapshot(path, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
     let read = read_snapshot(backup.data);
     if read.is_err() {
         // If the file is corrupt, this error says where.
@@ -186,7 +186,7 @@ pub fn restore(
         replay(&mut store.state)?;
         begin_new_cluster(store, first)
     };
-    match offline::restore(backup, data_dir, own, prepare) {
+    match offline::restore(backup, crate::ETCDCTL_TRAILER, data_dir, own, prepare) {
         Ok(state) => Ok(summarize(&state)),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
         // If the backup is at fault, report that without advice about data directories.

@@ -62,7 +62,10 @@ fn has_valid_format(file: ListedFile, content: impl BufRead + Send + 'static, id
         archive::is_intact(&file.name, content, file.size_bytes)
     } else {
         // A newer format is not damage. The restore explains it.
-        matches!(offline::verify_snapshot_stream(content, file.size_bytes), Ok(()) | Err(WalError::OtherFormat { .. }))
+        matches!(
+            offline::verify_snapshot_stream(content, file.size_bytes, crate::ETCDCTL_TRAILER),
+            Ok(()) | Err(WalError::OtherFormat { .. })
+        )
     }
 }
 

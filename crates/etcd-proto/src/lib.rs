@@ -10,6 +10,8 @@
 
 #![allow(clippy::all, clippy::unwrap_used, unused_qualifications, reason = "the code is generated")]
 
+pub mod snapshot_trailer;
+
 pub mod authpb {
     include!("generated/authpb.rs");
     include!("generated/authpb.serde.rs");

@@ -169,5 +169,5 @@ pub use wal::disk::DiskError;
 pub use wal::disk::evict_from_page_cache;
 pub use wal::locked_disk::Durability;
 pub use wal::mark::{Mark, Marked, Operation, Remedy};
-pub use wal::snapshot::{MAGIC as SNAPSHOT_MAGIC, etcd_padding};
+pub use wal::snapshot::MAGIC as SNAPSHOT_MAGIC;
 pub use wal::{Error as WalError, SEGMENT_BYTES_MIN};

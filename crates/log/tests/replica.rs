@@ -108,7 +108,7 @@ async fn backup_restores_into_new_cluster() {
         text.0.push('!');
         Ok::<_, raftkv_log::StartError>(())
     };
-    let restore = || offline::restore(&file, &data_dir, member(), append);
+    let restore = || offline::restore(&file, offline::Trailer::Forbidden, &data_dir, member(), append);
     restore().unwrap();
     assert!(matches!(restore(), Err(raftkv_log::StartError::NotEmpty { .. })));
     let new = start(Options { data_dir, ..options(&dir) }).await;

@@ -8,7 +8,8 @@ use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
-use raftkv_kv::{Change, ChangeFailure, Revisioned, etcd_padding};
+use raftkv_etcd_proto::snapshot_trailer::padding_bytes;
+use raftkv_kv::{Change, ChangeFailure, Revisioned};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
@@ -116,7 +117,7 @@ impl Etcd {
             while !is_padded {
                 let part = parts.recv().await.transpose().map_err(failed)?;
                 is_padded = part.is_none();
-                let blob = part.unwrap_or_else(|| vec![0; etcd_padding(sent_bytes)].into());
+                let blob = part.unwrap_or_else(|| vec![0; padding_bytes(sent_bytes)].into());
                 hash.update(&blob);
                 sent_bytes += blob.len() as u64;
                 // The size is an estimate, and only the last message may report 0.

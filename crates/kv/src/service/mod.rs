@@ -88,7 +88,7 @@ pub use crate::store::{
 };
 pub use raftkv_log::{
     Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
-    Timestamp, URLS_MAX, etcd_padding,
+    Timestamp, URLS_MAX,
 };
 
 /// How long a long write or a script may wait for its turn.

@@ -32,6 +32,7 @@ use crate::wal::identity::{Identity, Lock, SNAPSHOT_DIR};
 use crate::wal::locked_disk::{Durability, LockedDisk};
 use crate::wal::mark::{Mark, Marked, Remedy};
 use crate::wal::set_aside::{self, OLD_CLUSTER};
+pub use crate::wal::snapshot::Trailer;
 use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Recovered};
 
@@ -188,6 +189,7 @@ pub fn begin_restore(data_dir: &Path) -> Result<(), StartError> {
 /// another restore succeeds.
 pub fn restore<S: StateMachine, E: From<StartError>>(
     backup: &Path,
+    trailer: Trailer,
     data_dir: &Path,
     own: Member,
     prepare: impl FnOnce(&mut S) -> Result<(), E>,
@@ -195,7 +197,7 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     let dir = locked_dir(data_dir).map_err(StartError::from)?;
     let new_cluster = new_cluster_in(&dir);
     new_cluster.begin_restore()?;
-    let (meta, mut data) = open(backup).map_err(StartError::from)?;
+    let (meta, mut data) = open(backup, trailer).map_err(StartError::from)?;
     let applier = Applier::new(S::initial(BOOTSTRAP.index));
     applier.restore(meta.index, &mut data).map_err(StartError::from)?;
     let mut state = applier.into_state();
@@ -241,8 +243,8 @@ pub struct SnapshotFile {
 /// # Errors
 ///
 /// Fails if the start of the file is unreadable or corrupt.
-pub fn open_snapshot(file: &Path) -> Result<SnapshotFile, wal::Error> {
-    let (meta, mut data) = open(file)?;
+pub fn open_snapshot(file: &Path, trailer: Trailer) -> Result<SnapshotFile, wal::Error> {
+    let (meta, mut data) = open(file, trailer)?;
     SeenRequests::read(&mut data).map_err(wal::Error::SnapshotData)?;
     Ok(SnapshotFile {
         position: meta.position(),
@@ -257,8 +259,8 @@ pub fn open_snapshot(file: &Path) -> Result<SnapshotFile, wal::Error> {
 /// # Errors
 ///
 /// Fails if the file is unreadable or corrupt.
-pub fn verify_snapshot(file: &Path) -> Result<(), wal::Error> {
-    let (_, data) = open(file)?;
+pub fn verify_snapshot(file: &Path, trailer: Trailer) -> Result<(), wal::Error> {
+    let (_, data) = open(file, trailer)?;
     data.verify()
 }
 
@@ -267,12 +269,17 @@ pub fn verify_snapshot(file: &Path) -> Result<(), wal::Error> {
 /// # Errors
 ///
 /// Fails if the stream fails, or the file is corrupt.
-pub fn verify_snapshot_stream(file: impl io::Read + Send + 'static, file_bytes: u64) -> Result<(), wal::Error> {
-    SnapshotReader::verify_stream(file, file_bytes)
+pub fn verify_snapshot_stream(
+    file: impl io::Read + Send + 'static,
+    file_bytes: u64,
+    trailer: Trailer,
+) -> Result<(), wal::Error> {
+    SnapshotReader::verify_stream(file, file_bytes, trailer)
 }
 
-fn open(file: &Path) -> Result<(Meta, SnapshotReader), wal::Error> {
-    SnapshotReader::open(RealDisk.open(file)?, file)
+fn open(file: &Path, trailer: Trailer) -> Result<(Meta, SnapshotReader), wal::Error> {
+    let (meta, reader) = SnapshotReader::open(RealDisk.open(file)?, file)?;
+    Ok((meta, reader.with_trailer(trailer)))
 }
 
 fn new_cluster_in(dir: &DataDir) -> NewCluster<'_> {

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::format::SnapshotWriter;
-pub use self::format::{MAGIC, SnapshotReader, etcd_padding};
+pub use self::format::{MAGIC, SnapshotReader, Trailer};
 pub use self::meta::Meta;
 use self::synced_appender::{Destination, Outgoing, SyncedAppender};
 use super::disk::Disk;

@@ -35,14 +35,25 @@ const BLOCK_HEADER_BYTES: usize = 8;
 /// The content of the end block: data length u64, data CRC u32.
 const END_BYTES: usize = 12;
 
-/// `etcdctl snapshot save` leaves a hash at the end of the file. The block checksums make it
-/// redundant.
-const SHA256_BYTES: u64 = 32;
+/// What may follow the end of a snapshot in its file. Any other bytes there count as corruption.
+///
+/// The log never writes a trailer, but a tool that downloads a backup may append one.
+#[derive(Debug, Clone, Copy)]
+pub enum Trailer {
+    /// The file must end with the snapshot.
+    Forbidden,
+    /// The file may have a trailer, whose content is ignored. The function takes the length of the
+    /// snapshot, and returns the exact length of the trailer.
+    Optional(fn(u64) -> u64),
+}
 
-/// Returns the number of zero bytes that pad a snapshot of this length to a multiple of 512 bytes,
-/// as etcdctl expects.
-pub fn etcd_padding(bytes: u64) -> usize {
-    (bytes.wrapping_neg() % 512) as usize
+impl Trailer {
+    fn allows(self, snapshot_bytes: u64, trailing_bytes: u64) -> bool {
+        match self {
+            Trailer::Forbidden => trailing_bytes == 0,
+            Trailer::Optional(length) => trailing_bytes == 0 || trailing_bytes == length(snapshot_bytes),
+        }
+    }
 }
 
 /// Writes a snapshot file. The state machine supplies the data through [`Write`].
@@ -188,6 +199,7 @@ pub struct SnapshotReader {
     read_at: ReadAt,
     path: PathBuf,
     file_bytes: u64,
+    trailer: Trailer,
     /// Offset of the next block.
     offset: u64,
     salt: u64,
@@ -212,11 +224,16 @@ impl SnapshotReader {
         SnapshotReader::begin(Box::new(move |offset, buffer| Ok(file.read_at(offset, buffer)?)), file_bytes, path)
     }
 
+    /// Sets what may follow the end block. By default, nothing may.
+    pub fn with_trailer(self, trailer: Trailer) -> Self {
+        SnapshotReader { trailer, ..self }
+    }
+
     /// Verifies a file that can only be read in order.
-    pub fn verify_stream(mut file: impl Read + Send + 'static, file_bytes: u64) -> Result<(), Error> {
+    pub fn verify_stream(mut file: impl Read + Send + 'static, file_bytes: u64, trailer: Trailer) -> Result<(), Error> {
         let read_next: ReadAt = Box::new(move |_, buffer| file.read_exact(buffer).map_err(Error::SnapshotData));
         let (_, reader) = SnapshotReader::begin(read_next, file_bytes, Path::new("the snapshot"))?;
-        reader.verify()
+        reader.with_trailer(trailer).verify()
     }
 
     fn begin(read_at: ReadAt, file_bytes: u64, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
@@ -224,6 +241,7 @@ impl SnapshotReader {
             read_at,
             path: path.to_owned(),
             file_bytes,
+            trailer: Trailer::Forbidden,
             offset: 0,
             salt: 0,
             number: 0,
@@ -291,8 +309,7 @@ impl SnapshotReader {
             if (u64_at(&bytes, 0), u32_at(&bytes, 8)) != (self.data_bytes, self.data_crc) {
                 return Err(self.corrupt(start, "the end block does not match the data before it"));
             }
-            let left = self.file_bytes - self.offset;
-            if left != 0 && left != etcd_padding(self.offset) as u64 + SHA256_BYTES {
+            if !self.trailer.allows(self.offset, self.file_bytes - self.offset) {
                 return Err(self.corrupt(self.offset, "the file does not end after its end block"));
             }
             self.finished = true;

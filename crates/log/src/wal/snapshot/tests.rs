@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::format::{BLOCK_BYTES_MAX, SnapshotWriter};
 use super::synced_appender::SyncedAppender;
-use super::{Incoming, Meta, Snapshots};
+use super::{Incoming, Meta, SnapshotReader, Snapshots, Trailer};
 use crate::cluster::{Member, PeerUrl, Process};
 use crate::wal::Error;
 use crate::wal::disk::{Disk, RealDisk};
@@ -200,18 +200,19 @@ fn metadata_is_written_up_to_4_mib() {
     assert!(error.ends_with("has 4194305 bytes, but at most 4194304 are allowed"), "{error}");
 }
 
-/// etcdctl saves a snapshot padded to a multiple of 512 bytes, followed by its SHA-256.
 #[test]
-fn only_the_etcdctl_trailer_may_follow_the_end() {
-    assert_eq!([0, 1, 511, 512, 513].map(super::etcd_padding), [0, 511, 1, 0, 511]);
+fn only_the_expected_trailer_may_follow_the_end() {
     let mut file = file_of(5, 1);
     let end = file.len();
-    let saved_bytes = end.next_multiple_of(512) + 32;
-    file.resize(saved_bytes, 0);
-    assert_eq!(receive(&open(&MemoryDisk::new()), &file).unwrap(), meta(5, 1));
-    for len in [saved_bytes - 1, saved_bytes + 1, saved_bytes + 512] {
-        file.resize(len, 0);
-        assert_corrupt_at(&file, end, "the file does not end after its end block");
+    let trailer = Trailer::Optional(|snapshot_bytes| snapshot_bytes / 2);
+    for trailing_bytes in [0, 1, end / 2 - 1, end / 2, end / 2 + 1, end] {
+        file.resize(end + trailing_bytes, 0);
+        let verified = SnapshotReader::verify_stream(std::io::Cursor::new(file.clone()), file.len() as u64, trailer);
+        assert_eq!(verified.is_ok(), [0, end / 2].contains(&trailing_bytes), "{trailing_bytes}: {verified:?}");
+        if trailing_bytes > 0 {
+            // A peer sends no trailer.
+            assert_corrupt_at(&file, end, "the file does not end after its end block");
+        }
     }
 }
 
