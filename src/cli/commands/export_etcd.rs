@@ -1,6 +1,5 @@
 //! `raftkv export --format etcd`: writes the whole store as a snapshot that `etcdutl` can restore.
 
-use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{self, Path, PathBuf};
 
@@ -130,8 +129,7 @@ impl EtcdExport {
 
 /// Fails if a member has locked this directory. etcd would reuse the revisions of its later writes.
 fn check_stopped(path: &Path) -> Result<()> {
-    let is_locked = |dir: File| matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock));
-    if path.join(raftkv_log::offline::IDENTITY).exists() && File::open(path).is_ok_and(is_locked) {
+    if raftkv_log::offline::is_in_use(path) {
         return Err(CommandError::File(format!("a member still runs in {}; stop it, or omit --from", path.display())));
     }
     Ok(())

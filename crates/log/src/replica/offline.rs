@@ -324,6 +324,13 @@ pub fn salvage<S: StateMachine>(data_dir: &Path) -> Result<Salvaged<S>, StartErr
     real_dir(data_dir).salvage()
 }
 
+/// Returns whether `path` is a data directory that a running process has locked.
+///
+/// This misses a member of version 0.1, and a directory on NFS.
+pub fn is_in_use(path: &Path) -> bool {
+    path.join(IDENTITY).exists() && Lock::is_held(path)
+}
+
 /// Returns the mark that keeps a member from using a data directory, if it has one.
 ///
 /// # Errors

@@ -57,6 +57,14 @@ impl Lock {
             Err(TryLockError::Error(source)) => Err(failed("lock", &path)(source).into()),
         }
     }
+
+    /// Returns whether a process holds the lock on a data directory. This creates no files.
+    ///
+    /// It checks only the lock on the directory itself, which version 0.1 and NFS lack.
+    pub fn is_held(data_dir: &Path) -> bool {
+        let Ok(dir) = File::open(data_dir) else { return false };
+        matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock))
+    }
 }
 
 /// The content of the file `identity`.
