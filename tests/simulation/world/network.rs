@@ -17,7 +17,7 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_log::internal::channel::{Rejection, RequestId};
 use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::internal::transport::{
-    Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate,
+    Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate, possible_urls,
 };
 use raftkv_log::internal::wal;
 use raftkv_log::internal::window::{Seen, Window};
@@ -611,9 +611,8 @@ impl World {
         }
         // A new process is a copy if another one with its directory responds at its address.
         let PeerTable { peers, logged, .. } = &responding.peer_table;
-        let mut urls = peers.get(&caller.member).cloned().unwrap_or_default();
-        let logged = logged.iter().filter(|member| member.id == caller.member).flat_map(|member| &member.urls);
-        urls.extend(Vec::from_iter(logged.filter(|url| !urls.contains(url)).cloned()));
+        let dialed = peers.get(&caller.member).cloned().unwrap_or_default();
+        let urls = possible_urls(caller.member, dialed, logged);
         let world = self.shared();
         tokio::spawn(async move {
             let discover = |url| startup::discover(world.clone(), peer.host, url);

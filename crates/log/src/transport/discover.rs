@@ -80,6 +80,22 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
     Err(Conflict::JoinerUnreachable(why))
 }
 
+/// Returns every URL at which member `id` may run: the `dialed` ones, and then those in the log.
+///
+/// The two differ if discovery has found the member elsewhere. Either may be stale, so the search
+/// for a duplicate tries both.
+pub fn possible_urls(id: u64, dialed: Vec<PeerUrl>, logged: &[Member]) -> Vec<PeerUrl> {
+    let mut urls = dialed;
+    if let Some(member) = logged.iter().find(|member| member.id == id) {
+        for url in &member.urls {
+            if !urls.contains(url) {
+                urls.push(url.clone());
+            }
+        }
+    }
+    urls
+}
+
 /// Returns the first of `urls` at which a process other than `boot` runs with this data directory.
 pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     urls: &[PeerUrl],

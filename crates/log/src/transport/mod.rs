@@ -80,9 +80,9 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-#[cfg(feature = "testing")]
-pub use self::discover::verify_joiner;
 pub use self::discover::{discover, find_duplicate, invite, join};
+#[cfg(feature = "testing")]
+pub use self::discover::{possible_urls, verify_joiner};
 pub use self::events::{Event, PeerCheck};
 pub use self::exchange::ForwardError;
 pub use self::header::{DiskLatency, Hashes, Header, Health, Packet};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::discover::{discover, find_duplicate};
+use super::discover::{discover, find_duplicate, possible_urls};
 use super::handshake::{Incarnation, Requester};
 use super::peer::Peer;
 use super::rejection::{PeerRejection, RequestError};
@@ -103,9 +103,8 @@ impl Supervisor {
     /// peer's dialed or logged URLs.
     async fn reject_copy(&self, id: u64, Incarnation { directory_id, boot }: Incarnation) -> Result<(), PeerRejection> {
         let Some(peer) = self.peer(id) else { return Ok(()) };
-        let mut urls = Vec::from_iter(peer.urls().into_iter().map(|(_, url)| url));
-        let logged = self.logged.lock().iter().find(|member| member.id == id).map(|member| member.urls.clone());
-        urls.extend(Vec::from_iter(logged.into_iter().flatten().filter(|url| !urls.contains(url))));
+        let dialed = peer.urls().into_iter().map(|(_, url)| url).collect();
+        let urls = possible_urls(id, dialed, &self.logged.lock());
         let discover = async |url| discover(&self.shared.tls, &url).await;
         let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
         if peer.log_throttles.superseded.is_due() {
