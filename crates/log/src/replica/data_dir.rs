@@ -117,19 +117,22 @@ impl DataDir {
     /// Returns the identity that an earlier start left here. `None` if no start got
     /// as far as talking to other members. Fails if the directory has a mark.
     pub fn identity(&self) -> Result<Option<Identity>, StartError> {
-        let (disk, log) = (self.disk.as_ref(), self.log());
         if let Some(marked) = self.marked()? {
             return Err(wal::Error::Marked(marked).into());
         }
-        match Identity::load(disk, &self.path)? {
-            Some(identity) if identity.has_log && Wal::exists(disk, &log.dir)? => Ok(Some(identity)),
+        let disk = self.disk.as_ref();
+        let Some(identity) = Identity::load(disk, &self.path)? else { return Ok(None) };
+
+        let log = self.log().dir;
+        match (identity.has_log, Wal::exists(disk, &log)?) {
+            (true, true) => Ok(Some(identity)),
+            (true, false) => Err(wal::Error::LogMissing { log }.into()),
             // The member has crashed while creating the log, perhaps before its name was durable.
-            Some(identity) if Wal::exists(disk, &log.dir)? => {
-                disk.sync_dir(&log.dir).map_err(wal::Error::from)?;
+            (false, true) => {
+                disk.sync_dir(&log).map_err(wal::Error::from)?;
                 Ok(Some(identity.record_log(disk, &self.path)?))
             }
-            Some(Identity { has_log: true, .. }) => Err(wal::Error::LogMissing { log: log.dir }.into()),
-            Some(_) | None => Ok(None),
+            (false, false) => Ok(None),
         }
     }
 
