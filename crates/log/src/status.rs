@@ -66,9 +66,8 @@ pub struct Finding {
 }
 
 /// What an integrity check has found to be wrong.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[strum(serialize_all = "lowercase")]
 pub enum FindingKind {
     /// The log contradicts another member's.
     Log,
@@ -85,7 +84,12 @@ impl FindingKind {
 
     /// Returns the name in JSON and in the metrics.
     pub fn name(self) -> &'static str {
-        self.into()
+        match self {
+            Self::Log => "log",
+            Self::State => "state",
+            Self::Memory => "memory",
+            Self::File => "file",
+        }
     }
 }
 

@@ -44,9 +44,7 @@ pub struct Frame {
 }
 
 /// Why a frame is rejected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
-#[strum(prefix = "frame-", serialize_all = "kebab-case")]
-#[allow(unnameable_types, reason = "only the derived conversion to a string makes it reachable")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("the frame has {0} bytes, but the limit is {FRAME_BYTES_MAX}")]
     TooLong(u64),
@@ -71,7 +69,17 @@ pub enum FrameError {
 impl FrameError {
     /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
     pub fn token(self) -> &'static str {
-        self.into()
+        match self {
+            FrameError::TooLong(_) => "frame-too-long",
+            FrameError::TooShort(_) => "frame-too-short",
+            FrameError::TooManyEntries => "frame-too-many-entries",
+            FrameError::Checksum => "frame-checksum",
+            FrameError::Undecodable => "frame-undecodable",
+            FrameError::Truncated => "frame-truncated",
+            FrameError::WrongSender(_) => "frame-wrong-sender",
+            FrameError::WrongReceiver(_) => "frame-wrong-receiver",
+            FrameError::OldBoot(_) => "frame-old-boot",
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
-use strum::{IntoStaticStr, VariantArray};
+use strum::VariantArray;
 
 use super::frame::FrameError;
 
@@ -20,9 +20,7 @@ pub fn needs_tls(headers: &HeaderMap) -> bool {
 }
 
 /// Why a member rejects another member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "kebab-case")]
-#[allow(unnameable_types, reason = "only the derived conversion to a string makes it reachable")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, VariantArray)]
 pub enum PeerRejection {
     /// The members were bootstrapped with different initial members.
     #[error("the members belong to different clusters")]
@@ -61,9 +59,21 @@ pub enum PeerRejection {
 }
 
 impl PeerRejection {
-    /// Returns the `X-Raft-Rejection` value.
+    /// Returns the `X-Raft-Rejection` value. These tokens are part of the peer protocol.
     pub fn token(self) -> &'static str {
-        self.into()
+        match self {
+            PeerRejection::BootstrapMismatch => "bootstrap-mismatch",
+            PeerRejection::AnotherCluster => "another-cluster",
+            PeerRejection::Replaced => "replaced",
+            PeerRejection::WrongReceiver => "wrong-receiver",
+            PeerRejection::Version => "version",
+            PeerRejection::OtherDirectory => "other-directory",
+            PeerRejection::Superseded => "superseded",
+            PeerRejection::NotAMember => "not-a-member",
+            PeerRejection::Removed => "removed",
+            PeerRejection::Evicted => "evicted",
+            PeerRejection::Diverged => "diverged",
+        }
     }
 
     /// Whether only the expected peer can send this rejection. The others come from any process at
@@ -82,8 +92,7 @@ impl PeerRejection {
 }
 
 /// Why a peer's request failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum RequestError {
     #[error("no such endpoint")]
     NotFound,
@@ -98,7 +107,6 @@ pub(crate) enum RequestError {
     #[error("the body is too large")]
     TooLarge,
     #[error("the snapshot file is corrupt")]
-    #[strum(serialize = "snapshot-damaged")]
     SnapshotCorrupt,
     #[error("the snapshot file does not match the message")]
     SnapshotMismatch,
@@ -107,7 +115,6 @@ pub(crate) enum RequestError {
     #[error("too busy, try again")]
     Busy,
     #[error("timed out; the request may still take effect")]
-    #[strum(serialize = "unanswered")]
     Timeout,
 }
 
@@ -117,7 +124,15 @@ impl RequestError {
         match self {
             RequestError::Rejected(rejection) => rejection.token(),
             RequestError::Frame(error) => error.token(),
-            _ => self.into(),
+            RequestError::NotFound => "not-found",
+            RequestError::Method(_) => "method",
+            RequestError::Malformed(_) => "malformed",
+            RequestError::TooLarge => "too-large",
+            RequestError::SnapshotCorrupt => "snapshot-damaged",
+            RequestError::SnapshotMismatch => "snapshot-mismatch",
+            RequestError::SnapshotNotStored => "snapshot-not-stored",
+            RequestError::Busy => "busy",
+            RequestError::Timeout => "unanswered",
         }
     }
 
