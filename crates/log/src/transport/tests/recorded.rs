@@ -94,3 +94,34 @@ fn headers_and_frames_match_recorded_bytes() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/v0.1/peer-frames.txt");
     assert!(text == std::fs::read_to_string(path).unwrap(), "the peer protocol has changed to:\n{text}");
 }
+
+/// Serde derives JSON names from Rust names. These types have some that the recordings of 0.1 lack.
+#[test]
+fn unrecorded_json_names_stay_the_same() {
+    fn check<T: serde::Serialize + serde::de::DeserializeOwned>(json: &str) {
+        let parsed: T = serde_json::from_str(json).unwrap();
+        assert_eq!(serde_json::to_value(parsed).unwrap(), json.parse::<serde_json::Value>().unwrap());
+    }
+
+    check::<crate::Change>(r#"{"demote":1}"#);
+    check::<crate::Conflict>(r#"{"TooSmall":{"id":1,"why":{"cap_bytes":2,"state_bytes":3}}}"#);
+    check::<Profile>(
+        r#"{"name":"","client_urls":[],"command_format":1,"settings":{"a":{"value":1,"cap":2,"is_derived":true}}}"#,
+    );
+    check::<crate::discovery::ClusterView>(
+        r#"{"id":1,"boot":1,"urls":[],"is_moving":false,"cluster_id":1,"leader":1,"commit":1,"command_format":1,
+            "initial_members":[],"members":[],"voters":[],"directories":{},"is_temporary":true,
+            "requirements":{"state_bytes":1,"values":{}}}"#,
+    );
+    check::<crate::status::Position>(
+        r#"{"role":"learner","term":1,"leader":1,"stored":1,"committed":1,"applied":1,"log_terms":[],
+            "round_trip_seconds":null,"followers":[],"capacity_bytes":1}"#,
+    );
+    check::<probe::Probe>(r#"{"id":1,"bootstrap_hash":"1","unix_micros":1,"secrets":["a"]}"#);
+    check::<crate::wal::snapshot::Meta>(
+        r#"{"index":1,"term":1,"log_hash":1,"cluster_id":1,"voters":[],"voters_outgoing":[],"learners":[],
+            "learners_next":[],"auto_leave":false,"members":[],"initial_members":[],"processes":{},
+            "command_format":1,"held":[],"removed":[],"evicted":[{"member":{"id":1,"urls":[]},"directory_id":1}],
+            "size":1,"demoted":[1],"replacements":[1]}"#,
+    );
+}
