@@ -229,7 +229,12 @@ impl<A> Commit<A> {
     fn size_bytes(&self) -> usize {
         match self {
             Commit::Apply { writes, .. } => writes.commands().len(),
-            _ => 0,
+            Commit::Skip { .. }
+            | Commit::Identify { .. }
+            | Commit::Joined
+            | Commit::Barrier { .. }
+            | Commit::Snapshot { .. }
+            | Commit::Restore { .. } => 0,
         }
     }
 }

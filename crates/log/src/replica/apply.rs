@@ -298,7 +298,12 @@ struct SlowCommit<S: StateMachine> {
 fn count<A>(commit: &Commit<A>) -> usize {
     match commit {
         Commit::Apply { writes, .. } => writes.count(),
-        _ => 1,
+        Commit::Skip { .. }
+        | Commit::Identify { .. }
+        | Commit::Joined
+        | Commit::Barrier { .. }
+        | Commit::Snapshot { .. }
+        | Commit::Restore { .. } => 1,
     }
 }
 

@@ -225,7 +225,22 @@ impl StartError {
         match self {
             StartError::Wal(error) => error.mark(),
             StartError::Copy { .. } => Some(Mark::Superseded),
-            _ => None,
+            StartError::InvalidOptions(_)
+            | StartError::NotEmpty { .. }
+            | StartError::NotTheOwner { .. }
+            | StartError::AnotherCluster { .. }
+            | StartError::NothingToResume { .. }
+            | StartError::NotListed { .. }
+            | StartError::AmbiguousEntry
+            | StartError::OwnUrls(_)
+            | StartError::Separated(_)
+            | StartError::JoinRejected { .. }
+            | StartError::TooSmall(_)
+            | StartError::DurableCluster { .. }
+            | StartError::OtherMachine { .. }
+            | StartError::Bind { .. }
+            | StartError::Replay(_)
+            | StartError::Apply(_) => None,
         }
     }
 }

@@ -164,9 +164,13 @@ async fn check_responder(shared: &Shared, peer: &Peer, headers: &HeaderMap) -> R
 /// may have taken over the peer's address.
 pub async fn trusted_rejection<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
     let rejection = PeerRejection::from_headers(response.headers())?;
-    let is_trusted = match rejection {
-        PeerRejection::Replaced => shared.identity.is_replaced_by(response.headers()),
-        _ => !rejection.is_from_peer() || verify_response(shared, peer, response).await.is_ok(),
+    let is_trusted = if rejection == PeerRejection::Replaced {
+        shared.identity.is_replaced_by(response.headers())
+    } else if rejection.is_from_peer() {
+        verify_response(shared, peer, response).await.is_ok()
+    } else {
+        // The rejection does not claim to come from the peer, so there is nothing to verify.
+        true
     };
     is_trusted.then_some(rejection)
 }

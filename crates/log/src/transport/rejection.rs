@@ -79,8 +79,33 @@ impl PeerRejection {
     /// Whether only the expected peer can send this rejection. The others come from any process at
     /// its address.
     pub fn is_from_peer(self) -> bool {
-        use PeerRejection::{AnotherCluster, BootstrapMismatch, Version, WrongReceiver};
-        !matches!(self, BootstrapMismatch | AnotherCluster | WrongReceiver | Version)
+        match self {
+            PeerRejection::BootstrapMismatch
+            | PeerRejection::AnotherCluster
+            | PeerRejection::WrongReceiver
+            | PeerRejection::Version => false,
+            PeerRejection::Replaced
+            | PeerRejection::OtherDirectory
+            | PeerRejection::Superseded
+            | PeerRejection::NotAMember
+            | PeerRejection::Removed
+            | PeerRejection::Evicted
+            | PeerRejection::Diverged => true,
+        }
+    }
+
+    fn status(self) -> StatusCode {
+        match self {
+            PeerRejection::BootstrapMismatch
+            | PeerRejection::AnotherCluster
+            | PeerRejection::Replaced
+            | PeerRejection::WrongReceiver
+            | PeerRejection::Version
+            | PeerRejection::OtherDirectory
+            | PeerRejection::Superseded => StatusCode::PRECONDITION_FAILED,
+            PeerRejection::NotAMember => StatusCode::FORBIDDEN,
+            PeerRejection::Removed | PeerRejection::Evicted | PeerRejection::Diverged => StatusCode::GONE,
+        }
     }
 
     /// Returns the rejection in the headers of a response. Returns `None` for any other error, and
@@ -140,14 +165,19 @@ impl RequestError {
         match self {
             RequestError::NotFound => StatusCode::NOT_FOUND,
             RequestError::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
-            RequestError::Rejected(PeerRejection::NotAMember) => StatusCode::FORBIDDEN,
-            RequestError::Rejected(PeerRejection::Removed | PeerRejection::Evicted | PeerRejection::Diverged) => {
-                StatusCode::GONE
-            }
-            RequestError::Rejected(_) => StatusCode::PRECONDITION_FAILED,
+            RequestError::Rejected(rejection) => rejection.status(),
             RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             RequestError::Malformed(_)
-            | RequestError::Frame(_)
+            | RequestError::Frame(
+                FrameError::TooShort(_)
+                | FrameError::TooManyEntries
+                | FrameError::Checksum
+                | FrameError::Undecodable
+                | FrameError::Truncated
+                | FrameError::WrongSender(_)
+                | FrameError::WrongReceiver(_)
+                | FrameError::OldBoot(_),
+            )
             | RequestError::SnapshotCorrupt
             | RequestError::SnapshotMismatch => StatusCode::BAD_REQUEST,
             RequestError::SnapshotNotStored => StatusCode::INTERNAL_SERVER_ERROR,

@@ -77,9 +77,25 @@ impl Error {
     /// Returns the mark for a directory that has caused this error. An I/O error says nothing about
     /// the data, and a log that is missing as a whole may be on a volume that is not mounted yet.
     pub(crate) fn mark(&self) -> Option<Mark> {
-        let is_corrupt =
-            matches!(self, Error::Corrupt { .. } | Error::IdentityMissing { .. } | Error::SnapshotMissing { .. });
-        is_corrupt.then_some(Mark::Corrupt)
+        match self {
+            Error::Corrupt { .. } | Error::IdentityMissing { .. } | Error::SnapshotMissing { .. } => {
+                Some(Mark::Corrupt)
+            }
+            Error::Disk(_)
+            | Error::Locked(_)
+            | Error::DirectoryReplaced { .. }
+            | Error::ForeignFiles { .. }
+            | Error::OtherFormat { .. }
+            | Error::Marked(_)
+            | Error::LogMissing { .. }
+            | Error::IncomingCorrupt { .. }
+            | Error::SnapshotTooLarge { .. }
+            | Error::SnapshotData(_)
+            | Error::RecordTooLarge { .. }
+            | Error::Stopped
+            | Error::Random(_)
+            | Error::Thread(_) => None,
+        }
     }
 
     /// Returns whether the content of a file is wrong or lost.

@@ -279,19 +279,24 @@ impl Incoming {
             let offset = self.unfinished.file.size_bytes();
             return Err(Error::IncomingCorrupt { offset, why: "it could not be written to the disk".to_owned() });
         }
-        let Unfinished { snapshots, path, .. } = &self.unfinished;
-        let file = snapshots.disk.open(path)?;
-        let verified = SnapshotReader::open(file, path).and_then(|(meta, mut reader)| {
-            let checked = (snapshots.check_data)(meta.index, &mut reader);
-            reader.verify()?;
-            checked.map_err(|why| Error::IncomingCorrupt { offset: 0, why })?;
-            Ok(meta)
-        });
-        let meta = verified.map_err(|error| match error {
-            Error::Corrupt { offset, why, .. } => Error::IncomingCorrupt { offset, why },
-            other => other,
-        })?;
+        let meta = match self.verify() {
+            Ok(meta) => meta,
+            // The transfer is at fault, not this member's data directory.
+            Err(Error::Corrupt { offset, why, .. }) => return Err(Error::IncomingCorrupt { offset, why }),
+            Err(error) => return Err(error),
+        };
         self.unfinished.publish(&meta)?;
+        Ok(meta)
+    }
+
+    /// Checks the file's checksums, and that the state machine can restore its data.
+    fn verify(&self) -> Result<Meta, Error> {
+        let Unfinished { snapshots, path, .. } = &self.unfinished;
+        let (meta, mut reader) = SnapshotReader::open(snapshots.disk.open(path)?, path)?;
+        let restored = (snapshots.check_data)(meta.index, &mut reader);
+        // A bad checksum also fails the restore, but its error has the offset, so it comes first.
+        reader.verify()?;
+        restored.map_err(|why| Error::IncomingCorrupt { offset: 0, why })?;
         Ok(meta)
     }
 }

@@ -53,7 +53,7 @@ impl Survey {
     pub fn views(&self) -> impl Iterator<Item = (&PeerUrl, &ClusterView)> + Clone {
         self.responses.iter().filter_map(|(url, response)| match response {
             Ok(Report::Member(view)) => Some((url, view)),
-            _ => None,
+            Ok(Report::Loading { .. } | Report::Empty(_)) | Err(_) => None,
         })
     }
 

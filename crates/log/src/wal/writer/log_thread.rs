@@ -115,7 +115,7 @@ impl LogThread {
         match next {
             Some(Work::Compact { index, term }) => self.wal.compact(*index, *term),
             Some(Work::RetireSegments) => self.wal.retire_segments(),
-            _ => Ok(()),
+            Some(Work::Append(_) | Work::CheckSpace | Work::NeedSpare | Work::Close) | None => Ok(()),
         }
     }
 
