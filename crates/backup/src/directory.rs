@@ -183,7 +183,7 @@ impl Directory {
             let Some(file) = if_exists(File::open(opened))? else { return Ok(None) };
             let size_bytes = file.metadata()?.len();
             // A check must read the disk.
-            raftkv_log::evict_from_page_cache(&file, size_bytes)?;
+            raftkv_log::drop_from_page_cache(&file, size_bytes)?;
             Ok(Some((size_bytes, read_chunks(file))))
         };
         let Some((size_bytes, mut chunks)) = step("read", &path, open).await? else { return Ok(None) };

@@ -166,7 +166,7 @@ pub use test_cluster::TestCluster;
 pub use transport::discover;
 pub use wal::disk::DiskError;
 #[doc(hidden)]
-pub use wal::disk::evict_from_page_cache;
+pub use wal::disk::drop_from_page_cache;
 pub use wal::locked_disk::Durability;
 pub use wal::mark::{Mark, Marked, Operation, Remedy};
 pub use wal::snapshot::MAGIC as SNAPSHOT_MAGIC;

@@ -68,7 +68,7 @@ pub trait DiskFile: Send {
     fn allocate(&mut self, len: u64) -> Result<(), DiskError>;
     fn sync_data(&mut self) -> Result<(), DiskError>;
     /// Advises the system to drop the first `len` bytes from its page cache. They must be durable.
-    fn evict(&mut self, _len: u64) {}
+    fn drop_from_page_cache(&mut self, _len: u64) {}
     /// Frees the blocks that hold only zeros, if the file system can. The content stays the same.
     fn release_zeros(&mut self) -> Result<(), DiskError> {
         Ok(())
@@ -144,7 +144,7 @@ pub fn create_private_dir(dir: &Path) -> io::Result<()> {
 ///
 /// Fails if the file system does not support that.
 #[cfg(target_os = "linux")]
-pub fn evict_from_page_cache(file: &File, len: u64) -> io::Result<()> {
+pub fn drop_from_page_cache(file: &File, len: u64) -> io::Result<()> {
     Ok(rustix::fs::fadvise(file, 0, len.try_into().ok(), rustix::fs::Advice::DontNeed)?)
 }
 
@@ -158,7 +158,7 @@ pub fn evict_from_page_cache(file: &File, len: u64) -> io::Result<()> {
 /// Fails if the file system does not support that.
 #[cfg(not(target_os = "linux"))]
 #[expect(unsafe_code, reason = "msync has no safe interface")]
-pub fn evict_from_page_cache(file: &File, len: u64) -> io::Result<()> {
+pub fn drop_from_page_cache(file: &File, len: u64) -> io::Result<()> {
     use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
 
     let len = len.min(file.metadata()?.len()) as usize;
@@ -287,8 +287,8 @@ impl DiskFile for RealFile {
         self.file.sync_data().map_err(failed("sync", &self.path))
     }
 
-    fn evict(&mut self, len: u64) {
-        if let Err(error) = evict_from_page_cache(&self.file, len) {
+    fn drop_from_page_cache(&mut self, len: u64) {
+        if let Err(error) = drop_from_page_cache(&self.file, len) {
             tracing::debug!(%error, path = %self.path.display(), "cannot drop a file from the page cache");
         }
     }
@@ -386,13 +386,13 @@ mod tests {
     }
 
     #[test]
-    fn eviction_of_any_length_keeps_the_content() {
+    fn cache_drop_of_any_length_keeps_the_content() {
         let file = tempfile::tempfile().unwrap();
-        evict_from_page_cache(&file, 1 << 20).unwrap();
+        drop_from_page_cache(&file, 1 << 20).unwrap();
         file.write_all_at(&[7; 100_000], 0).unwrap();
         file.sync_all().unwrap();
         for len in [0, 1, 100_000, 1 << 20] {
-            evict_from_page_cache(&file, len).unwrap();
+            drop_from_page_cache(&file, len).unwrap();
         }
         assert_eq!(read_all(&RealFile { file, path: PathBuf::new() }).unwrap(), [7; 100_000]);
     }

@@ -18,8 +18,8 @@ use super::snapshot::Snapshots;
 use super::{Error, Wal, recovery, segment, set_aside};
 use crate::cluster::{BOOTSTRAP, LogPosition};
 
-/// Evicting a whole file at once would occupy a CPU for many milliseconds.
-const EVICTED_STEP_BYTES: u64 = 2 << 20;
+/// Dropping a whole file from the page cache at once would occupy a CPU for many milliseconds.
+const CACHE_DROP_STEP_BYTES: u64 = 2 << 20;
 
 /// Why the files of a member have not passed their verification.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +99,7 @@ impl Scrubber {
 
     fn verify_identity(&self, dir: &Path) -> Result<(), Error> {
         let file = dir.join(IDENTITY);
-        self.evict(&file)?;
+        self.drop_from_page_cache(&file)?;
         if Identity::load(self.disk.as_ref(), dir)?.as_ref() != Some(&self.identity) {
             return Err(Error::Corrupt { file, offset: 0, why: "it is outdated".to_owned() });
         }
@@ -113,7 +113,7 @@ impl Scrubber {
         let snapshots = Snapshots::open_read_only(self.disk.clone(), &self.data_dir);
         let LogPosition { index, term } = position;
         let path = snapshots.path(index, term);
-        let verified = match self.evict(&path).and_then(|()| snapshots.read(index, term)) {
+        let verified = match self.drop_from_page_cache(&path).and_then(|()| snapshots.read(index, term)) {
             // Purging removes the oldest snapshots first.
             Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
             Err(error) => Err(error),
@@ -130,7 +130,8 @@ impl Scrubber {
         let mut end = extent.next_sequence;
         for id in (extent.first_segment..=extent.last_segment).rev() {
             let path = segment::path(&self.data_dir.join(LOG_DIR), id);
-            let verified = self.evict(&path).and_then(|()| recovery::verify_segment(disk, &path, id, end));
+            let verified =
+                self.drop_from_page_cache(&path).and_then(|()| recovery::verify_segment(disk, &path, id, end));
             if id < self.stats.extent.lock().first_segment {
                 break;
             }
@@ -145,11 +146,11 @@ impl Scrubber {
     }
 
     /// Drops a file from the page cache, which would hide what is on the disk.
-    fn evict(&self, path: &Path) -> Result<(), Error> {
+    fn drop_from_page_cache(&self, path: &Path) -> Result<(), Error> {
         let mut file = self.disk.open(path)?;
         let mut throttle = Throttle::default();
-        for steps in 1..=file.size()?.div_ceil(EVICTED_STEP_BYTES) {
-            file.evict(steps * EVICTED_STEP_BYTES);
+        for steps in 1..=file.size()?.div_ceil(CACHE_DROP_STEP_BYTES) {
+            file.drop_from_page_cache(steps * CACHE_DROP_STEP_BYTES);
             throttle.pause();
         }
         Ok(())

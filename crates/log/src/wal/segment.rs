@@ -169,7 +169,7 @@ impl Segment {
         self.file.sync_data()?;
         if self.cached_bytes >= CACHED_BYTES_MAX.get() {
             self.cached_bytes = 0;
-            self.file.evict(self.tail);
+            self.file.drop_from_page_cache(self.tail);
         }
         Ok(())
     }
@@ -349,10 +349,10 @@ mod tests {
     #[derive(Debug, PartialEq)]
     enum Call {
         Write(u64, u64),
-        Evict(u64),
+        DropCache(u64),
     }
 
-    /// A file that reports the start and end of each write, and each eviction.
+    /// A file that reports the start and end of each write, and each drop from the page cache.
     struct TracedFile(Sender<Call>);
 
     impl DiskFile for TracedFile {
@@ -377,8 +377,8 @@ mod tests {
             Ok(())
         }
 
-        fn evict(&mut self, len: u64) {
-            self.0.send(Call::Evict(len)).unwrap();
+        fn drop_from_page_cache(&mut self, len: u64) {
+            self.0.send(Call::DropCache(len)).unwrap();
         }
 
         fn renamed(&mut self, _: &Path) {}
@@ -410,13 +410,13 @@ mod tests {
     }
 
     #[test]
-    fn cache_is_evicted_after_4_mib_of_large_frames() {
+    fn cache_is_dropped_after_4_mib_of_large_frames() {
         let (mut segment, calls) = traced_segment();
-        for (kib, evicts) in [(4080, false), (8, false), (8, false), (16, true), (16, false)] {
+        for (kib, drops) in [(4080, false), (8, false), (8, false), (16, true), (16, false)] {
             segment.write(&mut vec![7; kib * 1024]).unwrap();
             segment.sync().unwrap();
             let last = calls.try_iter().last().unwrap();
-            assert_eq!(last == Call::Evict(segment.tail), evicts, "{kib} KiB: {last:?}");
+            assert_eq!(last == Call::DropCache(segment.tail), drops, "{kib} KiB: {last:?}");
         }
     }
 
