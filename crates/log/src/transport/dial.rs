@@ -38,11 +38,11 @@ pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
         None => dial(tls, peer).await,
         Some(Route::Direct(address)) => {
             let dialed = tls.connect_member(address, CONNECT_TIMEOUT).await;
-            dialed.or_else(|error| peer.spare.take().ok_or_else(|| io::Error::other(error)))
+            dialed.or_else(|error| peer.reverse_slot.take().ok_or_else(|| io::Error::other(error)))
         }
         Some(Route::Reverse) => {
-            let spare = timeout(CONNECT_TIMEOUT, peer.spare.next()).await;
-            spare.map_err(|_| io::Error::other("the peer has opened no reverse connection"))
+            let connection = timeout(CONNECT_TIMEOUT, peer.reverse_slot.next()).await;
+            connection.map_err(|_| io::Error::other("the peer has opened no reverse connection"))
         }
     }
 }

@@ -28,7 +28,7 @@
 //! # Reading order
 //!
 //! 1. Formats, without I/O: `header`, `frame`, `propose`, `rejection`, `handshake`.
-//! 2. State: `events`, `outbox`, `snapshot/progress`, `spare`, `peer`,
+//! 2. State: `events`, `outbox`, `snapshot/progress`, `reverse_slot`, `peer`,
 //!    `known_peers`, `inbound_peers`, `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
 //! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
@@ -58,10 +58,10 @@ mod propose;
 mod receive_snapshot;
 mod rejection;
 mod reverse;
+mod reverse_slot;
 mod send_snapshot;
 mod shared;
 mod snapshot;
-mod spare;
 mod startup_port;
 mod stream;
 mod supervisor;

@@ -19,8 +19,8 @@ use super::frame::FrameError;
 use super::handshake::Incarnation;
 use super::outbox::Outbox;
 use super::rejection::PeerRejection;
+use super::reverse_slot::ReverseSlot;
 use super::snapshot::progress::Transfers;
-use super::spare::Spare;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
@@ -45,7 +45,7 @@ pub struct Peer {
     pub probe_now: Notify,
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
-    pub spare: Spare,
+    pub reverse_slot: ReverseSlot,
     /// One permit for each request that is forwarded to this peer.
     pub forwarding: Semaphore,
     /// Limits the calls in flight, which must not delay forwarded writes.
@@ -144,7 +144,7 @@ impl Peer {
             connect_now: Notify::new(),
             probe_now: Notify::new(),
             idle: Mutex::default(),
-            spare: Spare::default(),
+            reverse_slot: ReverseSlot::default(),
             forwarding: Semaphore::new(FORWARDED_MAX),
             calling: Semaphore::new(FORWARDED_MAX),
             snapshots: Transfers::new(id, metrics),
@@ -273,7 +273,7 @@ impl Peer {
         // The other connections may lead to another process, or may have died with the stream.
         self.idle.lock().clear();
         if route.is_none() {
-            drop(self.spare.take());
+            drop(self.reverse_slot.take());
         }
     }
 

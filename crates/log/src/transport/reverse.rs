@@ -1,9 +1,10 @@
 //! Reverse connections let a member send requests to a peer that it cannot dial.
 //!
-//! For example, a firewall blocks the peer port of member 3, but member 3 can dial member 1. It
-//! opens a connection and upgrades it with `GET /raft/reverse`, which swaps the roles of client and
-//! server. Member 1 keeps the connection as its [`Spare`](super::spare::Spare). Once it sends a
-//! request on it, member 3 serves that like any other, and opens the next spare.
+//! For example, a firewall blocks the peer port of member 3, but member 3 can dial member 1. Member
+//! 3 opens a connection and upgrades it with `GET /raft/reverse`, which swaps the roles of client
+//! and server. Member 1 keeps the connection in a [`ReverseSlot`](super::reverse_slot::ReverseSlot)
+//! until it has a request to send. Member 3 serves that request like any other, and opens the next
+//! reverse connection.
 //!
 //! So streams, forwarded requests and snapshots all work if either member can dial the other.
 
@@ -27,13 +28,13 @@ use super::handshake::REVERSE;
 use super::peer::Peer;
 use super::shared::Shared;
 
-/// An unused spare is replaced at this interval, before a NAT gateway forgets it.
+/// An unused connection is replaced at this interval, before a NAT gateway forgets it.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// Keeps the peer at `address` supplied with a spare connection.
+/// Keeps the peer at `address` supplied with a reverse connection.
 pub async fn supply(shared: &Shared, peer: &Peer, address: SocketAddr) -> Infallible {
     loop {
         if let Err(error) = supply_one(shared, peer, address).await {
@@ -43,7 +44,7 @@ pub async fn supply(shared: &Shared, peer: &Peer, address: SocketAddr) -> Infall
     }
 }
 
-/// Opens a spare connection, and passes it to the listener when the peer sends a request.
+/// Opens a reverse connection, and passes it to the listener when the peer sends a request.
 async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result<(), Error> {
     let (mut sender, connection) = handshake(shared.tls.connect_member(address, CONNECT_TIMEOUT).await?).await?;
     let mut request = shared.identity.request(Method::GET, REVERSE, peer.id, Bytes::new());
@@ -64,12 +65,12 @@ async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result
     Ok(to_listener.send(connection).await?)
 }
 
-/// Keeps the connection of a peer's request as its spare, once the response has been sent.
+/// Handles `GET /raft/reverse`: after the upgrade, stores the connection in the peer's slot.
 pub fn accept(shared: &Shared, peer: Arc<Peer>, request: Request<Incoming>) {
     shared.tasks.spawn_until(&peer.connections(), async move {
         match upgraded(upgrade::on(request)).await {
             Ok((connection, _)) => {
-                peer.spare.put(connection);
+                peer.reverse_slot.put(connection);
                 peer.connect_now.notify_one();
             }
             Err(error) => tracing::debug!(peer = peer.id, %error, "cannot accept a reverse connection"),

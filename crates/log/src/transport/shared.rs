@@ -33,7 +33,8 @@ pub struct Shared {
     pub snapshot_files: Arc<dyn SnapshotFiles>,
     /// The number of inbound peer connections.
     pub connections: Gauge,
-    /// Passes reverse connections to the listener. While it is full, the peers get no new spares.
+    /// Passes a reverse connection to the listener once the peer has sent a request on it. While
+    /// the channel is full, this member opens no replacement for that connection.
     pub reversed: (mpsc::Sender<Connection>, Mutex<mpsc::Receiver<Connection>>),
     /// One permit for each byte of a request body.
     pub body_bytes: Semaphore,

@@ -90,7 +90,7 @@ enum Ended {
     Broken(String),
 }
 
-/// Reads a stream from the peer's URLs, or else from its spare connection.
+/// Reads a stream from the peer's URLs, or else from its reverse connection.
 async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     let ended = match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
         Ok((address, connection)) => open_and_read(shared, peer, connection, Route::Direct(address)).await,
@@ -102,8 +102,8 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
     if matches!(ended, Ended::Broken(_)) || matches!(ended, Ended::Rejected(rejection) if rejection.is_from_peer()) {
         return ended;
     }
-    let Some(spare) = peer.spare.take() else { return ended };
-    open_and_read(shared, peer, spare, Route::Reverse).await
+    let Some(connection) = peer.reverse_slot.take() else { return ended };
+    open_and_read(shared, peer, connection, Route::Reverse).await
 }
 
 async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: Route) -> Ended {

@@ -1,4 +1,8 @@
-//! The spare connection that a peer has opened for this member's requests. `reverse` explains it.
+//! Holds a peer's reverse connection until this member needs it.
+//!
+//! A *reverse connection* is one that the peer has dialed, but on which this member sends the
+//! requests. The module `reverse` fills the slot. This member takes the connection when it cannot
+//! dial the peer, for example because of a firewall.
 
 use std::task::{Context, Waker};
 
@@ -8,12 +12,12 @@ use tokio::sync::Notify;
 
 /// Holds at most one unused connection.
 #[derive(Default)]
-pub struct Spare {
+pub struct ReverseSlot {
     connection: Mutex<Option<Connection>>,
     arrived: Notify,
 }
 
-impl Spare {
+impl ReverseSlot {
     /// Stores a connection, and closes the previous one.
     pub fn put(&self, connection: Connection) {
         *self.connection.lock() = Some(connection);
