@@ -14,7 +14,7 @@ pub struct Window {
     bits: Vec<u64>,
 }
 
-/// The result of [`Window::mark`].
+/// The result of [`Window::insert`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
     /// The counter was not seen before.
@@ -39,8 +39,8 @@ impl Window {
         self.bits.len() as u64 * 64
     }
 
-    /// Marks `counter` as seen. Returns whether it was seen before.
-    pub fn mark(&mut self, counter: u64) -> Seen {
+    /// Records `counter` as seen. Returns whether it was seen before.
+    pub fn insert(&mut self, counter: u64) -> Seen {
         if counter > self.highest {
             // The skipped counters reuse the bits of counters that leave the window. Clear them.
             let skipped = (counter - self.highest - 1).min(self.size());
@@ -72,9 +72,9 @@ impl Window {
             return None;
         }
         let mut window = Window { highest, bits };
-        let is_marked = window.with_bit(highest, |word, mask| *word & mask != 0);
-        // The highest counter is always marked, except for 0 in an empty window.
-        (is_marked == (highest > 0)).then_some(window)
+        let is_seen = window.with_bit(highest, |word, mask| *word & mask != 0);
+        // The highest counter is always seen, except for 0 in an empty window.
+        (is_seen == (highest > 0)).then_some(window)
     }
 
     /// Calls `then` with the word that contains the counter's bit, and the mask of the bit.
@@ -95,31 +95,31 @@ mod tests {
     #[test]
     fn jump_beyond_the_window_clears_it() {
         let mut window = Window::new(64);
-        assert_eq!(window.mark(5), Seen::New);
-        assert_eq!(window.mark(u64::MAX), Seen::New);
-        assert_eq!(window.mark(5), Seen::TooOld);
-        assert_eq!(window.mark(u64::MAX - 63), Seen::New);
-        assert_eq!(window.mark(u64::MAX - 64), Seen::TooOld);
+        assert_eq!(window.insert(5), Seen::New);
+        assert_eq!(window.insert(u64::MAX), Seen::New);
+        assert_eq!(window.insert(5), Seen::TooOld);
+        assert_eq!(window.insert(u64::MAX - 63), Seen::New);
+        assert_eq!(window.insert(u64::MAX - 64), Seen::TooOld);
     }
 
     #[test]
     fn counter_leaves_window_after_size_newer_ones() {
         for size in [64, 128] {
             let mut window = Window::new(size as usize);
-            assert_eq!([1, size, 1].map(|counter| window.mark(counter)), [Seen::New, Seen::New, Seen::Duplicate]);
-            assert_eq!([size + 1, 1, 2].map(|counter| window.mark(counter)), [Seen::New, Seen::TooOld, Seen::New]);
-            assert_eq!([size + 1, size, 2].map(|counter| window.mark(counter)), [Seen::Duplicate; 3]);
+            assert_eq!([1, size, 1].map(|counter| window.insert(counter)), [Seen::New, Seen::New, Seen::Duplicate]);
+            assert_eq!([size + 1, 1, 2].map(|counter| window.insert(counter)), [Seen::New, Seen::TooOld, Seen::New]);
+            assert_eq!([size + 1, size, 2].map(|counter| window.insert(counter)), [Seen::Duplicate; 3]);
         }
     }
 
     #[test]
     fn window_restored_from_parts_is_equal() {
         let mut window = Window::new(64);
-        assert_eq!([3, 9, 70].map(|counter| window.mark(counter)), [Seen::New; 3]);
+        assert_eq!([3, 9, 70].map(|counter| window.insert(counter)), [Seen::New; 3]);
         let (highest, bits) = window.parts();
         let mut restored = Window::from_parts(highest, bits.to_vec()).unwrap();
         assert_eq!(restored, window);
-        assert_eq!([9, 8, 3].map(|counter| restored.mark(counter)), [Seen::Duplicate, Seen::New, Seen::TooOld]);
+        assert_eq!([9, 8, 3].map(|counter| restored.insert(counter)), [Seen::Duplicate, Seen::New, Seen::TooOld]);
         assert!(Window::from_parts(0, vec![0]).is_some());
         for (highest, bits) in [(0, vec![]), (5, vec![0]), (0, vec![1])] {
             assert_eq!(Window::from_parts(highest, bits), None);
@@ -129,10 +129,10 @@ mod tests {
     #[test]
     fn counter_zero_is_never_new() {
         let mut window = Window::new(64);
-        assert_eq!(window.mark(0), Seen::Duplicate);
+        assert_eq!(window.insert(0), Seen::Duplicate);
         for (highest, expected) in [(63, Seen::Duplicate), (64, Seen::TooOld), (65, Seen::TooOld)] {
-            window.mark(highest);
-            assert_eq!(window.mark(0), expected, "the highest counter is {highest}");
+            window.insert(highest);
+            assert_eq!(window.insert(0), expected, "the highest counter is {highest}");
         }
     }
 
@@ -151,7 +151,7 @@ mod tests {
                     Seen::Duplicate
                 };
                 highest = highest.max(counter);
-                prop_assert_eq!(window.mark(counter), expected);
+                prop_assert_eq!(window.insert(counter), expected);
             }
         }
     }

@@ -526,7 +526,7 @@ impl World {
         }
         // Drop duplicates and messages from an earlier boot.
         let Some((newest, window)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
-        if *newest != boot || window.mark(sequence) != Seen::New {
+        if *newest != boot || window.insert(sequence) != Seen::New {
             return;
         }
         if let Some(automation) = &mut self.oracle.automation {

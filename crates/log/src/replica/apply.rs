@@ -240,7 +240,7 @@ impl<S: StateMachine> Applier<S> {
                     drop(commands);
                     return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, writes, replies } }));
                 }
-                let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.mark(*request));
+                let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.insert(*request));
                 for offset in Vec::from_iter(duplicates.map(|(offset, _)| offset)).into_iter().rev() {
                     count_reached("apply: a duplicate write is skipped");
                     commands.remove(offset);

@@ -25,18 +25,18 @@ pub struct SeenRequests {
 }
 
 impl SeenRequests {
-    /// Marks a write as seen. Returns false if it must be skipped: it was applied before, or it is
+    /// Records a write as seen. Returns false if it must be skipped: it was applied before, or it is
     /// too old to tell.
     ///
     /// Writes of an older boot count as too old. That process is gone, and no client waits for
     /// them.
-    pub fn mark(&mut self, request: RequestId) -> bool {
+    pub fn insert(&mut self, request: RequestId) -> bool {
         let fresh = || (request.boot, Window::new(WINDOW_SIZE.get()));
         let (boot, window) = self.members.entry(request.node).or_insert_with(fresh);
         if request.boot > *boot {
             (*boot, *window) = fresh();
         }
-        request.boot == *boot && window.mark(request.counter) == Seen::New
+        request.boot == *boot && window.insert(request.counter) == Seen::New
     }
 
     /// Writes the request IDs at the start of the snapshot data.
@@ -96,9 +96,9 @@ mod tests {
             [(size - 1, true), (size, true), (size + 1, true), (size + 2, false), (9 * size, false)]
         {
             let mut seen = SeenRequests::default();
-            assert_eq!([1, newest].map(|counter| seen.mark(request(7, counter))), [true; 2]);
+            assert_eq!([1, newest].map(|counter| seen.insert(request(7, counter))), [true; 2]);
             for mut seen in [restored(&seen), seen] {
-                let new = [1, 2, newest].map(|counter| seen.mark(request(7, counter)));
+                let new = [1, 2, newest].map(|counter| seen.insert(request(7, counter)));
                 assert_eq!(new, [false, second_is_new, false], "the newest is {newest}");
             }
         }
@@ -108,10 +108,10 @@ mod tests {
     #[test]
     fn new_boot_replaces_writes_of_the_last() {
         let mut seen = SeenRequests::default();
-        assert_eq!([5, 9].map(|counter| seen.mark(request(7, counter))), [true; 2]);
-        assert_eq!([5, 5].map(|counter| seen.mark(request(8, counter))), [true, false]);
-        assert_eq!([5, 6].map(|counter| seen.mark(request(7, counter))), [false; 2]);
-        assert_eq!([6, 9, 5].map(|counter| seen.mark(request(8, counter))), [true, true, false]);
-        assert!(seen.mark(RequestId { node: 2, ..request(7, 5) }), "another member");
+        assert_eq!([5, 9].map(|counter| seen.insert(request(7, counter))), [true; 2]);
+        assert_eq!([5, 5].map(|counter| seen.insert(request(8, counter))), [true, false]);
+        assert_eq!([5, 6].map(|counter| seen.insert(request(7, counter))), [false; 2]);
+        assert_eq!([6, 9, 5].map(|counter| seen.insert(request(8, counter))), [true, true, false]);
+        assert!(seen.insert(RequestId { node: 2, ..request(7, 5) }), "another member");
     }
 }

@@ -161,7 +161,7 @@ async fn route(
         _ => {}
     }
     let requester = shared.identity.check_request(request.headers())?;
-    let peer = supervisor.admit(requester).await?;
+    let peer = supervisor.accept_peer(requester).await?;
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
         PROPOSE => propose(shared, &peer, request.into_body()).await,

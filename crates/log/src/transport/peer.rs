@@ -329,7 +329,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Marks a frame as received. Returns `true` if it is new, `false` if it is a duplicate.
+    /// Records a frame as received. Returns `true` if it is new, `false` if it is a duplicate.
     pub fn check_sequence(&self, boot: u64, sequence: u64) -> Result<bool, FrameError> {
         let mut received = self.received.lock();
         if boot < received.incarnation.boot {
@@ -340,7 +340,7 @@ impl Peer {
         }
         // A frame below the window counts as a duplicate: raft tolerates every lost message, but
         // not every duplicate.
-        Ok(received.window.mark(sequence) == Seen::New)
+        Ok(received.window.insert(sequence) == Seen::New)
     }
 
     /// Records the state of the stream, and logs it if it has changed.

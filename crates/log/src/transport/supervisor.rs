@@ -69,7 +69,7 @@ impl Supervisor {
     ///
     /// Adds an unlisted peer with the URLs that it advertises. This member may have been offline
     /// while the peer joined, and may need the peer's entries to learn of the change.
-    pub async fn admit(self: &Arc<Self>, requester: Requester) -> Result<Arc<Peer>, RequestError> {
+    pub async fn accept_peer(self: &Arc<Self>, requester: Requester) -> Result<Arc<Peer>, RequestError> {
         let Requester { id, cluster_id, sender, urls } = requester;
         let incarnation = sender.incarnation;
         let known_peers = &self.shared.known_peers;

@@ -273,7 +273,7 @@ async fn chunked_body_too_large_or_broken_is_rejected() {
 async fn unlisted_peers_are_limited_and_expire() {
     let one = Node::alone(1);
     one.set_peers(vec![member(2, &dead_url())]);
-    // The transport admits the sender before it reads the malformed body.
+    // The transport accepts the sender before it reads the malformed body.
     let request = |id| identity(id, &dead_url()).request(Method::POST, PROPOSE, 1, Bytes::from_static(b"\x02"));
     for id in 100..164 {
         assert_eq!(rejection(call(&one.url, request(id)).await.headers()), "malformed");

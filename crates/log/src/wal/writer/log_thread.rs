@@ -46,7 +46,7 @@ impl LogThread {
         }
     }
 
-    /// Marks a write as in progress, so that the node can detect a hung disk.
+    /// Records a write as in progress, so that the node can detect a hung disk.
     pub fn begin_write(&mut self) {
         self.writes += 1;
         self.current_write.store(self.writes, Ordering::Relaxed);
