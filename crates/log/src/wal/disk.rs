@@ -133,7 +133,10 @@ pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     if let Some(parent) = std::path::absolute(dir)?.parent() {
         let missing = parent.ancestors().take_while(|ancestor| !ancestor.exists()).count();
         fs::create_dir_all(parent)?;
-        parent.ancestors().skip(1).take(missing).try_for_each(|ancestor| File::open(ancestor)?.sync_all())?;
+        // A new directory's name is stored in the directory above it.
+        for ancestor in parent.ancestors().skip(1).take(missing) {
+            File::open(ancestor)?.sync_all()?;
+        }
     }
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
@@ -195,8 +198,11 @@ impl Disk for RealDisk {
         };
         let mut names = Vec::new();
         for entry in entries {
+            let entry = entry.map_err(failed("list", dir))?;
             // The log creates only UTF-8 names.
-            names.extend(entry.map_err(failed("list", dir))?.file_name().into_string().ok());
+            if let Ok(name) = entry.file_name().into_string() {
+                names.push(name);
+            }
         }
         Ok(names)
     }
@@ -245,7 +251,8 @@ impl Disk for RealDisk {
     fn is_mount_point(&self, dir: &Path) -> bool {
         if !cfg!(target_os = "linux") {
             let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev());
-            return matches!((device(dir), device(&dir.with_file_name("."))), (Ok(own), Ok(parent)) if own != parent);
+            let Ok(own) = device(dir) else { return false };
+            return device(&dir.with_file_name(".")).is_ok_and(|parent| parent != own);
         }
         // Device numbers miss a bind mount. On Linux, a rename across mounts fails even before the
         // kernel looks for the file.
@@ -272,15 +279,15 @@ impl DiskFile for RealFile {
     }
 
     fn allocate(&mut self, len: u64) -> Result<(), DiskError> {
-        match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
+        let allocated = match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
             // The file system cannot preallocate, so write zeros. The first two codes differ on
             // macOS.
             Err(errno) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&errno) => {
                 io::copy(&mut io::repeat(0).take(len), &mut self.file).map(|_| ())
             }
             result => result.map_err(io::Error::from),
-        }
-        .map_err(failed("allocate", &self.path))
+        };
+        allocated.map_err(failed("allocate", &self.path))
     }
 
     fn sync_data(&mut self) -> Result<(), DiskError> {
@@ -298,8 +305,11 @@ impl DiskFile for RealFile {
         use rustix::fs::{FallocateFlags, fallocate};
 
         const STEP_BYTES: usize = 64 << 10;
-        let (zeros, mut bytes) = (vec![0; STEP_BYTES], vec![0; STEP_BYTES]);
-        for offset in (0..self.size()? / STEP_BYTES as u64).map(|step| step * STEP_BYTES as u64) {
+        let zeros = vec![0; STEP_BYTES];
+        let mut bytes = vec![0; STEP_BYTES];
+        let whole_steps = self.size()? / STEP_BYTES as u64;
+        for step in 0..whole_steps {
+            let offset = step * STEP_BYTES as u64;
             self.read_at(offset, &mut bytes)?;
             if bytes == zeros {
                 let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;

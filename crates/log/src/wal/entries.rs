@@ -108,8 +108,10 @@ impl Reader<'_> {
                     return Ok(entry);
                 }
             }
-            let frame = if let Some(reader) = &mut self.frame_reader { reader.next()? } else { None };
-            if let Some(frame) = frame {
+
+            if let Some(reader) = &mut self.frame_reader
+                && let Some(frame) = reader.next()?
+            {
                 for record in record::records(frame.payload) {
                     if let Ok(Record::Entry(entry)) = record {
                         self.buffered.push_back(entry);
@@ -117,6 +119,7 @@ impl Reader<'_> {
                 }
                 continue;
             }
+
             let Some(id) = self.segments.next() else {
                 let why = format!("entry {} was in the log when it was opened, but is missing now", self.next_index);
                 return Err(Error::Corrupt { file: self.entries.dir.clone(), offset: 0, why });
@@ -134,6 +137,10 @@ impl Iterator for Reader<'_> {
         if self.remaining == 0 {
             return None;
         }
-        Some(self.read_next().inspect_err(|_| self.remaining = 0))
+        let read = self.read_next();
+        if read.is_err() {
+            self.remaining = 0;
+        }
+        Some(read)
     }
 }

@@ -61,22 +61,26 @@ impl FrameReader {
 
     /// Returns at least `len` bytes starting at the tail, or fewer if the file ends first.
     fn fill(&mut self, len: usize) -> Result<&[u8], DiskError> {
-        let left = self.size_bytes - self.tail;
-        if (self.buffered().len() as u64) < left.min(len as u64) {
-            let wanted = left.min(READ_BYTES.get().max(len) as u64) as usize;
-            let have = self.buffered().len();
-            let consumed = self.buffer.len() - have;
-            self.buffer.copy_within(consumed.., 0);
-            self.buffer_offset = self.tail;
-            if wanted > self.buffer.len() {
-                // Unoptimized, `resize` would write the zeros one by one.
-                let mut larger = vec![0; wanted];
-                larger[..have].copy_from_slice(&self.buffer[..have]);
-                self.buffer = larger;
-            }
-            self.buffer.truncate(wanted);
-            self.file.read_at(self.tail + have as u64, &mut self.buffer[have..])?;
+        let left_in_file = (self.size_bytes - self.tail) as usize;
+        let unread = self.buffered().len();
+        if unread >= len.min(left_in_file) {
+            return Ok(self.buffered());
         }
+
+        // Move the unread bytes to the front of the buffer, and read more behind them.
+        let consumed = self.buffer.len() - unread;
+        self.buffer.copy_within(consumed.., 0);
+        self.buffer_offset = self.tail;
+
+        let wanted = READ_BYTES.get().max(len).min(left_in_file);
+        if wanted > self.buffer.len() {
+            // In a debug build, `resize` would write the zeros one by one.
+            let mut larger = vec![0; wanted];
+            larger[..unread].copy_from_slice(&self.buffer[..unread]);
+            self.buffer = larger;
+        }
+        self.buffer.truncate(wanted);
+        self.file.read_at(self.tail + unread as u64, &mut self.buffer[unread..])?;
         Ok(self.buffered())
     }
 

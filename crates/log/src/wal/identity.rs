@@ -90,12 +90,14 @@ impl Identity {
     pub fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
         let path = data_dir.join(IDENTITY);
         if disk.size(&path)?.is_none() {
-            let (log, snapshots) = (data_dir.join(LOG_DIR), data_dir.join(SNAPSHOT_DIR));
-            let data = match (segment::ids(disk, &log)?.is_empty(), disk.list(&snapshots)?.is_empty()) {
-                (true, true) => return Ok(None),
-                (true, false) => snapshots,
-                (false, _) => log,
-            };
+            let log = data_dir.join(LOG_DIR);
+            let snapshots = data_dir.join(SNAPSHOT_DIR);
+            let has_segments = !segment::ids(disk, &log)?.is_empty();
+            let has_snapshots = !disk.list(&snapshots)?.is_empty();
+            if !has_segments && !has_snapshots {
+                return Ok(None);
+            }
+            let data = if has_segments { log } else { snapshots };
             return Err(Error::IdentityMissing { identity: path, data });
         }
         let bytes = read_all(disk.open(&path)?.as_ref())?;
@@ -107,7 +109,8 @@ impl Identity {
     pub fn salvage(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
         match Identity::load(disk, data_dir) {
             Err(error) if error.mark().is_some() => {
-                Identity::load(disk, &data_dir.join(LOG_DIR))?.ok_or(error).map(Some)
+                let Some(copy) = Identity::load(disk, &data_dir.join(LOG_DIR))? else { return Err(error) };
+                Ok(Some(copy))
             }
             loaded => loaded,
         }
@@ -182,38 +185,48 @@ impl Identity {
     }
 
     fn parse(bytes: &[u8], file: PathBuf) -> Result<Identity, Error> {
-        let corrupt = |file, why: &str| Err(Error::Corrupt { file, offset: 0, why: why.to_owned() });
-        let Some((lines, crc)) = std::str::from_utf8(bytes).ok().and_then(|text| {
-            let (lines, crc) = text.split_at_checked(text.len().checked_sub("crc32c 01234567\n".len())?)?;
-            let crc = crc.strip_prefix("crc32c ")?.strip_suffix('\n')?;
-            Some((lines, u32::from_str_radix(crc, 16).ok()?))
-        }) else {
-            return corrupt(file, "the last line is not a checksum");
-        };
-        if crc32c::crc32c(lines.as_bytes()) != crc {
-            return corrupt(file, "the checksum does not match");
+        let corrupt = |why: &str| Error::Corrupt { file: file.clone(), offset: 0, why: why.to_owned() };
+        let invalid_line = || corrupt("a line is missing or invalid");
+
+        let (text, crc) = split_checksum(bytes).ok_or_else(|| corrupt("the last line is not a checksum"))?;
+        if crc32c::crc32c(text.as_bytes()) != crc {
+            return Err(corrupt("the checksum does not match"));
         }
-        let mut lines = lines.lines();
-        let version = lines.next().and_then(|line| line.strip_prefix(TITLE)?.parse().ok());
-        if let Some(version) = version.filter(|version| *version != VERSION) {
+
+        let mut lines = text.lines();
+        let version = lines.next().and_then(parse_version).ok_or_else(invalid_line)?;
+        if version != VERSION {
             return Err(Error::OtherFormat { file, version });
         }
-        let mut text = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
-        let mut identity = || {
-            let number = |text, radix| u64::from_str_radix(text, radix).ok();
-            let bootstrap_hash = number(text("bootstrap-hash")?, 16)?;
-            let member = number(text("member")?, 10)?;
-            let directory_id = number(text("directory-id")?, 16)?;
-            let cluster_id = ClusterId::new(number(text("cluster-id")?, 16)?);
-            let replaces = parse_cluster_ids(text("replaces")?)?;
-            let has_log = text("log")? == "1";
-            Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log })
-        };
-        match version.and_then(|_| identity()) {
-            Some(identity) => Ok(identity),
-            None => corrupt(file, "a line is missing or invalid"),
-        }
+        parse_fields(lines).ok_or_else(invalid_line)
     }
+}
+
+/// Splits an identity file into the text before its last line, and the checksum in that line.
+fn split_checksum(bytes: &[u8]) -> Option<(&str, u32)> {
+    let content = std::str::from_utf8(bytes).ok()?;
+    let last_line_at = content.len().checked_sub("crc32c 01234567\n".len())?;
+    let (text, last_line) = content.split_at_checked(last_line_at)?;
+    let digits = last_line.strip_prefix("crc32c ")?.strip_suffix('\n')?;
+    Some((text, u32::from_str_radix(digits, 16).ok()?))
+}
+
+fn parse_version(first_line: &str) -> Option<u32> {
+    first_line.strip_prefix(TITLE)?.parse().ok()
+}
+
+/// Parses the lines after the title. Each is `NAME VALUE`, and their order is fixed.
+fn parse_fields(mut lines: std::str::Lines<'_>) -> Option<Identity> {
+    let mut next_value = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
+    let hex = |digits| u64::from_str_radix(digits, 16).ok();
+
+    let bootstrap_hash = hex(next_value("bootstrap-hash")?)?;
+    let member = next_value("member")?.parse().ok()?;
+    let directory_id = hex(next_value("directory-id")?)?;
+    let cluster_id = ClusterId::new(hex(next_value("cluster-id")?)?);
+    let replaces = parse_cluster_ids(next_value("replaces")?)?;
+    let has_log = next_value("log")? == "1";
+    Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log })
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl LockedDisk {
             return Ok(Arc::new(File::open(self.base.join(path))?));
         }
         let dir = self.open_dir(path)?;
-        if self.is_volume(path) {
+        if self.may_be_volume(path) {
             return Ok(self.held.lock().entry(path.to_owned()).or_insert(dir).clone());
         }
         Ok(dir)
@@ -78,13 +78,14 @@ impl LockedDisk {
     }
 
     /// Whether a directory may be a volume of its own, and must therefore be held.
-    fn is_volume(&self, path: &Path) -> bool {
+    fn may_be_volume(&self, path: &Path) -> bool {
         ["", LOG_DIR, SNAPSHOT_DIR].iter().any(|name| path == self.data_dir.join(name))
     }
 
     /// Returns the directory that contains `path`, and the name in it.
     fn locate<'a>(&self, path: &'a Path) -> io::Result<(Arc<File>, &'a OsStr)> {
-        let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
+        let parent = path.parent().ok_or(ErrorKind::InvalidInput)?;
+        let name = path.file_name().ok_or(ErrorKind::InvalidInput)?;
         Ok((self.dir(parent)?, name))
     }
 
@@ -99,21 +100,24 @@ impl LockedDisk {
         {
             return Ok(());
         }
+
         let dir = if path == self.data_dir {
             let lock = Lock::take(&self.base.join(path)).map_err(io::Error::other)?;
             let dir = lock.dir.clone();
             *self.lock.lock() = lock;
             dir
         } else {
-            let parent = path.parent().filter(|parent| parent.starts_with(&self.data_dir));
-            self.make_dir(parent.ok_or(ErrorKind::InvalidInput)?)?;
+            match path.parent() {
+                Some(parent) if parent.starts_with(&self.data_dir) => self.make_dir(parent)?,
+                _ => return Err(ErrorKind::InvalidInput.into()),
+            }
             let (parent, name) = self.locate(path)?;
             match mkdirat(parent, name, Mode::RWXU) {
                 Ok(()) | Err(rustix::io::Errno::EXIST) => self.open_dir(path)?,
                 Err(errno) => return Err(errno.into()),
             }
         };
-        if self.is_volume(path) {
+        if self.may_be_volume(path) {
             self.held.lock().insert(path.to_owned(), dir);
         }
         Ok(())
@@ -165,8 +169,15 @@ pub(super) fn open_at(dir: &File, name: &OsStr, flags: OFlags) -> io::Result<Fil
 fn names(dir: &File) -> io::Result<Vec<String>> {
     let entries = Dir::read_from(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(io::Error::from);
     let entries = if_found(entries)?.unwrap_or_default();
-    let names = entries.iter().filter_map(|entry| entry.file_name().to_str().ok());
-    Ok(names.filter(|name| ![".", ".."].contains(name)).map(str::to_owned).collect())
+
+    let mut names = Vec::new();
+    for entry in entries {
+        match entry.file_name().to_str() {
+            Ok("." | "..") | Err(_) => {}
+            Ok(name) => names.push(name.to_owned()),
+        }
+    }
+    Ok(names)
 }
 
 fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
@@ -233,13 +244,17 @@ impl Disk for LockedDisk {
     }
 
     fn replaced_dir(&self) -> Option<PathBuf> {
-        // The lock must not be held meanwhile, because one volume may hang while another works.
+        // Iterate over a copy. With the mutex locked, a volume that hangs would block the others.
         let held = self.held.lock().clone();
-        let is_still_held = |path: &Path, dir| self.held.lock().get(path).is_some_and(|now| Arc::ptr_eq(now, dir));
-        let replaced = held.iter().find(|(path, dir)| {
-            matches!(self.whereabouts(path, dir), Ok(Whereabouts::Elsewhere)) && is_still_held(path, dir)
-        });
-        replaced.map(|(path, _)| path.clone())
+        for (path, dir) in held {
+            let Ok(Whereabouts::Elsewhere) = self.whereabouts(&path, &dir) else { continue };
+            // The member itself may have moved the directory aside in the meantime.
+            let is_still_held = self.held.lock().get(&path).is_some_and(|now| Arc::ptr_eq(now, &dir));
+            if is_still_held {
+                return Some(path);
+            }
+        }
+        None
     }
 
     fn is_mount_point(&self, dir: &Path) -> bool {
@@ -273,7 +288,10 @@ impl DiskFile for TemporaryFile {
 
     /// Writes only the last byte, which leaves a hole before it.
     fn allocate(&mut self, len: u64) -> Result<(), DiskError> {
-        len.checked_sub(1).map_or(Ok(()), |last| self.0.write_at(last, &[0]))
+        if len > 0 {
+            self.0.write_at(len - 1, &[0])?;
+        }
+        Ok(())
     }
 
     fn sync_data(&mut self) -> Result<(), DiskError> {

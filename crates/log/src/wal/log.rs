@@ -127,6 +127,7 @@ impl Wal {
         let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
         let mut active =
             Segment::draft(disk.as_ref(), &options.dir, spare.take()?, options.segment_bytes, FIRST_ID, 1)?;
+
         let mut frame = Vec::new();
         record::begin_frame(&mut frame);
         record::put_bootstrap(&mut frame, initial_members);
@@ -151,6 +152,7 @@ impl Wal {
         metrics: Arc<Metrics>,
     ) -> Result<(Wal, Recovered), Error> {
         let mut found = recovery::recover(disk.as_ref(), &options.dir)?;
+
         // If the earlier process was killed or stopped after a failed sync, file names and the last
         // frame may exist only in the page cache. They must be durable before the next frame is
         // written. Otherwise a power failure could leave a torn frame followed by a valid one,
@@ -172,6 +174,7 @@ impl Wal {
         let checkpoint = Checkpoint::of(&found.replay);
         let first = found.closed.front().map_or(found.active.header.id, |oldest| oldest.id);
         let recovered = Recovered::new(found.replay, disk.clone(), &options.dir, first..=found.active.header.id);
+
         let mut wal = Wal::new(disk, options, metrics, found.closed, found.active, spare, checkpoint);
         wal.begin_frame();
         record::put_boot(&mut wal.frame, wal.checkpoint.boot);
@@ -220,7 +223,10 @@ impl Wal {
         self.run_or_stop(|wal| {
             wal.append_batch(batch)?;
             let newest = batch.iter().filter_map(|append| append.snapshot).next_back();
-            newest.map_or(Ok(()), |snapshot| wal.free_segments(snapshot.index))
+            if let Some(snapshot) = newest {
+                wal.free_segments(snapshot.index)?;
+            }
+            Ok(())
         })
     }
 
@@ -253,6 +259,7 @@ impl Wal {
             wal.begin_frame();
             wal.put_checkpoint()?;
             wal.write_frame(Some(retired))?;
+
             // Entries beyond the end of the log were overwritten, and must not keep a segment.
             for closed in &mut wal.closed {
                 closed.last_index = closed.last_index.min(wal.checkpoint.last_index);
@@ -305,7 +312,8 @@ impl Wal {
     }
 
     fn track_entry(&mut self, index: u64) {
-        let (base, last) = (self.checkpoint.base.index, self.checkpoint.last_index);
+        let base = self.checkpoint.base.index;
+        let last = self.checkpoint.last_index;
         assert!(
             base < index && index <= last + 1,
             "entry {index} does not follow a log that begins after {base} and ends at {last}"
@@ -406,8 +414,12 @@ impl Wal {
             return Ok(());
         }
         let fits = self.frame.len().next_multiple_of(record::FRAME_ALIGN) as u64 <= self.active.available_bytes();
-        let full = if fits { None } else { Some(self.rotate(self.spare.take()?)?) };
-        self.write_frame(full)
+        if fits {
+            return self.write_frame(None);
+        }
+        let spare = self.spare.take()?;
+        let full = self.rotate(spare)?;
+        self.write_frame(Some(full))
     }
 
     /// Writes and syncs the frame. If it begins a segment, `full` is the previous one.
@@ -422,8 +434,12 @@ impl Wal {
             }
         }
         self.metrics.wal_fsync_seconds.observe(started.elapsed().as_secs_f64());
+
         if self.frame_resets_log {
-            self.closed.iter_mut().for_each(|earlier| earlier.last_index = 0);
+            // A snapshot has replaced the log, so no entry from before this frame is needed.
+            for earlier in &mut self.closed {
+                earlier.last_index = 0;
+            }
             self.active.last_index = 0;
         }
         self.active.last_index = self.active.last_index.max(self.frame_last_index);
@@ -434,9 +450,9 @@ impl Wal {
     /// Switches to a new segment and returns the full one. The caller writes the first frame and
     /// publishes the new segment.
     fn rotate(&mut self, spare: Option<Box<dyn DiskFile>>) -> Result<Segment, Error> {
-        let (disk, dir) = (self.disk.as_ref(), &self.options.dir);
-        let (id, sequence) = (self.active.header.id, self.active.next_sequence);
-        let next = Segment::draft(disk, dir, spare, self.options.segment_bytes, id + 1, sequence)?;
+        let Options { dir, segment_bytes } = &self.options;
+        let id = self.active.header.id;
+        let next = Segment::draft(self.disk.as_ref(), dir, spare, *segment_bytes, id + 1, self.active.next_sequence)?;
         let full = std::mem::replace(&mut self.active, next);
         self.closed.push_back(ClosedSegment { id, last_index: full.last_index, size_bytes: full.header.size_bytes });
         Ok(full)
@@ -453,6 +469,7 @@ impl Wal {
         let last_segment = self.active.header.id;
         let first_segment = self.closed.front().map_or(last_segment, |oldest| oldest.id);
         *self.stats.extent.lock() = Extent { first_segment, last_segment, next_sequence: self.active.next_sequence };
+
         let segments = self.closed.len() as u64 + 1;
         self.stats.segments.store(segments, Ordering::Relaxed);
         let closed_bytes: u64 = self.closed.iter().map(|closed| closed.size_bytes).sum();

@@ -126,7 +126,8 @@ impl Mark {
     /// Returns the marks of a directory, in their order.
     pub(crate) fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<Mark>, DiskError> {
         let names = disk.list(data_dir)?;
-        Ok(Mark::VARIANTS.iter().copied().filter(|mark| names.iter().any(|name| name == mark.file_name())).collect())
+        let has_file = |mark: &Mark| names.iter().any(|name| name == mark.file_name());
+        Ok(Mark::VARIANTS.iter().copied().filter(has_file).collect())
     }
 }
 

@@ -128,8 +128,11 @@ impl Recovered {
             Ok(whole) => (whole.replay, None),
             Err(corruption) => (recovery::read_until_corruption(disk.as_ref(), dir, &ids), Some(corruption)),
         };
-        let segments = ids.first().copied().unwrap_or(1)..=ids.last().copied().unwrap_or(0);
-        Ok((Recovered { segments: ids.len(), ..Recovered::new(replay, disk, dir, segments) }, corruption))
+        // Without segments, the range is empty.
+        let first = ids.first().copied().unwrap_or(1);
+        let last = ids.last().copied().unwrap_or(0);
+        let recovered = Recovered { segments: ids.len(), ..Recovered::new(replay, disk, dir, first..=last) };
+        Ok((recovered, corruption))
     }
 
     /// Describes the log in `segments`, whose records `replay` has read.

@@ -186,7 +186,9 @@ pub fn put_bootstrap(out: &mut Vec<u8>, initial_members: &[Member]) {
 
 fn put_numbers(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
     put_header(out, kind, size_of_val(numbers));
-    numbers.iter().for_each(|number| put_u64(out, *number));
+    for number in numbers {
+        put_u64(out, *number);
+    }
 }
 
 fn put_header(out: &mut Vec<u8>, kind: u8, len: usize) {
@@ -262,10 +264,11 @@ impl<'a> Decoder<'a> {
     }
 
     fn initial_members(&mut self) -> Result<Vec<Member>, Malformed> {
-        serde_json::from_slice::<Vec<Member>>(std::mem::take(&mut self.0))
-            .ok()
-            .filter(|members| members.iter().all(|member| member.id != 0))
-            .ok_or(Malformed("the initial members are invalid"))
+        let json = std::mem::take(&mut self.0);
+        match serde_json::from_slice::<Vec<Member>>(json) {
+            Ok(members) if members.iter().all(|member| member.id != 0) => Ok(members),
+            _ => Err(Malformed("the initial members are invalid")),
+        }
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {

@@ -47,6 +47,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     if let Some(pair) = ids.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
         return Err(corrupt(&segment::path(dir, pair[0] + 1), 0, "this segment in the middle of the log is missing"));
     }
+
     let mut scanner = Scanner { replay: Replay::new(first == FIRST_ID), closed: VecDeque::new(), previous: None };
     for id in first..last {
         let path = segment::path(dir, id);
@@ -55,6 +56,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         scanner.closed.push_back(ClosedSegment { id, last_index: scan.last_index, size_bytes });
         scanner.previous = Some((path, scan));
     }
+
     let path = segment::path(dir, last);
     let (OpenedSegment { header, header_block, frames }, scan) = scanner.scan_segment(disk, &path, last)?;
     match header.is_full(&header_block) {
@@ -66,17 +68,20 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         Err(_) => return Err(corrupt(&path, 0, "the end marker in the segment header is invalid")),
     }
 
-    let (cut_bytes, file) = (frames.torn_bytes(), frames.into_file());
+    let cut_bytes = frames.torn_bytes();
+    let file = frames.into_file();
     if let Some((offset, FrameHeader { sequence, .. })) = find_later_frame(file.as_ref(), &header, scan.tail)? {
         let why = format!("frame {} is invalid, but frame {sequence} follows at byte {offset}", scan.next_sequence);
         return Err(corrupt(&path, scan.tail, why));
     }
+
     let Scanner { replay, closed, .. } = scanner;
     if replay.base.is_none() {
         let missing = segment::path(dir, first.saturating_sub(1));
         return Err(corrupt(&missing, 0, "this segment is missing, but the log needs it"));
     }
     replay.check().map_err(|why| corrupt(&path, scan.tail, why))?;
+
     let last_frame = match scan.last_frame {
         Some(start) => Some((start, read(file.as_ref(), start, scan.tail)?)),
         None => None,
@@ -137,10 +142,10 @@ fn find_later_frame(
         if zeros.starts_with(&bytes) {
             continue;
         }
-        let mut offsets = (0..bytes.len()).step_by(FRAME_ALIGN);
-        let found = offsets.find_map(|at| Some((at, record::read_frame_header(&bytes[at..], header.salt)?)));
-        if let Some((at, later)) = found {
-            return Ok(Some((start + at as u64, later)));
+        for at in (0..bytes.len()).step_by(FRAME_ALIGN) {
+            if let Some(later) = record::read_frame_header(&bytes[at..], header.salt) {
+                return Ok(Some((start + at as u64, later)));
+            }
         }
     }
     Ok(None)
@@ -174,14 +179,17 @@ impl Scanner {
         if let Some((path, scan)) = &self.previous
             && scan.next_sequence != header.first_sequence
         {
-            let (expected, found) = (scan.next_sequence, header.first_sequence);
+            let expected = scan.next_sequence;
+            let found = header.first_sequence;
             let why = format!("frame {expected} should follow, but the next segment begins with frame {found}");
             return Err(corrupt(path, scan.tail, why));
         }
         let scan = self.scan_frames(path, &mut segment)?;
         if scan.is_reset {
             // A snapshot replaced the whole log, so no earlier segment is needed.
-            self.closed.iter_mut().for_each(|earlier| earlier.last_index = 0);
+            for earlier in &mut self.closed {
+                earlier.last_index = 0;
+            }
         }
         Ok((segment, scan))
     }

@@ -63,16 +63,18 @@ impl Replay {
 
     fn apply_compaction(&mut self, index: u64, term: u64, last: u64) -> Result<(), String> {
         if last < index || self.base.is_some_and(|base| index < base.index) {
-            let (base, base_term) = self.base.map_or((0, 0), |base| (base.index, base.term));
+            let LogPosition { index: base, term: base_term } = self.base.unwrap_or_default();
             return Err(format!(
                 "the compaction record for entries {index} to {last} does not fit a log that begins after entry {base} \
                  of term {base_term}"
             ));
         }
+
         self.entries.remove_up_to(index);
         if let Some(next) = last.checked_add(1) {
             self.entries.truncate_from(next);
         }
+
         let ends_at = self.entries.last();
         if self.entries.len() == last - index {
             self.base = Some(LogPosition { index, term });
@@ -96,12 +98,19 @@ impl Replay {
     /// can be durable before the commit index that allowed it.
     pub fn hard_state(&self) -> HardState {
         let mut state = self.hard_state.clone();
-        state.commit = state.commit.max(self.base.filter(|base| *base != BOOTSTRAP).map_or(0, |base| base.index));
+        if let Some(base) = self.base
+            && base != BOOTSTRAP
+        {
+            state.commit = state.commit.max(base.index);
+        }
         state
     }
 
     pub fn last_index(&self) -> u64 {
-        self.entries.last().or(self.base.map(|base| base.index)).unwrap_or(0)
+        match self.entries.last() {
+            Some(last) => last,
+            None => self.base.map_or(0, |base| base.index),
+        }
     }
 
     /// Checks that the records form a complete log.
@@ -112,7 +121,8 @@ impl Replay {
         if self.base.is_none() {
             return Err("earlier segments are missing".to_owned());
         }
-        let (commit, last) = (self.hard_state.commit, self.last_index());
+        let commit = self.hard_state.commit;
+        let last = self.last_index();
         if commit > last {
             return Err(format!("entry {commit} was committed, but the log ends at entry {last}"));
         }

@@ -35,8 +35,11 @@ pub enum ScrubError {
     Inconclusive(#[from] Error),
 }
 
-/// Each bad file that a verification has found, with its fault.
-type BadFiles = Vec<(PathBuf, Error)>;
+/// A file that is corrupt, missing or unreadable.
+struct BadFile {
+    path: PathBuf,
+    error: Error,
+}
 
 /// Reads the files of a data directory. All methods block on the disk.
 #[derive(Clone)]
@@ -63,24 +66,26 @@ impl Scrubber {
         // The next snapshot needs its directory.
         disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR)).map_err(Error::from)?;
 
-        let mut bad_files = BadFiles::new();
+        let mut bad_files = Vec::new();
         let identity_dirs = [self.data_dir.clone(), self.data_dir.join(LOG_DIR)];
         for dir in &identity_dirs {
-            record(&mut bad_files, dir.join(IDENTITY), self.verify_identity(dir))?;
+            add_if_bad(&mut bad_files, dir.join(IDENTITY), self.verify_identity(dir))?;
         }
         let has_bad_identity = !bad_files.is_empty();
         self.verify_snapshot(snapshot, &mut bad_files)?;
         self.verify_log(&mut bad_files)?;
 
-        let kept = bad_files.iter().try_for_each(|(path, _)| self.keep_copy(path));
-        let Some((_, error)) = bad_files.into_iter().next() else { return Ok(()) };
+        let kept = bad_files.iter().try_for_each(|bad| self.keep_copy(&bad.path));
+        let Some(BadFile { error, .. }) = bad_files.into_iter().next() else { return Ok(()) };
         if let Err(cause) = kept {
             return Err(ScrubError::NotSetAside { error, cause });
         }
         if has_bad_identity {
             // The finding must name the fault, even if its repair fails. The next verification retries.
             let saved = identity_dirs.iter().try_for_each(|dir| self.identity.save(disk, dir));
-            saved.unwrap_or_else(|error| warn!(%error, "cannot replace the identity file"));
+            if let Err(error) = saved {
+                warn!(%error, "cannot replace the identity file");
+            }
         }
         Err(ScrubError::Repairable(error))
     }
@@ -106,7 +111,7 @@ impl Scrubber {
         Ok(())
     }
 
-    fn verify_snapshot(&self, position: LogPosition, bad_files: &mut BadFiles) -> Result<(), Error> {
+    fn verify_snapshot(&self, position: LogPosition, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
         if position == BOOTSTRAP {
             return Ok(());
         }
@@ -117,14 +122,18 @@ impl Scrubber {
             // Purging removes the oldest snapshots first.
             Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
             Err(error) => Err(error),
-            // After a failure, `verify` reads the same block again, and returns the full error.
-            Ok((_, mut data)) => io::copy(&mut data, &mut Throttle::default()).map(drop).or_else(|_| data.verify()),
+            // Reading the data checks each block. The throttle discards the bytes.
+            Ok((_, mut data)) => match io::copy(&mut data, &mut Throttle::default()) {
+                Ok(_) => Ok(()),
+                // `verify` reads the bad block again, and returns an `Error` instead of an I/O error.
+                Err(_) => data.verify(),
+            },
         };
-        record(bad_files, path, verified)
+        add_if_bad(bad_files, path, verified)
     }
 
     /// Reads the newest segment first, because its header tells where the previous one must end.
-    fn verify_log(&self, bad_files: &mut BadFiles) -> Result<(), Error> {
+    fn verify_log(&self, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
         let disk = self.disk.as_ref();
         let extent = *self.stats.extent.lock();
         let mut end = extent.next_sequence;
@@ -140,7 +149,7 @@ impl Scrubber {
                 // Without this header, only the header of the previous segment can be verified.
                 Err(_) => recovery::first_sequence(disk, &path, id).unwrap_or(0),
             };
-            record(bad_files, path, verified.map(drop))?;
+            add_if_bad(bad_files, path, verified.map(drop))?;
         }
         Ok(())
     }
@@ -158,9 +167,9 @@ impl Scrubber {
 }
 
 /// Adds the file at `path` if its content has failed the check. Returns any other error.
-fn record(bad_files: &mut BadFiles, path: PathBuf, checked: Result<(), Error>) -> Result<(), Error> {
+fn add_if_bad(bad_files: &mut Vec<BadFile>, path: PathBuf, checked: Result<(), Error>) -> Result<(), Error> {
     match checked {
-        Err(error) if error.is_bad_file() => bad_files.push((path, error)),
+        Err(error) if error.is_bad_file() => bad_files.push(BadFile { path, error }),
         other => other?,
     }
     Ok(())

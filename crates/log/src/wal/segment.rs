@@ -96,8 +96,16 @@ impl Segment {
             }
         };
         file.write_at(0, &header.encode())?;
-        let (tail, next_sequence) = (HEADER_BYTES, first_sequence);
-        Ok(Segment { file, header, tail, next_sequence, written, zero_ahead_bytes: 0, cached_bytes: 0, last_index: 0 })
+        Ok(Segment {
+            file,
+            header,
+            tail: HEADER_BYTES,
+            next_sequence: first_sequence,
+            written,
+            zero_ahead_bytes: 0,
+            cached_bytes: 0,
+            last_index: 0,
+        })
     }
 
     /// Makes a new segment with its first frame durable, then gives it its final name.
@@ -138,22 +146,29 @@ impl Segment {
     /// Seals a frame and writes it at the tail. It is durable only after [`Segment::sync`].
     pub fn write(&mut self, frame: &mut Vec<u8>) -> Result<(), Error> {
         seal_frame(frame, self.header.salt, self.next_sequence);
-        let (end, size_bytes) = (self.tail + frame.len() as u64, self.header.size_bytes);
+        let len = frame.len();
+        let end = self.tail + len as u64;
+        let size_bytes = self.header.size_bytes;
         assert!(end <= size_bytes, "a frame ends at {end} in a segment of {size_bytes} bytes");
-        let (len, is_small) = (frame.len(), (frame.len() as u64) < SMALL_FRAME_BYTES.get());
+
+        let is_small = (len as u64) < SMALL_FRAME_BYTES.get();
+        let enters_new_block = end > self.tail.next_multiple_of(BLOCK_BYTES);
         let block_end = end.next_multiple_of(BLOCK_BYTES);
         if end > self.written {
             let longer = (2 * self.zero_ahead_bytes).clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX);
             self.zero_ahead_bytes = if is_small { longer } else { 0 };
             self.written = (end + self.zero_ahead_bytes).min(size_bytes);
             write_zeros(self.file.as_mut(), end, self.written)?;
-        } else if end > self.tail.next_multiple_of(BLOCK_BYTES) && block_end <= size_bytes {
+        } else if enters_new_block && block_end <= size_bytes {
             // Fill the frame's last block. Otherwise the system would first read an uncached block.
             frame.resize((block_end - self.tail) as usize, 0);
         }
         self.file.write_at(self.tail, frame)?;
         frame.truncate(len);
-        self.cached_bytes += if is_small { 0 } else { len as u64 };
+
+        if !is_small {
+            self.cached_bytes += len as u64;
+        }
         self.tail = end;
         self.next_sequence += 1;
         Ok(())
@@ -210,7 +225,9 @@ impl SegmentHeader {
         block.extend_from_slice(&MAGIC);
         block.extend_from_slice(&VERSION.to_le_bytes());
         block.extend_from_slice(&[0; CRC_END - CRC_AT]);
-        [id, salt, first_sequence, size_bytes].iter().for_each(|field| block.extend_from_slice(&field.to_le_bytes()));
+        for field in [id, salt, first_sequence, size_bytes] {
+            block.extend_from_slice(&field.to_le_bytes());
+        }
         let crc = crc(&block);
         block[CRC_AT..CRC_END].copy_from_slice(&crc);
         block.resize(HEADER_BYTES as usize, 0);
@@ -223,7 +240,7 @@ impl SegmentHeader {
         if fields[..8] != MAGIC || fields[CRC_AT..CRC_END] != crc(fields) {
             return Err(BadHeader::Corrupt);
         }
-        let version = number(8) as u32;
+        let version = u32::from_le_bytes(fields[MAGIC.len()..CRC_AT].try_into().expect("four bytes"));
         if version != VERSION {
             return Err(BadHeader::OtherFormat { version });
         }

@@ -31,11 +31,14 @@ const BLOCK_BYTES: usize = 4096;
 /// Returns the directories with files that were set aside.
 pub fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
     let mut dirs = Vec::new();
-    for name in disk.list(data_dir)?.iter().filter(|name| name.starts_with(SET_ASIDE) || name.starts_with(OLD_CLUSTER))
-    {
-        // An operator may have left an archive beside the directory, which cannot be listed.
-        if disk.list(&data_dir.join(name)).is_ok_and(|files| !files.is_empty()) {
-            dirs.push(data_dir.join(name));
+    for name in disk.list(data_dir)? {
+        if !name.starts_with(SET_ASIDE) && !name.starts_with(OLD_CLUSTER) {
+            continue;
+        }
+        let dir = data_dir.join(name);
+        // Listing fails for a file with such a name, for example an operator's `set-aside.tar`.
+        if disk.list(&dir).is_ok_and(|files| !files.is_empty()) {
+            dirs.push(dir);
         }
     }
     dirs.sort();
@@ -57,17 +60,20 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
         content_bytes += block.len() as u64;
         Ok(())
     })?;
+
     let dir = data_dir.join(CORRUPT);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let copy = dir.join(format!("{name}.{checksum:08x}"));
     if disk.size(&copy)?.is_some() {
         // The earlier attempt may have ended before this sync.
-        return disk.sync_dir(&dir).map(|()| Some(copy));
+        disk.sync_dir(&dir)?;
+        return Ok(Some(copy));
     }
     // The repair needs as much space again, and the log must not run out of it.
     if disk.free_bytes(data_dir)? / 2 < content_bytes {
         return Err(failed("copy", path)(io::ErrorKind::StorageFull.into()));
     }
+
     let unfinished = dir.join(UNFINISHED);
     disk.create_dir(&dir)?;
     disk.sync_dir(data_dir)?;
@@ -111,6 +117,7 @@ pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(),
     if let Some(dir) = mount_point(disk, data_dir) {
         return Err(failed("move", &dir)(io::Error::other("it is a mount point; move the files aside yourself")));
     }
+
     disk.create_dir(target)?;
     for name in [SNAPSHOT_DIR, LOG_DIR] {
         if !disk.list(&data_dir.join(name))?.is_empty() {
@@ -120,6 +127,7 @@ pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(),
     if disk.size(&data_dir.join(IDENTITY))?.is_some() {
         disk.rename(&data_dir.join(IDENTITY), &target.join(IDENTITY))?;
     }
+
     disk.sync_dir(target)?;
     disk.sync_dir(data_dir)?;
     release_reserved_space(disk, target);

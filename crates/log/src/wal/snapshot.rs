@@ -78,7 +78,8 @@ impl Snapshots {
     ) -> Result<u64, Error> {
         meta.check().map_err(|why| Error::SnapshotData(io::Error::other(why)))?;
         let mut unfinished = Unfinished::create(self)?;
-        let mut writer = SnapshotWriter::begin(&mut unfinished.file, meta, self.disk.random().map_err(Error::Random)?)?;
+        let salt = self.disk.random().map_err(Error::Random)?;
+        let mut writer = SnapshotWriter::begin(&mut unfinished.file, meta, salt)?;
         let result = write_data(&mut writer);
         writer.end(result)?;
         let size_bytes = unfinished.file.size_bytes();
@@ -93,7 +94,8 @@ impl Snapshots {
         stream: &mut dyn io::Write,
         write_data: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
     ) -> Result<(), Error> {
-        send(meta, self.disk.random().map_err(Error::Random)?, stream, write_data)
+        let salt = self.disk.random().map_err(Error::Random)?;
+        send(meta, salt, stream, write_data)
     }
 
     /// Opens the directory without modifying it, because a running member may be using it.
@@ -118,6 +120,13 @@ impl Snapshots {
         Ok((meta, reader))
     }
 
+    /// Verifies all checksums of a snapshot, and returns its metadata.
+    pub fn verify(&self, index: u64, term: u64) -> Result<Meta, Error> {
+        let (meta, reader) = self.read(index, term)?;
+        reader.verify()?;
+        Ok(meta)
+    }
+
     /// Returns the newest valid snapshot that belongs to the log, after verifying all of it.
     ///
     /// The log begins after `base` and ends at `last`. `term_at` returns the terms of its entries.
@@ -133,29 +142,29 @@ impl Snapshots {
         last: u64,
         term_at: impl Fn(u64) -> Option<u64>,
     ) -> Result<Option<Meta>, Error> {
-        let mut corrupt = None;
+        let mut first_corruption = None;
         for LogPosition { index, term } in self.list()?.into_iter().rev() {
-            let is_in_log = match index {
-                _ if !(base.index..=last).contains(&index) => false,
-                _ if index == base.index => term == base.term,
-                _ => term_at(index) == Some(term),
-            };
+            let logged_term = if index == base.index { Some(base.term) } else { term_at(index) };
+            let is_in_log = (base.index..=last).contains(&index) && logged_term == Some(term);
             if !is_in_log {
                 tracing::info!(index, term, "skipped a snapshot that does not belong to the log");
                 continue;
             }
-            let verified = self.read(index, term).and_then(|(meta, reader)| reader.verify().map(|()| meta));
-            match verified {
+            match self.verify(index, term) {
                 Ok(meta) => return Ok(Some(meta)),
                 Err(error @ Error::Corrupt { .. }) => {
                     tracing::warn!(%error, "a snapshot is corrupt; looking for an older one");
-                    corrupt = corrupt.or(Some(error));
+                    first_corruption.get_or_insert(error);
                 }
                 Err(error) => return Err(error),
             }
         }
-        match corrupt {
-            _ if base == BOOTSTRAP => Ok(None),
+
+        // A log that was never compacted needs no snapshot.
+        if base == BOOTSTRAP {
+            return Ok(None);
+        }
+        match first_corruption {
             Some(error) => Err(error),
             None => Err(Error::SnapshotMissing { dir: self.dir.clone(), index: base.index }),
         }

@@ -21,11 +21,11 @@ use super::{FreeSpace, Options};
 use crate::metrics::Metrics;
 
 const NAME: &str = "spare";
-const PREPARED: &str = "spare.new";
+const UNFINISHED: &str = "spare.new";
 
 /// Removes the spare of a log that will never continue.
 pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
-    disk.remove_if_exists(&dir.join(PREPARED))?;
+    disk.remove_if_exists(&dir.join(UNFINISHED))?;
     Ok(disk.remove_if_exists(&dir.join(NAME))?)
 }
 
@@ -55,8 +55,8 @@ enum SpareState {
 impl Spare {
     /// Finds the spare of an earlier run, and removes unfinished files.
     pub fn open(disk: Arc<dyn Disk>, options: &Options, metrics: Arc<Metrics>) -> Result<Spare, Error> {
-        let (dir, segment_bytes) = (options.dir.clone(), options.segment_bytes);
-        disk.remove_if_exists(&dir.join(PREPARED))?;
+        let Options { dir, segment_bytes } = options.clone();
+        disk.remove_if_exists(&dir.join(UNFINISHED))?;
         disk.remove_if_exists(&draft_path(&dir))?;
         let state = match disk.size(&dir.join(NAME))? {
             Some(size) if size == segment_bytes => SpareState::Ready,
@@ -112,16 +112,21 @@ impl Spare {
             }
             self.set_state(&mut state, SpareState::Preparing);
         }
+
+        // Allocation is slow, so it runs without the lock, which the log thread may need.
         let reserved = self.reserve();
         let mut state = self.state.lock();
         let result = reserved.and_then(|()| {
-            self.disk.rename(&self.dir.join(PREPARED), &self.dir.join(NAME))?;
+            self.disk.rename(&self.dir.join(UNFINISHED), &self.dir.join(NAME))?;
             Ok(self.disk.sync_dir(&self.dir)?)
         });
-        self.set_state(&mut state, if result.is_ok() { SpareState::Ready } else { SpareState::Absent });
         match &result {
-            Ok(()) => self.set_full(false),
+            Ok(()) => {
+                self.set_state(&mut state, SpareState::Ready);
+                self.set_full(false);
+            }
             Err(error) => {
+                self.set_state(&mut state, SpareState::Absent);
                 if error.is_disk_full() {
                     self.set_full(true);
                 }
@@ -133,7 +138,7 @@ impl Spare {
 
     /// Creates the new file.
     fn reserve(&self) -> Result<(), Error> {
-        let mut file = self.disk.create(&self.dir.join(PREPARED))?;
+        let mut file = self.disk.create(&self.dir.join(UNFINISHED))?;
         file.allocate(self.segment_bytes)?;
         file.sync_data()?;
         self.measure_free_space()
@@ -151,7 +156,7 @@ impl Spare {
 
     /// Removes an unfinished spare immediately, because the log may need the disk space.
     fn remove_unfinished(&self) {
-        if let Err(error) = self.disk.remove_if_exists(&self.dir.join(PREPARED)) {
+        if let Err(error) = self.disk.remove_if_exists(&self.dir.join(UNFINISHED)) {
             tracing::warn!(%error, "cannot remove an unfinished spare segment; the next start removes it");
         }
     }
@@ -257,7 +262,7 @@ mod tests {
         let spare = open(&disk, SEGMENT_BYTES);
         spare.prepare().unwrap();
         spare.take().unwrap().unwrap();
-        disk.set_content(&Path::new(DIR).join(PREPARED), vec![0; SEGMENT_BYTES as usize]);
+        disk.set_content(&Path::new(DIR).join(UNFINISHED), vec![0; SEGMENT_BYTES as usize]);
         assert_eq!((spare.available_bytes(), disk.used_bytes()), (0, 2 * SEGMENT_BYTES));
         let spare = open(&disk, SEGMENT_BYTES);
         assert_eq!((spare.available_bytes(), disk.used_bytes()), (0, 0));

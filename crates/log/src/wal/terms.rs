@@ -34,9 +34,11 @@ impl Terms {
 
     /// Returns the term of the entry at `index`.
     pub fn at(&self, index: u64) -> Option<u64> {
-        let held = self.first().zip(self.last()).is_some_and(|(first, last)| (first..=last).contains(&index));
-        let run = self.runs.partition_point(|start| start.index <= index);
-        held.then(|| self.runs[run - 1].term)
+        if index < self.first || index > self.last()? {
+            return None;
+        }
+        let next_run = self.runs.partition_point(|start| start.index <= index);
+        Some(self.runs[next_run - 1].term)
     }
 
     /// Appends an entry. Its index follows the last one, if there is one.
@@ -69,7 +71,9 @@ impl Terms {
         } else if self.first <= index {
             self.len -= index + 1 - self.first;
             self.first = index + 1;
-            self.runs.drain(..self.runs.partition_point(|start| start.index <= self.first) - 1);
+            // Keep the run that contains the new first entry.
+            let next_run = self.runs.partition_point(|start| start.index <= self.first);
+            self.runs.drain(..next_run - 1);
         }
     }
 }

@@ -129,7 +129,7 @@ impl Writer {
         let spare = self.spare.available_bytes();
         // A frame does not span segments, so up to a frame's length may stay unused at the end of
         // the active segment.
-        let both = (active + spare).saturating_sub(if spare > 0 { FRAME_BYTES_MAX } else { 0 });
+        let both = (active + spare).saturating_sub(FRAME_BYTES_MAX);
         let usable = active.max(spare).max(both);
         let fits = self.queued_bytes() + bytes <= usable;
         if !fits {

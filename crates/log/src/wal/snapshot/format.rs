@@ -62,7 +62,7 @@ pub struct SnapshotWriter<'a> {
     salt: u64,
     /// The current block. It begins with space for its header.
     block: Vec<u8>,
-    number: u64,
+    block_number: u64,
     data_bytes: u64,
     data_crc: u32,
     /// The first disk error. The state machine sees only a copy of it, and none if the disk is
@@ -80,6 +80,7 @@ impl<'a> SnapshotWriter<'a> {
             let why = format!("its metadata has {} bytes, but at most {META_BYTES_MAX} are allowed", meta.len());
             return Err(Error::SnapshotData(io::Error::other(why)));
         }
+
         let mut header = Vec::with_capacity(HEADER_BYTES + meta.len());
         header.extend_from_slice(&MAGIC);
         header.extend_from_slice(&version.to_le_bytes());
@@ -88,10 +89,11 @@ impl<'a> SnapshotWriter<'a> {
         let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &meta);
         header.extend_from_slice(&crc.to_le_bytes());
         header.extend_from_slice(&meta);
+
         let failed = out.append(&header).err();
         let missing_bytes = if failed.is_some() { header.len() as u64 } else { 0 };
         let block = vec![0; BLOCK_HEADER_BYTES];
-        Ok(SnapshotWriter { out, salt, block, number: 0, data_bytes: 0, data_crc: 0, failed, missing_bytes })
+        Ok(SnapshotWriter { out, salt, block, block_number: 0, data_bytes: 0, data_crc: 0, failed, missing_bytes })
     }
 
     /// Writes the end block, without a sync. `result` is the state machine's result of writing the
@@ -118,7 +120,7 @@ impl<'a> SnapshotWriter<'a> {
         }
         self.block.extend_from_slice(&self.data_bytes.to_le_bytes());
         self.block.extend_from_slice(&self.data_crc.to_le_bytes());
-        seal(&mut self.block, self.salt, self.number, 0);
+        seal(&mut self.block, self.salt, self.block_number, 0);
         self.append_block()
     }
 
@@ -135,10 +137,10 @@ impl<'a> SnapshotWriter<'a> {
         self.data_bytes += bytes.len() as u64;
         self.data_crc = crc32c::crc32c_append(self.data_crc, bytes);
         let len = bytes.len() as u32;
-        seal(&mut self.block, self.salt, self.number, len);
+        seal(&mut self.block, self.salt, self.block_number, len);
         self.append_block()?;
         self.block.truncate(BLOCK_HEADER_BYTES);
-        self.number += 1;
+        self.block_number += 1;
         Ok(())
     }
 }
@@ -153,6 +155,7 @@ impl Write for SnapshotWriter<'_> {
             Some(_) => return Err(io::Error::other("an earlier write to the snapshot failed")),
             None => {}
         }
+
         let capacity = BLOCK_HEADER_BYTES + BLOCK_BYTES_MAX.get() - self.block.len();
         let accepted = bytes.len().min(capacity);
         self.block.extend_from_slice(&bytes[..accepted]);
@@ -160,7 +163,9 @@ impl Write for SnapshotWriter<'_> {
             && let Err(error) = self.write_block()
         {
             let copy = io::Error::new(error.source.kind(), error.to_string());
-            if !self.failed.insert(error).is_disk_full() {
+            let is_disk_full = error.is_disk_full();
+            self.failed = Some(error);
+            if !is_disk_full {
                 return Err(copy);
             }
         }
@@ -203,7 +208,7 @@ pub struct SnapshotReader {
     /// Offset of the next block.
     offset: u64,
     salt: u64,
-    number: u64,
+    block_number: u64,
     block: Vec<u8>,
     /// How many bytes of `block` were returned.
     consumed: usize,
@@ -244,13 +249,14 @@ impl SnapshotReader {
             trailer: Trailer::Forbidden,
             offset: 0,
             salt: 0,
-            number: 0,
+            block_number: 0,
             block: Vec::new(),
             consumed: 0,
             data_bytes: 0,
             data_crc: 0,
             finished: false,
         };
+
         let header = reader.read_next(HEADER_BYTES)?;
         let (checked, crc) = header.split_at(CHECKED_BYTES);
         if checked[..8] != MAGIC {
@@ -262,6 +268,7 @@ impl SnapshotReader {
         if len > META_BYTES_MAX {
             return Err(reader.corrupt(20, "the metadata is too long"));
         }
+
         let meta = reader.read_next(len)?;
         if crc32c::crc32c_append(crc32c::crc32c(checked), &meta) != u32_at(crc, 0) {
             return Err(reader.corrupt(0, "the header checksum does not match"));
@@ -269,6 +276,7 @@ impl SnapshotReader {
         if version != VERSION && version != VERSION_WITHOUT_SIZE {
             return Err(Error::OtherFormat { file: reader.path, version });
         }
+
         let meta: Meta = serde_json::from_slice(&meta)
             .map_err(|error| reader.corrupt(HEADER_BYTES as u64, format!("the metadata is invalid: {error}")))?;
         meta.check().map_err(|why| reader.corrupt(HEADER_BYTES as u64, why))?;
@@ -297,16 +305,19 @@ impl SnapshotReader {
 
     fn read_block(&mut self, start: u64) -> Result<(), Error> {
         let header = self.read_next(BLOCK_HEADER_BYTES)?;
-        let (len, crc) = (u32_at(&header, 0), u32_at(&header, 4));
+        let len = u32_at(&header, 0);
+        let crc = u32_at(&header, 4);
+        let is_end_block = len == 0;
         if len as usize > BLOCK_BYTES_MAX.get() {
             return Err(self.corrupt(start, "a block is too long"));
         }
-        let bytes = self.read_next(if len == 0 { END_BYTES } else { len as usize })?;
-        if block_crc(self.salt, self.number, len, &bytes) != crc {
+        let bytes = self.read_next(if is_end_block { END_BYTES } else { len as usize })?;
+        if block_crc(self.salt, self.block_number, len, &bytes) != crc {
             return Err(self.corrupt(start, "a block checksum does not match"));
         }
-        if len == 0 {
-            if (u64_at(&bytes, 0), u32_at(&bytes, 8)) != (self.data_bytes, self.data_crc) {
+
+        if is_end_block {
+            if u64_at(&bytes, 0) != self.data_bytes || u32_at(&bytes, 8) != self.data_crc {
                 return Err(self.corrupt(start, "the end block does not match the data before it"));
             }
             if !self.trailer.allows(self.offset, self.file_bytes - self.offset) {
@@ -315,9 +326,10 @@ impl SnapshotReader {
             self.finished = true;
             return Ok(());
         }
+
         self.data_bytes += u64::from(len);
         self.data_crc = crc32c::crc32c_append(self.data_crc, &bytes);
-        self.number += 1;
+        self.block_number += 1;
         self.block = bytes;
         self.consumed = 0;
         Ok(())

@@ -74,14 +74,15 @@ impl Meta {
 
     /// Returns an error if the metadata is invalid. Raft would panic on some of these values.
     pub fn check(&self) -> Result<(), &'static str> {
-        let ids = || self.voters.iter().chain(&self.voters_outgoing).chain(&self.learners).chain(&self.learners_next);
         if self.index == 0 || self.term == 0 {
             return Err("the snapshot has index 0 or term 0");
         }
         if self.voters.is_empty() {
             return Err("the snapshot has no voters");
         }
-        if ids().chain(self.members.iter().chain(&self.initial_members).map(|member| &member.id)).any(|id| *id == 0) {
+        let roles = [&self.voters, &self.voters_outgoing, &self.learners, &self.learners_next];
+        let mut members = self.members.iter().chain(&self.initial_members);
+        if roles.iter().any(|ids| ids.contains(&0)) || members.any(|member| member.id == 0) {
             return Err("a member of the snapshot has the ID 0");
         }
         if self.learners.iter().any(|id| self.voters.contains(id) || self.voters_outgoing.contains(id)) {

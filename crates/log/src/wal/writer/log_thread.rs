@@ -60,7 +60,8 @@ impl LogThread {
     /// the log was closed or has failed.
     pub fn iterate(&mut self, work: Work) -> bool {
         let (batch_bytes, next) = self.collect_batch(work);
-        if let Err(error) = self.write_batch(batch_bytes).and_then(|()| self.compact(next.as_ref())) {
+        let written = self.write_batch(batch_bytes).and_then(|()| self.release_segments(next.as_ref()));
+        if let Err(error) = written {
             tracing::error!(%error, "the log failed");
             (self.events)(Event::Failed(error));
             return false;
@@ -111,7 +112,8 @@ impl LogThread {
         Ok(())
     }
 
-    fn compact(&mut self, next: Option<&Work>) -> Result<(), Error> {
+    /// Runs the command that has ended the batch, if that command releases segments.
+    fn release_segments(&mut self, next: Option<&Work>) -> Result<(), Error> {
         match next {
             Some(Work::Compact { index, term }) => self.wal.compact(*index, *term),
             Some(Work::RetireSegments) => self.wal.retire_segments(),

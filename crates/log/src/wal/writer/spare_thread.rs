@@ -23,7 +23,8 @@ pub fn spawn(spare: Arc<Spare>, work: UnboundedSender<Work>, requests: Receiver<
 fn run(spare: &Spare, work: &UnboundedSender<Work>, requests: &Receiver<()>) {
     let mut preparer = SparePreparer::default();
     loop {
-        match requests.recv_timeout(if preparer.is_failing { RETRY_DELAY } else { Duration::MAX }) {
+        let timeout = if preparer.is_failing { RETRY_DELAY } else { Duration::MAX };
+        match requests.recv_timeout(timeout) {
             Ok(()) | Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
