@@ -1,8 +1,8 @@
 //! The file system interface of the log and the snapshots.
 //!
 //! All file operations go through [`Disk`], so that tests can cut the power, fill the disk or fail
-//! any single operation. [`RealDisk`] is the operating system. The other implementation is
-//! `disk_memory::MemoryDisk`.
+//! any single operation. [`RealDisk`] passes each path to the operating system. A running member
+//! uses `LockedDisk`, which holds its directories open, and tests use `MemoryDisk`.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
@@ -46,7 +46,7 @@ pub trait Disk: Send + Sync {
     fn is_mount_point(&self, _dir: &Path) -> bool {
         false
     }
-    /// Returns a path that no longer leads to the directory that this disk has opened there.
+    /// Returns the path of an open directory that was moved, replaced or mounted over, if any.
     fn replaced_dir(&self) -> Option<PathBuf> {
         None
     }
@@ -67,7 +67,7 @@ pub trait DiskFile: Send {
     /// Preallocates `len` bytes for a new file, so that a full disk is detected early.
     fn allocate(&mut self, len: u64) -> Result<(), DiskError>;
     fn sync_data(&mut self) -> Result<(), DiskError>;
-    /// Advises the system to drop the first `len` bytes from its page cache. They must be durable.
+    /// Advises the kernel to drop the first `len` bytes from its page cache. Sync them first.
     fn drop_from_page_cache(&mut self, _len: u64) {}
     /// Frees the blocks that hold only zeros, if the file system can. The content stays the same.
     fn release_zeros(&mut self) -> Result<(), DiskError> {
@@ -280,8 +280,8 @@ impl DiskFile for RealFile {
 
     fn allocate(&mut self, len: u64) -> Result<(), DiskError> {
         let allocated = match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
-            // The file system cannot preallocate, so write zeros. The first two codes differ on
-            // macOS.
+            // The file system cannot preallocate, so write zeros. `OPNOTSUPP` and `NOTSUP` are the
+            // same on Linux, but not on macOS.
             Err(errno) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&errno) => {
                 io::copy(&mut io::repeat(0).take(len), &mut self.file).map(|_| ())
             }

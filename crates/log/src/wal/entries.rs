@@ -1,6 +1,7 @@
 //! Streams the entries of a recovered log from its segments.
 //!
-//! Startup reads each entry only once, and the whole log may not fit in memory.
+//! The whole log may not fit in memory. So recovery keeps only the index and the term of each
+//! entry, and startup then reads the segments a second time to apply the entries one by one.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -31,7 +32,8 @@ impl Entries {
         Entries { disk, dir: dir.to_owned(), segments, terms }
     }
 
-    /// Whether a state that includes the entry at `index` can continue with these entries.
+    /// Returns whether these entries can be applied on top of a snapshot at `index` and `term`:
+    /// they begin right after it, or contain its last entry.
     pub fn continues(&self, index: u64, term: u64) -> bool {
         match self.terms.first() {
             None => true,

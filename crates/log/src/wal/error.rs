@@ -74,8 +74,10 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the mark for a directory that has caused this error. An I/O error says nothing about
-    /// the data, and a log that is missing as a whole may be on a volume that is not mounted yet.
+    /// Returns the mark that the data directory gets if this error proves it unsafe.
+    ///
+    /// An I/O error proves nothing about the data. Neither does a missing log, whose volume may not
+    /// be mounted yet.
     pub(crate) fn mark(&self) -> Option<Mark> {
         match self {
             Error::Corrupt { .. } | Error::IdentityMissing { .. } | Error::SnapshotMissing { .. } => {
@@ -103,7 +105,8 @@ impl Error {
         self.mark().is_some() || matches!(self, Error::Disk(error) if error.has_lost_data())
     }
 
-    /// Returns the message for a running member, which replaces its bad files itself.
+    /// Returns the message without the advice to restart or restore. A running member repairs its
+    /// bad files itself.
     pub(crate) fn without_advice(&self) -> String {
         self.to_string().trim_end_matches(REPLACE_OR_RESTORE).trim_end_matches("; ").to_owned()
     }

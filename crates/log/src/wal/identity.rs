@@ -33,7 +33,7 @@ pub const SNAPSHOT_DIR: &str = "snap";
 /// The lock on a data directory. It is released when this value is dropped.
 #[derive(Debug)]
 pub struct Lock {
-    /// The directory that is locked, even if its path comes to name another one.
+    /// The open directory. It stays the same even if a volume is later mounted at its path.
     pub(super) dir: Arc<File>,
     _file: File,
 }
@@ -44,8 +44,8 @@ impl Lock {
     pub fn take(data_dir: &Path) -> Result<Lock, Error> {
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
         let dir = File::open(data_dir).map_err(failed("open", data_dir))?;
-        // This lock outlasts `rm DIR/*`. The file is still needed: version 0.1 locks only that, and NFS
-        // cannot lock a directory.
+        // Lock both the directory and the file. The directory's lock survives `rm DIR/*`. But
+        // version 0.1 locks only the file, and NFS cannot lock a directory.
         if let Err(TryLockError::WouldBlock) = dir.try_lock() {
             return Err(Error::Locked(data_dir.to_owned()));
         }
@@ -138,7 +138,8 @@ impl Identity {
 
     /// Checks that the path of the data directory still leads to the files with this identity.
     ///
-    /// Fails only for a fact. A file that is missing, corrupt or unreadable is the scrubber's business.
+    /// Fails only if the directory was provably replaced. The scrubber handles an identity file
+    /// that is missing, corrupt or unreadable.
     pub fn check_owner(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
         if let Some(dir) = disk.replaced_dir() {
             return Err(Error::DirectoryReplaced { dir });

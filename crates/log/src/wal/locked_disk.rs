@@ -1,9 +1,9 @@
 //! The disk of a running member: only the data directory that it has opened and locked.
 //!
-//! A path can come to name another directory. For example, a member starts before its volume is
-//! mounted, and creates an empty store. Once the volume is there, the same paths lead to the real
-//! data, which the member would take for corrupt files. So this disk holds its directories open, and
-//! resolves each path relative to them, with openat(2) and its relatives.
+//! The same path may later lead to another directory. For example, a member starts before its
+//! volume is mounted, and creates an empty store. Once the volume is mounted, the paths lead to the
+//! real data, which the member would take for corrupt files. So this disk *holds* its directories:
+//! it keeps them open, and resolves each path relative to them, with openat(2) and similar calls.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -28,22 +28,23 @@ pub enum Durability {
     /// Nothing is synced, and the log's files are sparse. This is for tests.
     ///
     /// The directory must never be opened a second time. After a power failure, the member could
-    /// have forgotten its votes without noticing. Such a member joins only others of its kind.
+    /// have forgotten its votes without noticing. A temporary member joins only other temporary
+    /// ones.
     Temporary,
 }
 
 /// The real disk, together with the lock on a data directory.
 ///
-/// Each thread that changes the directory has a reference to its disk. So the directory stays locked
-/// until the last of them has ended, even if the member has stopped without a thread that hangs.
+/// Each thread that changes the directory has a reference to this disk. So the directory stays
+/// locked until the last thread has ended, even one that hangs in a write after the member stops.
 pub struct LockedDisk {
-    /// It changes only if the data directory was deleted and is created again.
+    /// The lock is replaced only if the data directory was deleted and is created again.
     lock: Mutex<Lock>,
     durability: Durability,
     data_dir: PathBuf,
     /// The working directory at the start, if `data_dir` is relative.
     base: PathBuf,
-    /// The data directory, and those of the log and the snapshots, which may be volumes of their own.
+    /// The open directories by path: the data directory, `wal` and `snap`. Each may be a volume.
     held: Mutex<BTreeMap<PathBuf, Arc<File>>>,
 }
 
@@ -136,7 +137,7 @@ impl LockedDisk {
                 return Ok(Whereabouts::Elsewhere);
             }
         }
-        // Only an empty directory can be deleted, and nothing can be created in it afterwards.
+        // A deleted directory is always empty. So if this one has files, it was moved.
         Ok(if names(dir)?.is_empty() { Whereabouts::Deleted } else { Whereabouts::Elsewhere })
     }
 
@@ -156,7 +157,7 @@ enum Whereabouts {
     AtItsPath,
     /// It was moved, or its path leads to another directory.
     Elsewhere,
-    /// It has no files, and neither has its path. A new directory can take its place.
+    /// It is empty, and there are no files at its path. A new directory can take its place.
     Deleted,
 }
 
@@ -180,6 +181,7 @@ fn names(dir: &File) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
+/// Turns the error `NotFound` into `None`.
 fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -212,7 +214,8 @@ impl Disk for LockedDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
-        // A healing member moves its log and its snapshots aside, and creates new directories.
+        // A member that moves its log and its snapshots aside then creates new directories at the
+        // same paths, so stop holding the old one.
         self.held.lock().remove(from);
         let renamed = self.locate(from).and_then(|(from_dir, from_name)| {
             let (to_dir, to_name) = self.locate(to)?;

@@ -1,5 +1,9 @@
 //! The open log. It writes appends as frames, moves to the next segment when one is full, and
 //! removes segments that are no longer needed.
+//!
+//! A *frame* is one checksummed write, and a *segment* is a file of frames. The log writes to the
+//! *active* segment; the earlier ones are *closed*. The *spare* is a preallocated file that becomes
+//! the next segment. The *boot number* increases with each start of the member.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -28,7 +32,7 @@ pub struct Wal {
     pub(super) disk: Arc<dyn Disk>,
     options: Options,
     pub(super) metrics: Arc<Metrics>,
-    /// Oldest first.
+    /// The segments before the active one, oldest first.
     pub(super) closed: VecDeque<ClosedSegment>,
     pub(super) active: Segment,
     pub(super) spare: Arc<Spare>,
@@ -41,11 +45,13 @@ pub struct Wal {
     checkpoint: Checkpoint,
     /// Segments with a lower ID may be corrupt or missing, so they are not recycled.
     first_trusted: u64,
+    /// An operation has failed or panicked, so the content of the disk is unknown.
     stopped: bool,
     pub(super) stats: Arc<Stats>,
 }
 
-/// The state that each compaction rewrites, so that older segments can be removed.
+/// Everything that the log stores besides entries. Each compaction writes it again, so that the
+/// older segments can be removed.
 #[derive(Debug)]
 struct Checkpoint {
     initial_members: Vec<Member>,
@@ -70,7 +76,7 @@ impl Checkpoint {
     }
 }
 
-/// Statistics for other threads.
+/// Statistics that the log thread publishes for the node and the scrubber. See `WalStatus`.
 #[derive(Debug, Default)]
 pub(super) struct Stats {
     pub(super) segments: AtomicU64,
@@ -242,9 +248,10 @@ impl Wal {
         })
     }
 
-    /// Continues in a new segment, so that a compaction can remove all present ones.
+    /// Begins a new segment, so that the next compaction can remove all existing ones. The node
+    /// repairs a corrupt segment this way.
     ///
-    /// If the disk has no space for it, the log continues where it is. The spare stays unused,
+    /// On a full disk, the log stays in the active segment. The spare stays unused,
     /// because the node may already count on its space.
     pub fn retire_segments(&mut self) -> Result<(), Error> {
         self.run_or_stop(|wal| {
@@ -260,7 +267,8 @@ impl Wal {
             wal.put_checkpoint()?;
             wal.write_frame(Some(retired))?;
 
-            // Entries beyond the end of the log were overwritten, and must not keep a segment.
+            // A segment may hold overwritten entries with indexes beyond the end of the log. They
+            // must not prevent its removal.
             for closed in &mut wal.closed {
                 closed.last_index = closed.last_index.min(wal.checkpoint.last_index);
             }
@@ -311,6 +319,7 @@ impl Wal {
         self.flush()
     }
 
+    /// Records that the entry at `index` is now the last one. It may overwrite earlier entries.
     fn track_entry(&mut self, index: u64) {
         let base = self.checkpoint.base.index;
         let last = self.checkpoint.last_index;
@@ -372,7 +381,7 @@ impl Wal {
     fn free_segments(&mut self, index: u64) -> Result<(), Error> {
         while self.closed.front().is_some_and(|oldest| oldest.last_index <= index) {
             let oldest = self.closed.pop_front().expect("the loop condition checked it");
-            // The scrubber must learn of this before the file changes.
+            // Publish the new extent first, or the scrubber would report the file as missing.
             self.update_stats();
             let path = segment::path(&self.options.dir, oldest.id);
             if oldest.id < self.first_trusted {

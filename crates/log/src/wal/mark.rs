@@ -1,8 +1,9 @@
 //! Marks that keep a member from using its data directory.
 //!
-//! A supervisor restarts a member whatever made it stop. So a member that learns that its directory
-//! is unsafe must record that before it exits. For example, the leader tells member 2 that it has
-//! lost acknowledged entries. If member 2 forgot that, it could elect a leader that lacks them.
+//! A supervisor such as systemd restarts a member regardless of why it has stopped. So a member
+//! that finds its directory unsafe must record that before it exits. For example, member 2 learns
+//! from the leader that its own log has lost acknowledged entries. If member 2 forgot that in a
+//! restart, it could vote for a leader that lacks them.
 //!
 //! A mark is a file in the data directory. Its name is the reason, so an empty file is enough on a
 //! full disk. Its content is only for the operator.
@@ -16,7 +17,7 @@ use super::disk::{Disk, DiskError, read_all};
 
 /// Why no member may run raft on the files in a data directory.
 ///
-/// A directory may have several marks. The first in this order applies.
+/// A directory may have several marks. The first in the order of these variants applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum Mark {
     /// A restore has begun to write the directory.
@@ -31,7 +32,7 @@ pub enum Mark {
     Removed,
     /// A disaster recovery has replaced the member's cluster.
     Replaced,
-    /// The member bootstrapped a second cluster at an address of the first.
+    /// The member bootstrapped a cluster of its own at an address that another cluster lists.
     Displaced,
     /// Another process runs with a copy of the directory.
     Superseded,
@@ -63,7 +64,7 @@ pub enum Operation {
     Restore,
     /// A disaster recovery. The operator repeats it.
     Recovery,
-    /// The first step of healing. The next start completes it.
+    /// Moving the unsafe files aside, for [`Remedy::Heal`]. The next start completes it.
     SetAside,
 }
 
@@ -113,8 +114,8 @@ impl Mark {
         }
     }
 
-    /// Removes all marks of a directory durably. The one that applies goes last, so that a crash
-    /// cannot expose a weaker one.
+    /// Removes all marks of a directory durably. The mark with the highest precedence goes last, so
+    /// that the same mark still applies after a crash.
     pub(crate) fn clear_all(disk: &dyn Disk, data_dir: &Path) -> Result<(), DiskError> {
         for mark in Mark::list(disk, data_dir)?.into_iter().rev() {
             disk.remove(&data_dir.join(mark.file_name()))?;
@@ -135,7 +136,8 @@ impl Mark {
 /// the member from starting.
 const RELOADED: &str = "reloaded";
 
-/// Records that the member exits to reload its state. Returns false if it has done so recently.
+/// Records that the member exits to reload its corrupt state from the disk. Returns false if the
+/// record already exists, which means that the last reload has not helped.
 pub(crate) fn set_reloaded(disk: &dyn Disk, data_dir: &Path) -> Result<bool, DiskError> {
     let is_first = disk.size(&data_dir.join(RELOADED))?.is_none();
     if is_first {

@@ -86,7 +86,7 @@ pub struct Append {
     /// index is at most one above the last entry of the log.
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
-    /// Directory IDs, by member ID.
+    /// The random ID of each peer's data directory, by member ID. A new ID reveals a lost disk.
     pub directory_ids: BTreeMap<u64, u64>,
 }
 
@@ -111,7 +111,7 @@ pub struct Recovered {
     pub hard_state: HardState,
     /// Contiguous entries. They begin after `compacted`, or at index 2.
     pub entries: Entries,
-    /// Directory IDs, by member ID.
+    /// The random ID of each peer's data directory, by member ID. A new ID reveals a lost disk.
     pub directory_ids: BTreeMap<u64, u64>,
     /// The last entry that was compacted away or replaced by an installed snapshot.
     pub compacted: Option<LogPosition>,

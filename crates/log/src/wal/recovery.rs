@@ -27,7 +27,7 @@ use super::segment::{self, BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Seg
 /// A log as recovery found it.
 pub struct RecoveredLog {
     pub replay: Replay,
-    /// Oldest first.
+    /// The segments before the last one, oldest first.
     pub closed: VecDeque<ClosedSegment>,
     pub active: Segment,
     /// Offset and bytes of the last frame in the active segment. `Wal::open` writes it again,
@@ -59,6 +59,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
 
     let path = segment::path(dir, last);
     let (OpenedSegment { header, header_block, frames }, scan) = scanner.scan_segment(disk, &path, last)?;
+    // A segment gets its end marker once the next one exists. So the last must not have one.
     match header.is_full(&header_block) {
         Ok(false) => {}
         Ok(true) => {
@@ -103,7 +104,8 @@ pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> Replay
     scanner.replay
 }
 
-/// Checks that a segment has all frames before the sequence number `end`. Returns its first one.
+/// Checks that a segment has every frame up to, but excluding, the sequence number `end`. Returns
+/// the sequence number of its first frame.
 pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result<u64, Error> {
     let OpenedSegment { header, header_block, mut frames } = open_segment(disk, path, id)?;
     header.is_full(&header_block).map_err(|_| corrupt(path, 0, "the end marker in the segment header is invalid"))?;
@@ -155,6 +157,7 @@ fn find_later_frame(
 struct Scanner {
     replay: Replay,
     closed: VecDeque<ClosedSegment>,
+    /// The segment that was read last, which the next one must continue.
     previous: Option<(PathBuf, Scan)>,
 }
 

@@ -1,4 +1,8 @@
 //! Applies the records of a log in order and builds the recovered state. It does no I/O.
+//!
+//! The log is append-only, so later records override earlier ones. For example, after the entries
+//! 5, 6 and 7, another entry 6 replaces both 6 and 7. `recovery` feeds the records to [`Replay`],
+//! which keeps only the index and the term of each entry.
 
 use std::collections::BTreeMap;
 
@@ -61,6 +65,7 @@ impl Replay {
         Ok(())
     }
 
+    /// Keeps only the entries after `index` up to `last`, and checks that none of them is missing.
     fn apply_compaction(&mut self, index: u64, term: u64, last: u64) -> Result<(), String> {
         if last < index || self.base.is_some_and(|base| index < base.index) {
             let LogPosition { index: base, term: base_term } = self.base.unwrap_or_default();

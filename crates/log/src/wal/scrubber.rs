@@ -2,6 +2,8 @@
 //!
 //! The log keeps changing meanwhile. The scrubber reads only frames that were durable when it began,
 //! and ignores a file that the member has released since.
+//!
+//! To *set a file aside* is to keep a copy for the operator, before a repair replaces the file.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -81,7 +83,7 @@ impl Scrubber {
             return Err(ScrubError::NotSetAside { error, cause });
         }
         if has_bad_identity {
-            // The finding must name the fault, even if its repair fails. The next verification retries.
+            // Report the corruption even if this repair fails. The next verification retries it.
             let saved = identity_dirs.iter().try_for_each(|dir| self.identity.save(disk, dir));
             if let Err(error) = saved {
                 warn!(%error, "cannot replace the identity file");
@@ -119,7 +121,7 @@ impl Scrubber {
         let LogPosition { index, term } = position;
         let path = snapshots.path(index, term);
         let verified = match self.drop_from_page_cache(&path).and_then(|()| snapshots.read(index, term)) {
-            // Purging removes the oldest snapshots first.
+            // The member has purged this snapshot in the meantime: only newer ones are left.
             Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
             Err(error) => Err(error),
             // Reading the data checks each block. The throttle discards the bytes.
@@ -132,7 +134,7 @@ impl Scrubber {
         add_if_bad(bad_files, path, verified)
     }
 
-    /// Reads the newest segment first, because its header tells where the previous one must end.
+    /// Verifies the segments, newest first: each header tells where the previous segment must end.
     fn verify_log(&self, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
         let disk = self.disk.as_ref();
         let extent = *self.stats.extent.lock();
@@ -141,12 +143,14 @@ impl Scrubber {
             let path = segment::path(&self.data_dir.join(LOG_DIR), id);
             let verified =
                 self.drop_from_page_cache(&path).and_then(|()| recovery::verify_segment(disk, &path, id, end));
+            // A compaction may have released this segment and all older ones in the meantime.
             if id < self.stats.extent.lock().first_segment {
                 break;
             }
             end = match &verified {
                 Ok(first_sequence) => *first_sequence,
-                // Without this header, only the header of the previous segment can be verified.
+                // If the header is unreadable too, the end of the previous segment is unknown. With
+                // an end of 0, only that segment's header is verified.
                 Err(_) => recovery::first_sequence(disk, &path, id).unwrap_or(0),
             };
             add_if_bad(bad_files, path, verified.map(drop))?;

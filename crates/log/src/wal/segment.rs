@@ -23,8 +23,8 @@ pub const FIRST_ID: u64 = 1;
 /// system must also mark blocks as written, and zero-filling pays that cost once for many frames.
 /// With large frames, it would write each byte twice.
 const SMALL_FRAME_BYTES: Threshold<u64> = Threshold { normal: 16 << 10, tiny: 200 };
-/// A segment leaves the page cache after this many bytes of large frames. Only a restart reads them,
-/// and the next frames reuse the freed pages, which is much faster than getting unused ones.
+/// The segment is dropped from the page cache after this many bytes of large frames. The next
+/// frames then reuse the freed pages, which is much faster than allocating new ones.
 const CACHED_BYTES_MAX: Threshold<u64> = Threshold { normal: 4 << 20, tiny: 4 << 10 };
 /// The usual block size of a file system.
 const BLOCK_BYTES: u64 = 4096;
@@ -46,8 +46,8 @@ const END_MARKER_AT: usize = 512;
 const SUFFIX: &str = ".wal";
 /// Name of a segment whose first frame is not durable yet.
 const DRAFT: &str = "segment.new";
-/// Zeros are written in pieces of this size. Linux caches each as one folio, and every sync walks all
-/// blocks of the folio that it writes.
+/// Zeros are written in pieces of this size. Linux caches each write as one group of pages (a
+/// folio), and a sync walks all blocks of a dirty folio. So larger pieces would slow every sync.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// An open segment. Frames are appended at its tail.
@@ -160,7 +160,8 @@ impl Segment {
             self.written = (end + self.zero_ahead_bytes).min(size_bytes);
             write_zeros(self.file.as_mut(), end, self.written)?;
         } else if enters_new_block && block_end <= size_bytes {
-            // Fill the frame's last block. Otherwise the system would first read an uncached block.
+            // Pad the write to the end of its last block. For a partial write, the kernel would
+            // first read that block from the disk.
             frame.resize((block_end - self.tail) as usize, 0);
         }
         self.file.write_at(self.tail, frame)?;

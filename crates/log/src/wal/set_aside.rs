@@ -1,6 +1,8 @@
 //! Keeps the files that a member no longer uses, but that may be the only copy of something.
 //!
-//! A member never deletes what it has set aside. The status lists it until an operator does.
+//! For example, a member with a corrupt log *heals*: it moves its files to `set-aside/`, and
+//! rejoins its cluster under a new ID. A member never deletes such files. Its status lists them
+//! until an operator deletes them.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,8 +14,8 @@ use super::error::Error;
 use super::identity::{IDENTITY, LOG_DIR, SNAPSHOT_DIR};
 use super::{segment, spare};
 
-/// The directory within a data directory to which a healing member moves all its files. The names of
-/// the other directories with files that were set aside begin like this one.
+/// The subdirectory to which a healing member moves all its files. It is also the prefix of similar
+/// directories, such as `set-aside-corrupt`.
 pub const SET_ASIDE: &str = "set-aside";
 
 /// The prefix of each directory with the files from before a disaster recovery.
@@ -69,7 +71,7 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
         disk.sync_dir(&dir)?;
         return Ok(Some(copy));
     }
-    // The repair needs as much space again, and the log must not run out of it.
+    // The repair needs as much space as the copy. Together they must not fill the disk.
     if disk.free_bytes(data_dir)? / 2 < content_bytes {
         return Err(failed("copy", path)(io::ErrorKind::StorageFull.into()));
     }
@@ -86,8 +88,9 @@ pub fn keep_copy(disk: &dyn Disk, data_dir: &Path, path: &Path) -> Result<Option
     Ok(Some(copy))
 }
 
-/// Passes each block of a file to `take`, with its offset, unless it is all zeros or unreadable. Returns
-/// the checksum of the file, in which those count as zeros.
+/// Passes each block of a file to `take`, with its offset, and returns the file's checksum.
+///
+/// Unreadable blocks count as zeros. Blocks of zeros are skipped, so that a copy is a sparse file.
 fn read_content(
     from: &dyn DiskFile,
     mut take: impl FnMut(u64, &[u8]) -> Result<(), DiskError>,
@@ -101,7 +104,7 @@ fn read_content(
             Err(error) if error.has_lost_data() => block.fill(0),
             read => read?,
         }
-        // The last block gives a copy its size.
+        // The last block is never skipped, so that the copy has the size of the original.
         let is_last = offset + block.len() as u64 == size_bytes;
         if is_last || *block != [0; BLOCK_BYTES] {
             take(offset, block)?;
@@ -139,7 +142,7 @@ pub fn mount_point(disk: &dyn Disk, data_dir: &Path) -> Option<PathBuf> {
     [LOG_DIR, SNAPSHOT_DIR].map(|name| data_dir.join(name)).into_iter().find(|dir| disk.is_mount_point(dir))
 }
 
-/// Frees the disk space that the log in `dir` has only reserved. Its segments read as before.
+/// Frees the preallocated but unused disk space of the log in `dir`. Its content stays the same.
 pub fn release_reserved_space(disk: &dyn Disk, dir: &Path) {
     if let Err(error) = trim_log(disk, dir) {
         warn!(%error, "the files that were set aside keep their reserved disk space");

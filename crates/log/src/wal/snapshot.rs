@@ -186,8 +186,8 @@ impl Snapshots {
     /// counted and removed.
     ///
     /// `needed_from` is the index of the newest snapshot that belongs to the log. That snapshot
-    /// always stays. Newer files stay too: one may be an incoming snapshot, and a file that the log
-    /// does not know must not replace one that it needs.
+    /// always stays. A newer file may have been received but not installed. It stays too, but does
+    /// not count toward `keep`, because a restart cannot use it.
     pub fn purge(&self, keep: usize, needed_from: u64) -> Result<(), Error> {
         let mut found = self.list()?;
         found.retain(|snapshot| snapshot.index <= needed_from);

@@ -79,7 +79,7 @@ impl Spare {
             return Ok(None);
         }
         self.set_state(&mut state, SpareState::Absent);
-        // It may have been lost with the segments that a repair has replaced.
+        // The file may be gone, for example if an operator has deleted the log directory.
         if self.disk.size(&self.dir.join(NAME))?.is_none() {
             return Ok(None);
         }
@@ -136,7 +136,7 @@ impl Spare {
         result
     }
 
-    /// Creates the new file.
+    /// Creates `spare.new`, and allocates its disk space.
     fn reserve(&self) -> Result<(), Error> {
         let mut file = self.disk.create(&self.dir.join(UNFINISHED))?;
         file.allocate(self.segment_bytes)?;

@@ -1,6 +1,9 @@
 //! The index and term of every entry in a log, in a compact form.
 //!
 //! Recovery uses the terms to check the log before keeping any entry in memory.
+//!
+//! Terms change rarely, so they are run-length encoded. For example, if the entries 5 to 9 have the
+//! terms 2, 2, 2, 3, 3, there are two runs: term 2 from index 5, and term 3 from index 8.
 
 use crate::cluster::LogPosition;
 

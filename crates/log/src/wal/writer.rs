@@ -1,8 +1,8 @@
 //! Runs the log on its own thread.
 //!
 //! Appends wait in a queue. The log thread writes all waiting appends with one sync, so a slower
-//! disk gets larger batches. A second thread prepares the spare segment. The log thread requests a
-//! spare in these cases:
+//! disk gets larger batches. A second thread prepares the *spare*, the preallocated file that
+//! becomes the next segment. The log thread requests a spare in these cases:
 //!
 //! - after the first append to a new log, so that preparing it does not delay the first start;
 //! - when a segment is a quarter full. A compaction may provide the spare before that;

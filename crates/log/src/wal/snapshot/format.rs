@@ -28,9 +28,9 @@ const VERSION: u32 = 5;
 const VERSION_WITHOUT_SIZE: u32 = 4;
 /// Magic, version, salt and length of the metadata.
 const CHECKED_BYTES: usize = 24;
-/// The same, and a CRC that also covers the metadata.
+/// The fields of [`CHECKED_BYTES`], and a CRC of them and of the metadata.
 const HEADER_BYTES: usize = CHECKED_BYTES + 4;
-/// Length u32, CRC u32.
+/// Length u32, CRC u32. The end block has the length 0.
 const BLOCK_HEADER_BYTES: usize = 8;
 /// The content of the end block: data length u64, data CRC u32.
 const END_BYTES: usize = 12;
@@ -65,8 +65,8 @@ pub struct SnapshotWriter<'a> {
     block_number: u64,
     data_bytes: u64,
     data_crc: u32,
-    /// The first disk error. The state machine sees only a copy of it, and none if the disk is
-    /// full.
+    /// The first disk error, which [`SnapshotWriter::end`] returns. On a full disk, writes still
+    /// appear to succeed, so that the error can say how much space the whole snapshot needs.
     failed: Option<DiskError>,
     /// Bytes that did not fit on the disk. Counting continues to the end of the snapshot data.
     missing_bytes: u64,
@@ -297,7 +297,7 @@ impl SnapshotReader {
         let start = self.offset;
         let result = self.read_block(start);
         if result.is_err() {
-            // A second call returns the same error.
+            // Rewind, so that a second call returns the same error.
             self.offset = start;
         }
         result

@@ -1,4 +1,7 @@
 //! The metadata at the start of a snapshot file.
+//!
+//! A snapshot replaces the entries that changed the membership, so it must record their result. The
+//! metadata is JSON, and its field names are part of the file format.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,13 +46,14 @@ pub struct Meta {
     /// The removed members that may rejoin, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evicted: Vec<Evicted>,
-    /// The number of voters below which none is demoted. `None` until all members are upgraded from 0.1.
+    /// The cluster size: the leader demotes a dead voter only if this many voters remain. `None`
+    /// until all members are upgraded from 0.1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<usize>,
-    /// Learners that were dead voters. There are none without a `size`.
+    /// Former voters that the leader has demoted because they were down. Empty without a `size`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub demoted: BTreeSet<u64>,
-    /// Learners that replace a voter which has lost its data. There are none without a `size`.
+    /// Learners that replace a voter which has lost its data. Empty without a `size`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replacements: BTreeSet<u64>,
 }

@@ -1,4 +1,7 @@
-//! Writes a file sequentially and syncs it every MiB, which keeps each sync short.
+//! The two destinations of a snapshot: a file and a stream.
+//!
+//! A file is synced after every MiB. One large sync at the end would delay the syncs of the log,
+//! which shares the disk.
 
 use std::io::Write;
 
@@ -16,7 +19,7 @@ pub trait Destination {
     fn size_bytes(&self) -> u64;
 }
 
-/// A backup that is streamed to a client.
+/// A snapshot that is streamed to a peer or into a backup.
 pub struct Outgoing<'a> {
     pub stream: &'a mut dyn Write,
     pub len: u64,

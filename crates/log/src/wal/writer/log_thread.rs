@@ -1,4 +1,7 @@
 //! The log thread. It writes queued appends in batches and reports the results.
+//!
+//! The node queues [`Work`] through a `Writer`, and receives [`Event`]s. All appends that have
+//! queued up during one sync share the next one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +28,7 @@ pub struct LogThread {
     pub current_write: Arc<AtomicU64>,
     /// The number of writes started so far.
     pub writes: u64,
-    /// The last reported value.
+    /// Whether the disk is full, as last reported to the node.
     pub free_space: FreeSpace,
     /// Requests a spare segment from the spare thread.
     pub spare_requests: Sender<()>,
@@ -157,6 +160,7 @@ pub enum Work {
         index: u64,
         term: u64,
     },
+    /// See [`Wal::retire_segments`].
     RetireSegments,
     /// Report the free space if it has changed.
     CheckSpace,
