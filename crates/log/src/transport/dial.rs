@@ -36,10 +36,10 @@ pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, 
 pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
     match peer.route() {
         None => dial(tls, peer).await,
-        Some(Route::Direct(address)) => {
-            let dialed = tls.connect_member(address, CONNECT_TIMEOUT).await;
-            dialed.or_else(|error| peer.reverse_slot.take().ok_or_else(|| io::Error::other(error)))
-        }
+        Some(Route::Direct(address)) => match tls.connect_member(address, CONNECT_TIMEOUT).await {
+            Ok(connection) => Ok(connection),
+            Err(error) => peer.reverse_slot.take().ok_or_else(|| io::Error::other(error)),
+        },
         Some(Route::Reverse) => {
             let connection = timeout(CONNECT_TIMEOUT, peer.reverse_slot.next()).await;
             connection.map_err(|_| io::Error::other("the peer has opened no reverse connection"))
@@ -60,7 +60,9 @@ pub async fn dial(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
                 return Ok(connection);
             }
             Err(error) => {
-                failure = failure.filter(|earlier| outranks(&earlier.cause, &error.cause)).or(Some(error));
+                if failure.as_ref().is_none_or(|earlier| is_more_telling(&error.cause, &earlier.cause)) {
+                    failure = Some(error);
+                }
             }
         }
     }
@@ -87,12 +89,20 @@ where
 
 /// Connects to the first reachable address of the URL's host.
 async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
-    let addresses = timeout(CONNECT_TIMEOUT, lookup_host(url.authority())).await;
+    let addresses = match timeout(CONNECT_TIMEOUT, lookup_host(url.authority())).await {
+        Ok(resolved) => resolved.map_err(DialError::Connect)?,
+        Err(_) => return Err(DialError::Connect(io::ErrorKind::TimedOut.into())),
+    };
+
     let mut failure = None;
-    for address in addresses.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(DialError::Connect)? {
+    for address in addresses {
         match tls.connect_member(address, CONNECT_TIMEOUT).await {
             Ok(connection) => return Ok(connection),
-            Err(error) => failure = failure.filter(|earlier| outranks(earlier, &error)).or(Some(error)),
+            Err(error) => {
+                if failure.as_ref().is_none_or(|earlier| is_more_telling(&error, earlier)) {
+                    failure = Some(error);
+                }
+            }
         }
     }
     Err(failure.unwrap_or_else(|| DialError::Connect(io::Error::other("the host name has no address"))))
@@ -115,18 +125,19 @@ pub fn is_connection_refused(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused
 }
 
-/// Returns whether the error of an earlier attempt says more than that of a later one.
+/// Returns whether to report the error of a `later` attempt instead of an `earlier` one.
 ///
-/// So the result is `ConnectionRefused` only if every attempt was. A failed handshake takes
-/// precedence, because it shows that a process listens.
-fn outranks(earlier: &DialError, later: &DialError) -> bool {
+/// Any error replaces `ConnectionRefused`, so that error remains only if all attempts had it. A
+/// failed handshake replaces any error, because it shows that a process listens.
+fn is_more_telling(later: &DialError, earlier: &DialError) -> bool {
     let was_refused = matches!(earlier, DialError::Connect(error) if is_connection_refused(error));
-    !was_refused && !matches!(later, DialError::Handshake(_))
+    was_refused || matches!(later, DialError::Handshake(_))
 }
 
 /// Drives a connection until the only exchange on it is complete.
 pub async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>) -> T {
-    let (mut connection, mut exchange) = (pin!(connection), pin!(exchange));
+    let mut connection = pin!(connection);
+    let mut exchange = pin!(exchange);
     tokio::select! {
         biased;
         result = &mut exchange => return result,

@@ -67,7 +67,10 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
     let listed = view.member_at(&request.urls);
     let directory_id = request.directory.map(|own| own.directory_id);
     let mut why = "it has no URL".to_owned();
-    for url in request.urls.iter().filter(|url| listed.is_none_or(|member| member.urls.contains(url))) {
+    for url in &request.urls {
+        if listed.is_some_and(|member| !member.urls.contains(url)) {
+            continue;
+        }
         why = match discover(url.clone()).await {
             Ok(Report::Empty(empty)) if directory_id == Some(empty.directory_id) => return Ok(Change::Join(request)),
             Ok(Report::Member(found)) if directory_id == Some(found.directory_id()) && found.is_same_cluster(view) => {
@@ -104,12 +107,12 @@ pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     discover: impl Fn(PeerUrl) -> F,
 ) -> Option<PeerUrl> {
     for url in urls {
-        let found = match discover(url.clone()).await {
+        let (found_directory_id, found_boot) = match discover(url.clone()).await {
             Ok(Report::Loading { directory_id, boot }) => (directory_id, boot),
             Ok(Report::Member(view)) => (view.directory_id(), view.boot),
             Ok(Report::Empty(_)) | Err(_) => continue,
         };
-        if found.0 == directory_id && found.1 != boot {
+        if found_directory_id == directory_id && found_boot != boot {
             return Some(url.clone());
         }
     }
@@ -129,6 +132,7 @@ async fn exchange<T: DeserializeOwned>(
         DialError::Handshake(_) => DiscoveryError::Unusable(error.to_string()),
         DialError::Connect(_) => DiscoveryError::Unreachable(error.to_string()),
     })?;
+
     let unusable = |why: String| DiscoveryError::Unusable(format!("request to {url}: {why}"));
     let (mut sender, connection) = handshake(connection).await.map_err(|error| unusable(error.to_string()))?;
     let exchanged = drive(connection, async {
@@ -140,10 +144,16 @@ async fn exchange<T: DeserializeOwned>(
         read_response(response, REPORT_BYTES_MAX).await.map_err(unusable)
     });
     let response = timeout(limit, exchanged).await.unwrap_or_else(|_| Err(unusable("timed out".to_owned())))?;
-    match serde_json::from_slice(response.body()) {
-        Ok(body) if response.status() == StatusCode::OK => Ok(body),
-        _ if needs_tls(response.headers()) => Err(DiscoveryError::NeedsTls(url.clone())),
-        _ if response.status() == StatusCode::NOT_FOUND => Err(DiscoveryError::OtherProgram(url.clone())),
-        _ => Err(unusable(describe_failure(&response))),
+
+    if response.status() == StatusCode::OK
+        && let Ok(body) = serde_json::from_slice(response.body())
+    {
+        Ok(body)
+    } else if needs_tls(response.headers()) {
+        Err(DiscoveryError::NeedsTls(url.clone()))
+    } else if response.status() == StatusCode::NOT_FOUND {
+        Err(DiscoveryError::OtherProgram(url.clone()))
+    } else {
+        Err(unusable(describe_failure(&response)))
     }
 }

@@ -3,7 +3,6 @@
 //! A failed exchange says whether the peer may have received the request. A forwarded write that
 //! was not sent is rejected; the outcome of any other is unknown.
 
-use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -56,10 +55,16 @@ pub async fn exchange(
     loop {
         let idle = peer.idle.lock().pop();
         let is_new = idle.is_none();
-        let mut sender = if let Some(sender) = idle { sender } else { open_connection(shared, peer).await? };
+        let mut sender = match idle {
+            Some(sender) => sender,
+            None => open_connection(shared, peer).await?,
+        };
+
         let start = Instant::now();
-        let attempt = timeout(IO_TIMEOUT, send(&mut sender, request)).await;
-        match attempt.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(ForwardError::Unknown)? {
+        let Ok(attempt) = timeout(IO_TIMEOUT, send(&mut sender, request)).await else {
+            return Err(ForwardError::Unknown("timed out".to_owned()));
+        };
+        match attempt.map_err(ForwardError::Unknown)? {
             Attempt::Response(response) => {
                 let round_trip = start.elapsed();
                 keep_idle(peer, sender);
@@ -91,7 +96,10 @@ async fn send(sender: &mut Sender, request: Request<Full<Bytes>>) -> Result<Atte
     }
     match sender.try_send_request(request).await {
         Ok(response) => read_response(response, RESPONSE_BYTES_MAX).await.map(Attempt::Response),
-        Err(mut error) => error.take_message().map(Attempt::Unsent).ok_or_else(|| error.into_error().to_string()),
+        Err(mut error) => match error.take_message() {
+            Some(request) => Ok(Attempt::Unsent(request)),
+            None => Err(error.into_error().to_string()),
+        },
     }
 }
 
@@ -99,10 +107,14 @@ async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, Forward
     if !peer.may_connect() {
         return Err(ForwardError::NotSent("the peer was unreachable a moment ago".to_owned()));
     }
+
     let connections = peer.connections();
-    let connected = connections.run_until_cancelled(async { handshake(connect(&shared.tls, peer).await?).await }).await;
-    let connected = connected.unwrap_or_else(|| Err(io::Error::other(peer.why_cancelled())));
+    let connecting = async { handshake(connect(&shared.tls, peer).await?).await };
+    let Some(connected) = connections.run_until_cancelled(connecting).await else {
+        return Err(ForwardError::NotSent(peer.why_cancelled().to_owned()));
+    };
     let (sender, connection) = connected.map_err(|error| ForwardError::NotSent(error.to_string()))?;
+
     shared.tasks.spawn_until(&connections, async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "a connection to a peer ended");

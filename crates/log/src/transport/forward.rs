@@ -24,7 +24,11 @@ pub async fn propose(
     proposals: &[(RequestId, Bytes)],
 ) -> Result<Vec<ProposalResult>, ForwardError> {
     let body = forward(supervisor, leader, PROPOSE, encode_proposals(proposals)).await?;
-    decode_results(&body).filter(|results| results.len() == proposals.len()).ok_or_else(malformed)
+    let results = decode_results(&body).ok_or_else(malformed)?;
+    if results.len() != proposals.len() {
+        return Err(malformed());
+    }
+    Ok(results)
 }
 
 /// Sends a call to a peer. Returns its response.
@@ -43,23 +47,26 @@ fn malformed() -> ForwardError {
     ForwardError::Unknown("the response is malformed".to_owned())
 }
 
-/// Posts `body` to the leader, and returns the body of its response.
-async fn forward(supervisor: &Supervisor, leader: u64, path: &'static str, body: Bytes) -> Result<Bytes, ForwardError> {
+/// Posts `body` to member `to`, and returns the body of its response.
+async fn forward(supervisor: &Supervisor, to: u64, path: &'static str, body: Bytes) -> Result<Bytes, ForwardError> {
     let shared = &supervisor.shared;
-    let Some(peer) = supervisor.peer(leader) else {
-        return Err(ForwardError::NotSent(format!("member {leader} has no known address")));
+    let Some(peer) = supervisor.peer(to) else {
+        return Err(ForwardError::NotSent(format!("member {to} has no known address")));
     };
     let permits = if path == PROPOSE { &peer.forwarding } else { &peer.calling };
     let permit = timeout(IO_TIMEOUT, permits.acquire()).await;
     let Ok(Ok(_permit)) = permit else {
         return Err(ForwardError::NotSent("too many requests are waiting for the leader".to_owned()));
     };
-    let request = shared.identity.request(Method::POST, path, leader, body);
-    let exchanged = peer.stop.run_until_cancelled(exchange(shared, &peer, request)).await;
-    let response = exchanged.ok_or_else(|| ForwardError::Unknown("the connection was closed".to_owned()))??.response;
+
+    let request = shared.identity.request(Method::POST, path, to, body);
+    let Some(exchanged) = peer.stop.run_until_cancelled(exchange(shared, &peer, request)).await else {
+        return Err(ForwardError::Unknown("the connection was closed".to_owned()));
+    };
+    let response = exchanged?.response;
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
-        // The leader's transport returns these statuses before its node sees the request.
+        // The peer's transport returns these statuses before its node sees the request.
         status if status.is_client_error() || status == StatusCode::SERVICE_UNAVAILABLE => {
             Err(ForwardError::NotSent(describe_failure(&response)))
         }

@@ -33,7 +33,9 @@ pub const FRAME_ENTRIES_MAX: usize = 1 << 16;
 pub const KEEP_ALIVE: [u8; LENGTH_BYTES] = [0; LENGTH_BYTES];
 
 const LENGTH_BYTES: usize = 8;
-const PREFIX_BYTES: usize = 8 + 8 + 4;
+const CHECKSUM_BYTES: usize = 4;
+/// Boot, sequence and checksum.
+const PREFIX_BYTES: usize = 8 + 8 + CHECKSUM_BYTES;
 
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
@@ -92,25 +94,28 @@ pub fn encode(buffer: &mut BytesMut, boot: u64, sequence: u64, Packet { header, 
     let length = PREFIX_BYTES + header_bytes + size;
     assert!(length <= FRAME_BYTES_MAX, "a {:?} of {size} bytes does not fit a frame", message.msg_type);
     assert!(message.entries.len() <= FRAME_ENTRIES_MAX, "{} entries do not fit a frame", message.entries.len());
+
     let start = buffer.len();
     buffer.reserve(LENGTH_BYTES + length);
     buffer.put_u64(length as u64);
     buffer.put_u64(boot);
     buffer.put_u64(sequence);
     buffer.put_u32(0);
+
     let body = buffer.len();
     buffer.resize(body + header_bytes + size, 0);
     bincode::serialize_into(&mut buffer[body..], header).expect("the header fits its computed size");
     let mut output = CodedOutputStream::bytes(&mut buffer[body + header_bytes..]);
     message.write_to_with_cached_sizes(&mut output).expect("the message fits its computed size");
     output.check_eof();
+
     let checksum = checksum(&buffer[start + LENGTH_BYTES..]);
-    buffer[body - 4..body].copy_from_slice(&checksum.to_be_bytes());
+    buffer[body - CHECKSUM_BYTES..body].copy_from_slice(&checksum.to_be_bytes());
 }
 
 /// Returns the CRC32C of boot, sequence and packet. `frame` starts after the length.
 fn checksum(frame: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&frame[..PREFIX_BYTES - 4]), &frame[PREFIX_BYTES..])
+    crc32c::crc32c_append(crc32c::crc32c(&frame[..PREFIX_BYTES - CHECKSUM_BYTES]), &frame[PREFIX_BYTES..])
 }
 
 /// Decodes the frames of a stream that arrives in chunks.
@@ -191,10 +196,12 @@ fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
 /// `frame` starts after the length and has at least [`PREFIX_BYTES`] bytes.
 fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
     let (mut prefix, mut message) = frame.split_at(PREFIX_BYTES);
-    let (boot, sequence) = (prefix.get_u64(), prefix.get_u64());
+    let boot = prefix.get_u64();
+    let sequence = prefix.get_u64();
     if prefix.get_u32() != checksum(&frame) {
         return Err(FrameError::Checksum);
     }
+
     let header = bincode::deserialize_from(&mut message).map_err(|_| FrameError::Undecodable)?;
     if count_entries(message).ok_or(FrameError::Undecodable)? > FRAME_ENTRIES_MAX {
         return Err(FrameError::TooManyEntries);
@@ -208,18 +215,25 @@ fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
 ///
 /// Returns `None` if the message is not valid protobuf.
 fn count_entries(mut message: &[u8]) -> Option<usize> {
-    const ENTRIES_TAG: u64 = 7 << 3 | 2;
+    // Each field begins with a tag: its number, and its wire type in the lowest three bits.
+    const VARINT: u64 = 0;
+    const FIXED_64: u64 = 1;
+    const LENGTH_DELIMITED: u64 = 2;
+    const FIXED_32: u64 = 5;
+    const ENTRIES_FIELD: u64 = 7;
+    const ENTRIES_TAG: u64 = ENTRIES_FIELD << 3 | LENGTH_DELIMITED;
+
     let mut count = 0;
     while !message.is_empty() {
         let tag = varint(&mut message)?;
-        let skipped_bytes = match tag & 7 {
-            0 => {
+        let skipped_bytes = match tag & 0b111 {
+            VARINT => {
                 varint(&mut message)?;
                 0
             }
-            1 => 8,
-            2 => varint(&mut message)?,
-            5 => 4,
+            FIXED_64 => 8,
+            LENGTH_DELIMITED => varint(&mut message)?,
+            FIXED_32 => 4,
             _ => return None,
         };
         message = message.get(usize::try_from(skipped_bytes).ok()?..)?;

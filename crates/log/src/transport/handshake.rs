@@ -82,7 +82,7 @@ impl Sender {
         Sender { incarnation, profile: format_profile(&process.profile), log: None }
     }
 
-    fn of(headers: &HeaderMap, incarnation: Incarnation) -> Self {
+    fn from_headers(headers: &HeaderMap, incarnation: Incarnation) -> Self {
         let profile = headers.get(PROFILE).cloned().unwrap_or(HeaderValue::from_static("{}"));
         let log = headers.get(LOG).and_then(|json| serde_json::from_slice(json.as_bytes()).ok());
         Sender { incarnation, profile, log }
@@ -139,8 +139,9 @@ impl LocalIdentity {
     /// Returns whether the responder replaced this member's cluster in a disaster recovery. It
     /// proves that by knowing this member's cluster ID.
     pub fn is_replaced_by(&self, headers: &HeaderMap) -> bool {
+        let Some(own) = self.cluster_id.get() else { return false };
         let replaced = headers.get(&REPLACES).and_then(|ids| parse_cluster_ids(ids.to_str().ok()?));
-        self.cluster_id.get().is_some_and(|own| replaced.is_some_and(|replaced| replaced.contains(own)))
+        replaced.is_some_and(|replaced| replaced.contains(own))
     }
 
     /// Sets the cluster ID, which never changes.
@@ -150,7 +151,10 @@ impl LocalIdentity {
 
     /// Returns whether both cluster IDs are known and differ.
     pub fn is_another_cluster(&self, cluster_id: Option<ClusterId>) -> bool {
-        cluster_id.is_some_and(|cluster_id| self.cluster_id.get().is_some_and(|own| *own != cluster_id))
+        match (self.cluster_id.get(), cluster_id) {
+            (Some(own), Some(other)) => *own != other,
+            (None, _) | (_, None) => false,
+        }
     }
 
     /// Returns the boot number of this process.
@@ -216,6 +220,7 @@ impl LocalIdentity {
         let boot = decimal(headers, &BOOT).ok_or(RequestError::Malformed("X-Raft-Boot"))?;
         let urls = urls(headers).ok_or(RequestError::Malformed("X-Raft-Peer-URLs"))?;
         let cluster_id = cluster_id(headers);
+
         if cluster_id.is_some_and(|cluster_id| self.replaces.contains(&cluster_id)) {
             return Err(PeerRejection::Replaced.into());
         }
@@ -231,7 +236,12 @@ impl LocalIdentity {
         if self.is_another_cluster(cluster_id) {
             return Err(PeerRejection::AnotherCluster.into());
         }
-        Ok(Requester { id, cluster_id, sender: Sender::of(headers, Incarnation { directory_id, boot }), urls })
+        Ok(Requester {
+            id,
+            cluster_id,
+            sender: Sender::from_headers(headers, Incarnation { directory_id, boot }),
+            urls,
+        })
     }
 
     /// Checks that a response comes from member `peer` of this cluster.
@@ -248,7 +258,7 @@ impl LocalIdentity {
         match (decimal(headers, &FROM), hex(headers, &DIRECTORY_ID), decimal(headers, &BOOT)) {
             (Some(from), Some(directory_id), Some(boot)) if from == peer => Ok(Responder {
                 cluster_id,
-                sender: Sender::of(headers, Incarnation { directory_id, boot }),
+                sender: Sender::from_headers(headers, Incarnation { directory_id, boot }),
                 leader: decimal(headers, &LEADER).unwrap_or(0),
             }),
             _ => Err(PeerRejection::WrongReceiver),
@@ -315,7 +325,11 @@ fn decimal(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
 }
 
 fn parse_decimal(text: &str) -> Option<u64> {
-    text.bytes().all(|digit| digit.is_ascii_digit()).then(|| text.parse().ok())?
+    // `parse` alone would accept a sign.
+    if !text.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 fn format_profile(profile: &Profile) -> HeaderValue {
@@ -331,8 +345,14 @@ fn format_urls(urls: &[PeerUrl]) -> HeaderValue {
 
 pub fn urls(headers: &HeaderMap) -> Option<Vec<PeerUrl>> {
     let text = headers.get(URLS)?.to_str().ok()?;
-    let urls: Vec<_> = text.split('+').map(PeerUrl::parse).take(URLS_MAX + 1).collect::<Result<_, _>>().ok()?;
-    (urls.len() <= URLS_MAX).then_some(urls)
+    let mut urls = Vec::new();
+    for url in text.split('+') {
+        if urls.len() == URLS_MAX {
+            return None;
+        }
+        urls.push(PeerUrl::parse(url).ok()?);
+    }
+    Some(urls)
 }
 
 #[cfg(test)]

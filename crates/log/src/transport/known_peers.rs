@@ -33,14 +33,21 @@ impl KnownPeers {
         if self.contains(peer, incarnation) {
             return Ok(());
         }
+
         let _asking = self.asking.lock().await;
         if self.contains(peer, incarnation) {
             return Ok(());
         }
+
         let process = sender.process()?;
         let forgotten = self.known.lock().forgotten;
         let check = events.ask(|reply| Event::CheckPeer { peer, process, log: sender.log, reply }).await;
-        check.ok_or(RequestError::Busy)??;
+        match check {
+            Some(Ok(())) => {}
+            Some(Err(rejection)) => return Err(rejection.into()),
+            None => return Err(RequestError::Busy),
+        }
+
         let mut known = self.known.lock();
         if known.forgotten != forgotten {
             // A peer was removed meanwhile. If it was this one, the result is stale.

@@ -55,7 +55,7 @@ pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
 /// Serves the connections that this member has opened for its peers' requests.
 async fn serve_reversed(supervisor: Arc<Supervisor>) {
     let shared = &supervisor.shared;
-    let mut reversed = shared.reversed.1.lock().await;
+    let mut reversed = shared.reversed_receiver.lock().await;
     while let Some(connection) = reversed.recv().await {
         shared.tasks.spawn(Port(supervisor.clone()).serve(connection, shared.tasks.stop.child_token()));
     }
@@ -88,7 +88,8 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
     let has_request = AtomicBool::new(false);
     let service = service_fn(|request| {
         has_request.store(true, Ordering::Relaxed);
-        let (supervisor, stop) = (supervisor.clone(), stop.clone());
+        let supervisor = supervisor.clone();
+        let stop = stop.clone();
         async move { Ok::<_, Infallible>(respond(&supervisor, stop, request).await) }
     });
     let served = hyper::server::conn::http1::Builder::new()
@@ -97,6 +98,7 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(connection), service)
         .with_upgrades();
+
     let mut served = pin!(served);
     let result = tokio::select! {
         biased;
@@ -147,6 +149,7 @@ async fn route(
     if *request.method() != allowed {
         return Err(RequestError::Method(allowed));
     }
+
     match path {
         // Needs no headers, so that an operator can call it with curl. Error responses name the
         // same IDs.
@@ -160,19 +163,24 @@ async fn route(
         STREAM => shared.inbound_peers.record(request.headers()),
         _ => {}
     }
+
     let requester = shared.identity.check_request(request.headers())?;
     let peer = supervisor.accept_peer(requester).await?;
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
         PROPOSE => propose(shared, &peer, request.into_body()).await,
         CALL => call(shared, request.into_body()).await,
-        SNAPSHOT => receive_snapshot(shared, &peer, request).await.map(|()| empty(StatusCode::NO_CONTENT)),
-        _ => {
+        SNAPSHOT => {
+            receive_snapshot(shared, &peer, request).await?;
+            Ok(empty(StatusCode::NO_CONTENT))
+        }
+        REVERSE => {
             reverse::accept(shared, peer, request);
             let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
             reverse::insert_upgrade_headers(response.headers_mut());
             Ok(response)
         }
+        _ => Err(RequestError::NotFound),
     }
 }
 

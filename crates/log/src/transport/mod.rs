@@ -259,7 +259,9 @@ impl Peers for Transport {
         // A former leader drops its queued appends, because on a slow link they would keep its
         // followers from electing the next one.
         if leader != self.supervisor.shared.identity.id {
-            self.supervisor.peers().iter().for_each(|peer| peer.outbox.drop_appends());
+            for peer in self.supervisor.peers() {
+                peer.outbox.drop_appends();
+            }
         }
     }
 

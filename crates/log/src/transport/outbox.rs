@@ -67,7 +67,8 @@ impl Outbox {
     /// Adds messages and wakes the stream. Returns the number of dropped messages.
     pub fn push(&self, messages: impl Iterator<Item = Packet>) -> usize {
         let mut queues = self.queues.lock();
-        let (was_empty, mut dropped) = (queues.is_empty(), 0);
+        let was_empty = queues.is_empty();
+        let mut dropped = 0;
         for packet in messages {
             let size = memory_size(&packet);
             let is_full = queues.len() >= QUEUED_MESSAGES_MAX || queues.bytes + size > QUEUED_BYTES_MAX;
@@ -81,6 +82,7 @@ impl Outbox {
                 _ => queues.urgent.push_back(packet),
             }
         }
+
         let Some(stream) = &mut queues.stream else { return dropped };
         if was_empty {
             stream.last_progress = Instant::now();
@@ -89,6 +91,7 @@ impl Outbox {
             // wait much longer.
             stream.connection.cancel();
         }
+
         let waker = stream.waker.take();
         drop(queues);
         if let Some(waker) = waker {
@@ -116,9 +119,10 @@ impl Outbox {
     /// opens the next stream.
     pub fn detach(&self, generation: u64) -> Option<usize> {
         let mut queues = self.queues.lock();
-        if queues.generation != generation || queues.stream.take().is_none() {
+        if queues.generation != generation || queues.stream.is_none() {
             return None;
         }
+        queues.stream = None;
         Some(queues.clear())
     }
 
@@ -135,8 +139,10 @@ impl Outbox {
             stream.waker = Some(waker.clone());
             return Taken::Nothing;
         }
+
         let sequence = queues.sequence + 1;
-        let (mut messages, mut bytes) = (Vec::with_capacity(queues.len().min(64)), 0);
+        let mut messages = Vec::with_capacity(queues.len().min(64));
+        let mut bytes = 0;
         while bytes < BATCH_BYTES
             && let Some((message, size)) = queues.pop()
         {
@@ -147,14 +153,15 @@ impl Outbox {
     }
 
     /// Records that the stream of `generation` is making progress on its last batch.
-    pub fn record_progress(&self, generation: u64) -> Taken {
+    /// Returns false if that stream has been replaced, or the peer was removed.
+    pub fn record_progress(&self, generation: u64) -> bool {
         let mut queues = self.queues.lock();
         if queues.generation != generation {
-            return Taken::Detached;
+            return false;
         }
-        let Some(stream) = &mut queues.stream else { return Taken::Detached };
+        let Some(stream) = &mut queues.stream else { return false };
         stream.last_progress = Instant::now();
-        Taken::Messages { sequence: queues.sequence, messages: Vec::new() }
+        true
     }
 
     /// Returns the sequence number for a snapshot's message, which bypasses the outbox.
@@ -167,7 +174,9 @@ impl Outbox {
     /// Drops the queued messages with entries.
     pub fn drop_appends(&self) {
         let mut queues = self.queues.lock();
-        queues.bytes -= queues.bulk.drain(..).map(|message| memory_size(&message)).sum::<usize>();
+        while let Some(packet) = queues.bulk.pop_front() {
+            queues.bytes -= memory_size(&packet);
+        }
     }
 
     /// Drops all messages and closes the stream, because the peer is removed.
@@ -322,7 +331,7 @@ mod tests {
         let new = outbox.attach(CancellationToken::new());
         assert!(connection.is_cancelled());
         assert!(matches!(outbox.take(old, Waker::noop()), Taken::Detached));
-        assert!(matches!(outbox.record_progress(old), Taken::Detached));
+        assert!(!outbox.record_progress(old));
         assert_eq!(outbox.detach(old), None);
         assert_eq!(types(outbox.take(new, Waker::noop())).len(), 1);
         assert_eq!(outbox.queued(), (0, 0));

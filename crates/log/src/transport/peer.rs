@@ -203,7 +203,8 @@ impl Peer {
     }
 
     fn reconnect(&self, address: &mut Address) {
-        std::mem::replace(&mut address.connections, self.stop.child_token()).cancel();
+        address.connections.cancel();
+        address.connections = self.stop.child_token();
         address.route = None;
         self.idle.lock().clear();
         self.connect_now.notify_one();
@@ -235,9 +236,10 @@ impl Peer {
 
     /// Returns why a connection was cancelled.
     pub fn why_cancelled(&self) -> &'static str {
-        match self.is_stopping() {
-            true => "the peer was removed, or this member is stopping",
-            false => "the peer's URLs have changed",
+        if self.is_stopping() {
+            "the peer was removed, or this member is stopping"
+        } else {
+            "the peer's URLs have changed"
         }
     }
 
@@ -296,9 +298,17 @@ impl Peer {
     /// Records a connection attempt: the index of the URL that worked, or `None` if all failed.
     pub fn record_connect(&self, url: Option<usize>) {
         let mut address = self.address.lock();
-        address.no_connect_before = if url.is_none() { Some(Instant::now() + RECONNECT_DELAY) } else { None };
-        // The list of URLs may have changed since the attempt began.
-        address.preferred = url.filter(|index| *index < address.urls.len()).unwrap_or(0);
+        match url {
+            Some(index) => {
+                address.no_connect_before = None;
+                // The list of URLs may have changed since the attempt began.
+                address.preferred = if index < address.urls.len() { index } else { 0 };
+            }
+            None => {
+                address.no_connect_before = Some(Instant::now() + RECONNECT_DELAY);
+                address.preferred = 0;
+            }
+        }
     }
 
     /// Rejects an incarnation that is older than the newest known one on the same data directory.
@@ -308,8 +318,8 @@ impl Peer {
     /// directories are not compared: the node decides which directory is the member's.
     pub fn check_incarnation(&self, incarnation: Incarnation) -> Result<(), PeerRejection> {
         let mut received = self.received.lock();
-        if received.incarnation.directory_id == incarnation.directory_id && incarnation.boot < received.incarnation.boot
-        {
+        let is_same_directory = received.incarnation.directory_id == incarnation.directory_id;
+        if is_same_directory && incarnation.boot < received.incarnation.boot {
             if self.log_throttles.superseded.is_due() {
                 let peer = self.id;
                 let boot = incarnation.boot;
@@ -358,9 +368,13 @@ impl Peer {
         if error.is_some() {
             health.last_error = error;
         }
+
+        if health.logged == Some(stream) {
+            return;
+        }
         // `Open` is recorded once per stream. There is no later chance to log it, so the throttle
         // does not apply.
-        if health.logged == Some(stream) || (stream != StreamState::Open && !health.log_throttle.is_due()) {
+        if stream != StreamState::Open && !health.log_throttle.is_due() {
             return;
         }
         health.logged = Some(stream);

@@ -54,6 +54,7 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
             _ = ticks.tick() => {}
             () = peer.probe_now.notified() => {}
         }
+
         let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
         let Ok(PeerResponse { response, round_trip }) = exchange(&shared, &peer, request).await else { continue };
         let local_micros = unix_micros();
@@ -64,6 +65,7 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
                 continue;
             }
         };
+
         let drift = drift_seconds(local_micros, probe.unix_micros, round_trip);
         peer.record_probe(round_trip, drift, probe.secrets);
         peer.round_trips.observe(round_trip.as_secs_f64());
@@ -75,6 +77,7 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
             shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());
             shared.metrics.peer_clock_drift_seconds.get_or_create(&label).set(drift);
         }
+
         let is_drifting = drift.abs() > DRIFT_SECONDS_MAX;
         if is_drifting && !was_drifting {
             tracing::warn!(peer = peer.id, drift_seconds = drift, "the peer's clock differs from this member's");

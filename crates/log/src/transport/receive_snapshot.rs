@@ -52,14 +52,8 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
     let mut body = request.into_body();
     let permit = shared.snapshots_receiving.clone().try_acquire_owned().map_err(|_| RequestError::Busy)?;
     let (frame, rest) = read_frame(&mut body).await?;
-    let Packet { message, .. } =
-        shared.check_frame(peer, frame)?.ok_or(RequestError::Malformed("the snapshot's message is a duplicate"))?;
-    if message.get_msg_type() != MessageType::MsgSnapshot || message.get_snapshot().get_metadata().index == 0 {
-        return Err(RequestError::Malformed("the message names no snapshot"));
-    }
-    if !message.get_snapshot().data.is_empty() {
-        return Err(RequestError::Malformed("the message itself contains the snapshot"));
-    }
+    let message = check_message(shared, peer, frame)?;
+
     let meter = peer.snapshots.start_receiving(about_bytes.unwrap_or(0));
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     let files = shared.snapshot_files.clone();
@@ -67,6 +61,7 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
     // This also succeeds if the thread has failed. The next line reports that error.
     read_file(rest, body, blocks_in, &meter).await?;
     let sink = writing.await.map_err(io::Error::other).flatten().map_err(|error| store_error(&error))?;
+
     // From here on the file may become durable. The node must then receive the message even if the
     // connection breaks, so the rest runs in a task of its own.
     let (reply, finished) = oneshot::channel();
@@ -77,6 +72,20 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
         channel::respond(reply, finished);
     });
     finished.await.unwrap_or(Err(RequestError::Busy))
+}
+
+/// Checks that a frame holds a new `MsgSnapshot` without data, and returns that message.
+fn check_message(shared: &Shared, peer: &Peer, frame: Frame) -> Result<Message, RequestError> {
+    let Some(Packet { message, .. }) = shared.check_frame(peer, frame)? else {
+        return Err(RequestError::Malformed("the snapshot's message is a duplicate"));
+    };
+    if message.get_msg_type() != MessageType::MsgSnapshot || message.get_snapshot().get_metadata().index == 0 {
+        return Err(RequestError::Malformed("the message names no snapshot"));
+    }
+    if !message.get_snapshot().data.is_empty() {
+        return Err(RequestError::Malformed("the message itself contains the snapshot"));
+    }
+    Ok(message)
 }
 
 /// Reads the frame ahead of the file. Returns the first bytes of the file that came with it.
@@ -103,7 +112,8 @@ async fn read_file(
     blocks: mpsc::Sender<Bytes>,
     meter: &Meter,
 ) -> Result<(), RequestError> {
-    let (mut block, mut chunk) = (BytesMut::with_capacity(BLOCK_BYTES), rest);
+    let mut block = BytesMut::with_capacity(BLOCK_BYTES);
+    let mut chunk = rest;
     loop {
         meter.add(chunk.len() as u64);
         if meter.done_bytes() > FILE_BYTES_MAX {
@@ -131,8 +141,10 @@ async fn read_file(
 ///
 /// Waits while the channel is full.
 async fn send_block(blocks: &mpsc::Sender<Bytes>, block: BytesMut) -> Result<bool, RequestError> {
-    let sent = timeout(STALL_TIMEOUT, blocks.send(block.freeze())).await;
-    sent.map(|sent| sent.is_ok()).map_err(|_| RequestError::SnapshotNotStored)
+    match timeout(STALL_TIMEOUT, blocks.send(block.freeze())).await {
+        Ok(sent) => Ok(sent.is_ok()),
+        Err(_) => Err(RequestError::SnapshotNotStored),
+    }
 }
 
 /// Returns the next bytes of a body, or `None` at its end.

@@ -46,7 +46,8 @@ pub async fn supply(shared: &Shared, peer: &Peer, address: SocketAddr) -> Infall
 
 /// Opens a reverse connection, and passes it to the listener when the peer sends a request.
 async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result<(), Error> {
-    let (mut sender, connection) = handshake(shared.tls.connect_member(address, CONNECT_TIMEOUT).await?).await?;
+    let dialed = shared.tls.connect_member(address, CONNECT_TIMEOUT).await?;
+    let (mut sender, connection) = handshake(dialed).await?;
     let mut request = shared.identity.request(Method::GET, REVERSE, peer.id, Bytes::new());
     insert_upgrade_headers(request.headers_mut());
     let upgrading = drive(connection.with_upgrades(), async {
@@ -57,12 +58,16 @@ async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result
         }
     });
     let (mut connection, buffered) = timeout(IO_TIMEOUT, upgrading).await??;
-    if buffered.is_empty() && timeout(IDLE_MAX, connection.read_ahead()).await??.is_empty() {
-        return Err("the peer closed it".into());
+
+    // Wait for the peer's first request, unless it has arrived together with the response.
+    if buffered.is_empty() {
+        let received = timeout(IDLE_MAX, connection.read_ahead()).await??;
+        if received.is_empty() {
+            return Err("the peer closed it".into());
+        }
     }
     connection.unread(&buffered);
-    let (to_listener, _) = &shared.reversed;
-    Ok(to_listener.send(connection).await?)
+    Ok(shared.reversed_sender.send(connection).await?)
 }
 
 /// Handles `GET /raft/reverse`: after the upgrade, stores the connection in the peer's slot.

@@ -27,7 +27,9 @@ impl ReverseSlot {
     /// Takes the connection, unless the peer has closed it. The peer then opens the next one.
     pub fn take(&self) -> Option<Connection> {
         let mut connection = self.connection.lock().take()?;
-        connection.poll_closed(&mut Context::from_waker(Waker::noop())).is_pending().then_some(connection)
+        // Poll once, without waiting.
+        let is_closed = connection.poll_closed(&mut Context::from_waker(Waker::noop())).is_ready();
+        if is_closed { None } else { Some(connection) }
     }
 
     /// Waits for a connection, and takes it.

@@ -35,6 +35,7 @@ const RESPONSE_BYTES_MAX: usize = 4 << 10;
 pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Message, snapshot: OutgoingSnapshot) {
     assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "only a MsgSnapshot comes with a file");
     assert!(message.get_snapshot().data.is_empty(), "the snapshot is in the file, not in the message");
+
     let slot = Slot::acquire(shared, peer.clone());
     let owned = shared.clone();
     shared.tasks.spawn(async move {
@@ -44,7 +45,9 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
             Ok(slot) => slot.send(&shared, &message, snapshot).await,
             Err(error) => Err(error.to_owned()),
         };
-        let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
+
+        let to = message.to;
+        let index = message.get_snapshot().get_metadata().index;
         match &result {
             Ok(()) => tracing::info!(peer = to, index, "delivered a snapshot"),
             Err(error) => {
@@ -78,7 +81,10 @@ impl Slot {
         let peer = &self.peer;
         let sent = peer.connections().run_until_cancelled_owned(send_file(shared, peer, message, snapshot)).await;
         let sent = sent.unwrap_or_else(|| Err(peer.why_cancelled().to_owned()));
-        sent.inspect_err(|error| peer.record_error(format!("send a snapshot: {error}")))
+        if let Err(error) = &sent {
+            peer.record_error(format!("send a snapshot: {error}"));
+        }
+        sent
     }
 }
 
@@ -88,11 +94,13 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     }
     let connected = async { handshake(connect(&shared.tls, peer).await?).await };
     let (mut sender, connection) = connected.await.map_err(|error| error.to_string())?;
+
     let mut frame = BytesMut::new();
     encode(&mut frame, shared.identity.boot(), peer.outbox.next_sequence(), &message.clone().into());
     if frame.len() > MESSAGE_FRAME_BYTES_MAX {
         return Err(format!("the message has {} bytes, but the limit is {MESSAGE_FRAME_BYTES_MAX}", frame.len()));
     }
+
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     // The thread exits when the request body, which owns the receiver, is dropped.
     drop(shared.tasks.spawn_blocking(move || write_blocks(snapshot.write, blocks_in)));
@@ -101,6 +109,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let body = StreamBody::new(parts.map_ok(Frame::data));
     let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
     request.headers_mut().insert(ABOUT_BYTES, snapshot.about_bytes.into());
+
     let exchanged = drive(connection, async {
         let response = sender.send_request(request).await.map_err(|error| format!("send the file: {error}"))?;
         read_response(response, RESPONSE_BYTES_MAX).await
@@ -110,6 +119,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
         exchanged = exchanged => exchanged?,
         () = meter.stalled() => return Err("the transfer stalled".to_owned()),
     };
+
     let verified = verify_response(shared, peer, &response).await;
     verified.map_err(|error| format!("the response is not from the peer: {error}"))?;
     if response.headers().get(REJECTION).is_some_and(|token| token == RequestError::SnapshotCorrupt.token()) {

@@ -35,7 +35,9 @@ pub struct Shared {
     pub connections: Gauge,
     /// Passes a reverse connection to the listener once the peer has sent a request on it. While
     /// the channel is full, this member opens no replacement for that connection.
-    pub reversed: (mpsc::Sender<Connection>, Mutex<mpsc::Receiver<Connection>>),
+    pub reversed_sender: mpsc::Sender<Connection>,
+    /// The listener's end of that channel.
+    pub reversed_receiver: Mutex<mpsc::Receiver<Connection>>,
     /// One permit for each byte of a request body.
     pub body_bytes: Semaphore,
     /// One permit for each snapshot that this member sends.
@@ -51,8 +53,10 @@ impl Shared {
     pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
         let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, .. } = settings;
         let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
-        cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
-        let (reversed_in, reversed) = mpsc::channel(1);
+        if let Some(cluster_id) = cluster_id {
+            identity.set_cluster_id(cluster_id);
+        }
+        let (reversed_sender, reversed_receiver) = mpsc::channel(1);
         Arc::new(Shared {
             identity,
             metrics: settings.metrics,
@@ -61,7 +65,8 @@ impl Shared {
             tasks: Tasks::new(stop),
             snapshot_files: settings.snapshots,
             connections: Gauge::default(),
-            reversed: (reversed_in, Mutex::new(reversed)),
+            reversed_sender,
+            reversed_receiver: Mutex::new(reversed_receiver),
             body_bytes: Semaphore::new(BODY_BYTES_MAX),
             snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
@@ -105,8 +110,9 @@ impl Shared {
         let is_new = peer.check_sequence(boot, sequence)?;
         if !is_new {
             self.metrics.transport_duplicates.inc();
+            return Ok(None);
         }
-        Ok(is_new.then_some(packet))
+        Ok(Some(packet))
     }
 
     /// Counts dropped messages to a peer. If there are any, reports the peer as unreachable.

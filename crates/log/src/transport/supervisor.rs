@@ -51,6 +51,7 @@ impl Supervisor {
         for id in removed {
             self.remove_from(&mut peers, id);
         }
+
         for Member { id, urls } in members {
             if id == self.shared.identity.id {
                 continue;
@@ -76,6 +77,7 @@ impl Supervisor {
         if !known_peers.contains(id, incarnation) {
             self.reject_copy(id, incarnation).await?;
         }
+
         known_peers.check(&self.shared.events, id, &sender).await?;
         let mut peers = self.peers.lock();
         if !known_peers.contains(id, incarnation) {
@@ -88,6 +90,7 @@ impl Supervisor {
             peer.record_cluster_id(cluster_id);
             return Ok(peer.clone());
         }
+
         if peers.values().filter(|peer| !peer.is_listed()).count() >= UNLISTED_PEERS_MAX {
             return Err(RequestError::Busy);
         }
@@ -130,7 +133,8 @@ impl Supervisor {
     }
 
     fn start(self: &Arc<Self>, id: u64, urls: Vec<PeerUrl>, is_listed: bool) -> Arc<Peer> {
-        let (shared, tasks) = (&self.shared, &self.shared.tasks);
+        let shared = &self.shared;
+        let tasks = &shared.tasks;
         let peer = Arc::new(Peer::new(id, urls, is_listed, &shared.metrics, tasks.stop.child_token()));
         tasks.spawn_until(&peer.stop, self.clone().keep_stream_open(peer.clone()));
         tasks.spawn_until(&peer.stop, probe::run(shared.clone(), peer.clone()));

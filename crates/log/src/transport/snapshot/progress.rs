@@ -3,7 +3,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::status::SnapshotProgress;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Semaphore;
@@ -11,6 +10,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{RESPONSE_TIMEOUT, STALL_TIMEOUT};
 use crate::metrics::{self, Metrics};
+use crate::status::SnapshotProgress;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -119,10 +119,8 @@ impl Meter {
     /// After the last byte, the timeout is [`RESPONSE_TIMEOUT`].
     pub async fn stalled(&self) {
         loop {
-            let (last_progress, timeout) = {
-                let state = self.state.lock();
-                (state.last_progress, if state.is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT })
-            };
+            let MeterState { last_progress, is_complete, .. } = *self.state.lock();
+            let timeout = if is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT };
             if last_progress.elapsed() >= timeout {
                 return;
             }

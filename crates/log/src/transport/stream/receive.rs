@@ -46,7 +46,9 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
             // This task is being cancelled too, and there is no peer failure to report.
             return future::pending().await;
         }
-        let (state, error) = match ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned())) {
+
+        let ended = ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned()));
+        let (state, error) = match ended {
             Ended::NotOpened(error) => (StreamState::Unreachable, error),
             Ended::TlsFailed(error) => (StreamState::TlsFailed, error),
             Ended::ConnectionRefused(error) => {
@@ -69,6 +71,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
             }
         };
         peer.set_stream_state(state, Some(error));
+
         if !peer.is_listed() && last_open.elapsed() > UNLISTED_TIMEOUT && !peer.outbox.is_attached() {
             return;
         }
@@ -98,8 +101,13 @@ async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
         Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
         Err(error) => Ended::NotOpened(error.to_string()),
     };
-    // In these cases, the peer itself has responded.
-    if matches!(ended, Ended::Broken(_)) || matches!(ended, Ended::Rejected(rejection) if rejection.is_from_peer()) {
+
+    let has_reached_peer = match &ended {
+        Ended::Broken(_) => true,
+        Ended::Rejected(rejection) => rejection.is_from_peer(),
+        Ended::NotOpened(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
+    };
+    if has_reached_peer {
         return ended;
     }
     let Some(connection) = peer.reverse_slot.take() else { return ended };
@@ -121,6 +129,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
         Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {}", describe_error(&error))),
         Err(_) => return Ended::NotOpened("open the stream: timed out".to_owned()),
     };
+
     if needs_tls(response.headers()) {
         return Ended::TlsFailed(
             "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
@@ -136,9 +145,11 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
         Ok(responder) => responder.leader,
         Err(error) => return Ended::NotOpened(format!("open the stream: the response is not from the peer: {error}")),
     };
+
     peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
+
     let reading = read_frames(shared, peer, response.into_body(), connection);
     Ended::Broken(match route {
         Route::Direct(address) => tokio::select! {
@@ -185,6 +196,7 @@ pub async fn read_frames(
             None if decoder.is_empty() => return "the peer ended the stream".to_owned(),
             None => return format!("the peer ended the stream: {}", FrameError::Truncated),
         };
+
         peer.received_bytes.inc_by(chunk.len() as u64);
         decoder.push(chunk);
         loop {
@@ -199,6 +211,7 @@ pub async fn read_frames(
             }
             last_event = Instant::now();
         }
+
         if !decoder.is_empty() && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {
             shared.events.send(Event::PartialMessage { peer: peer.id }).await;
             last_event = Instant::now();

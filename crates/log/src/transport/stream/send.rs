@@ -44,6 +44,41 @@ impl MessageStream {
         let keep_alive = Box::pin(sleep(KEEP_ALIVE_INTERVAL));
         MessageStream { shared, peer, generation, buffer, last_write: Instant::now(), keep_alive }
     }
+
+    /// Returns the next bytes to send, or `None` if the outbox no longer serves this stream.
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        if self.buffer.is_empty() {
+            match self.peer.outbox.take(self.generation, context.waker()) {
+                Taken::Detached => return Poll::Ready(None),
+                Taken::Nothing => return self.poll_keep_alive(context).map(Some),
+                Taken::Messages { sequence, messages } => {
+                    for (sequence, message) in (sequence..).zip(&messages) {
+                        encode(&mut self.buffer, self.shared.identity.boot(), sequence, message);
+                    }
+                }
+            }
+        } else {
+            let is_attached = self.peer.outbox.record_progress(self.generation);
+            if !is_attached {
+                return Poll::Ready(None);
+            }
+        }
+        let len = self.buffer.len().min(BLOCK_BYTES);
+        Poll::Ready(Some(self.buffer.split_to(len).freeze()))
+    }
+
+    /// Returns a keep-alive once the stream has been idle for [`KEEP_ALIVE_INTERVAL`].
+    fn poll_keep_alive(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
+        // The timer is reset only when it fires. A reset with each message would cost more.
+        loop {
+            ready!(self.keep_alive.as_mut().poll(context));
+            let due = self.last_write + KEEP_ALIVE_INTERVAL;
+            if due <= Instant::now() {
+                return Poll::Ready(Bytes::from_static(&KEEP_ALIVE));
+            }
+            self.keep_alive.as_mut().reset(due);
+        }
+    }
 }
 
 impl Body for MessageStream {
@@ -52,31 +87,7 @@ impl Body for MessageStream {
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = self.get_mut();
-        let taken = match this.buffer.is_empty() {
-            true => this.peer.outbox.take(this.generation, context.waker()),
-            false => this.peer.outbox.record_progress(this.generation),
-        };
-        let bytes = match taken {
-            Taken::Detached => return Poll::Ready(None),
-            Taken::Messages { sequence, messages } => {
-                for (sequence, message) in (sequence..).zip(&messages) {
-                    encode(&mut this.buffer, this.shared.identity.boot(), sequence, message);
-                }
-                this.buffer.split_to(this.buffer.len().min(BLOCK_BYTES)).freeze()
-            }
-            Taken::Nothing => {
-                // The timer is reset only when it fires. A reset with each message would cost more.
-                loop {
-                    ready!(this.keep_alive.as_mut().poll(context));
-                    let due = this.last_write + KEEP_ALIVE_INTERVAL;
-                    if due <= Instant::now() {
-                        break;
-                    }
-                    this.keep_alive.as_mut().reset(due);
-                }
-                Bytes::from_static(&KEEP_ALIVE)
-            }
-        };
+        let Some(bytes) = ready!(this.poll_chunk(context)) else { return Poll::Ready(None) };
         this.last_write = Instant::now();
         this.peer.sent_bytes.inc_by(bytes.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(bytes))))
