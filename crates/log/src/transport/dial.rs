@@ -1,4 +1,8 @@
 //! Opens connections to a peer.
+//!
+//! A peer may have several URLs, and each URL several addresses. [`dial`] tries them all for the
+//! *stream*, the long-lived connection with the peer's raft messages. Other requests use
+//! [`connect`], which takes the route that has worked for the stream.
 
 use std::error::Error;
 use std::io;
@@ -31,8 +35,8 @@ pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, 
 
 /// Opens a connection for a request to the peer.
 ///
-/// While the peer's stream is open, the connection takes the same route. So a member that hears a
-/// peer can reach it, even if the peer's name no longer resolves.
+/// While the peer's stream is open, the connection takes the same route. So a member that receives
+/// a peer's messages can also send it requests, even if the peer's name no longer resolves.
 pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
     match peer.route() {
         None => dial(tls, peer).await,
@@ -114,8 +118,8 @@ pub fn is_handshake_failure(error: &io::Error) -> bool {
     matches!(inner, Some(ConnectError { cause: DialError::Handshake(_), .. }))
 }
 
-/// Describes a failed request. In TLS 1.3, that is when a peer's rejection of this member's
-/// certificate arrives.
+/// Describes a failed request, and explains TLS errors. In TLS 1.3, a client learns only after its
+/// first request that the server has rejected its certificate.
 pub fn describe_error(error: &hyper::Error) -> String {
     raftkv_net::explain(error).unwrap_or_else(|| error.to_string())
 }

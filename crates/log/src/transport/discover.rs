@@ -43,7 +43,7 @@ pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
 
 /// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
 ///
-/// After the outer error, the change may still have been made.
+/// After a [`DiscoveryError`], the change may still have been made.
 pub async fn join(
     tls: &Tls,
     url: &PeerUrl,
@@ -54,11 +54,11 @@ pub async fn join(
     exchange(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await
 }
 
-/// Checks that the directory in a request responds at its URL, and returns the change that it
-/// needs: an empty directory joins, and a running member moves.
+/// Calls the sender of a join request back, and checks that it reports the request's directory ID.
+/// Returns the membership change: a join for an empty directory, or a move for a running member.
 ///
-/// If the request names the address of a member, the directory must respond at that one, because
-/// the leader may replace the member.
+/// If one of the URLs belongs to an existing member, the sender must respond at that URL, because
+/// the leader may replace that member.
 pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
     request: JoinRequest,
     view: &ClusterView,
@@ -99,7 +99,8 @@ pub fn possible_urls(id: u64, dialed: Vec<PeerUrl>, logged: &[Member]) -> Vec<Pe
     urls
 }
 
-/// Returns the first of `urls` at which a process other than `boot` runs with this data directory.
+/// Returns the first of `urls` at which a process has this directory ID, but another boot number.
+/// Then two processes run with copies of one data directory.
 pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     urls: &[PeerUrl],
     directory_id: u64,
@@ -119,13 +120,15 @@ pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
     None
 }
 
+/// Sends a request on a new connection, and parses the JSON response.
 async fn exchange<T: DeserializeOwned>(
     tls: &Tls,
     request: Request<Full<Bytes>>,
     url: &PeerUrl,
     limit: Duration,
 ) -> Result<T, DiscoveryError> {
-    // A member with the wrong secret must not take a peer for absent, and bootstrap without it.
+    // Only a failure to connect counts as unreachable. Otherwise a member with the wrong secret
+    // would consider its peers absent, and bootstrap a new cluster without them.
     let connection = dial_url(tls, url).await.map_err(|error| match &error.cause {
         DialError::Handshake(cause) if is_other_protocol(cause) => DiscoveryError::OtherProgram(url.clone()),
         DialError::Handshake(cause) if explain(cause).is_some() => DiscoveryError::Untrusted(error.to_string()),

@@ -1,4 +1,7 @@
 //! Events from the transport to the node.
+//!
+//! The *node* is the task that runs raft. The startup monitor uses the same channel for the results
+//! of *discovery*, in which it asks other processes which cluster they belong to.
 
 use std::collections::BTreeSet;
 use std::future;

@@ -1,7 +1,7 @@
 //! Sends single requests to a peer and checks that the response comes from that peer.
 //!
-//! A failed exchange says whether the peer may have received the request. A forwarded write that
-//! was not sent is rejected; the outcome of any other is unknown.
+//! A [`ForwardError`] says whether the peer may have received the request. If it has not, a
+//! forwarded write is safe to retry. Otherwise the outcome of the write is unknown.
 
 use std::time::{Duration, Instant};
 
@@ -70,6 +70,7 @@ pub async fn exchange(
                 keep_idle(peer, sender);
                 return match verify_response(shared, peer, &response).await {
                     Ok(_) => Ok(PeerResponse { response, round_trip }),
+                    // A 4xx status means that the responder, whichever it is, has done nothing.
                     Err(error) if response.status().is_client_error() => Err(ForwardError::NotSent(error.to_string())),
                     Err(error) => Err(ForwardError::Unknown(error.to_string())),
                 };
@@ -153,8 +154,8 @@ pub async fn verify_response<T>(
     let verified = check_responder(shared, peer, response.headers()).await;
     if let Err(error) = &verified {
         shared.count_rejected(error.token());
-        // Both members learned their cluster IDs after they connected. The next handshake will
-        // fail.
+        // The members connected before they knew their cluster IDs, which turn out to differ. Close
+        // the connections; the handshake rejects any new ones.
         if *error == RequestError::Rejected(PeerRejection::AnotherCluster) {
             peer.disconnect();
         }

@@ -2,6 +2,9 @@
 //!
 //! A request is sent at most once. The node decides whether to retry it. `listener` receives the
 //! requests.
+//!
+//! A *call* is a request from one node to another, such as a membership change. The transport
+//! treats the request and its response as opaque bytes.
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};

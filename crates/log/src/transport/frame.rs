@@ -124,7 +124,9 @@ fn checksum(frame: &[u8]) -> u32 {
 /// chunk would keep the whole read buffer alive.
 #[derive(Default)]
 pub struct Decoder {
+    /// The received bytes that are not part of `partial` yet.
     chunk: Bytes,
+    /// The start of the next frame.
     partial: Vec<u8>,
 }
 
@@ -150,6 +152,7 @@ impl Decoder {
                 return Ok(None);
             }
             let frame = Bytes::from(std::mem::take(&mut self.partial));
+            // Skip keep-alives.
             if length > 0 {
                 return decode_body(frame.slice(LENGTH_BYTES..)).map(Some);
             }
@@ -242,6 +245,7 @@ fn count_entries(mut message: &[u8]) -> Option<usize> {
     Some(count)
 }
 
+/// Reads a protobuf varint: 7 bits per byte, lowest first. A set high bit means that more follow.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {

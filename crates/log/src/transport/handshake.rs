@@ -3,6 +3,10 @@
 //! A receiver checks the version first, then the header syntax, the bootstrap hash, the receiver ID
 //! and the cluster ID. It trusts nothing else from a member of another cluster, not even a claim
 //! that this member was removed. A member that does not know its cluster ID yet accepts any.
+//!
+//! Two values identify a cluster. The *bootstrap hash* is the hash of its initial members, and is
+//! known from the start. The *cluster ID* is a random number that the first leader commits. It
+//! tells apart two clusters that were created one after the other at the same addresses.
 
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
@@ -70,9 +74,9 @@ pub struct LocalIdentity {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pub incarnation: Incarnation,
-    /// JSON. Most receivers know it already, and do not parse it.
+    /// The [`Profile`] as JSON. A receiver parses it only for a process that is new to it.
     profile: HeaderValue,
-    /// Only a request for a stream has it.
+    /// The summary of the sender's log. Only a request for a stream has one.
     pub log: Option<LogSummary>,
 }
 
@@ -334,7 +338,7 @@ fn parse_decimal(text: &str) -> Option<u64> {
 
 fn format_profile(profile: &Profile) -> HeaderValue {
     let mut json = serde_json::to_vec(profile).expect("a profile is plain data");
-    // JSON escapes all other characters that are invalid in a header.
+    // Remove DEL, the only character that is invalid in a header and that JSON does not escape.
     json.retain(|byte| *byte != 0x7f);
     HeaderValue::try_from(json).expect("the control characters are escaped")
 }

@@ -1,4 +1,8 @@
 //! The header that a node adds to each raft message. `docs/design/formats.md` has its byte map.
+//!
+//! Raft itself ignores the header. With it, members share the cluster's time, choose a healthy
+//! leader, and compare hashes to detect corruption, all without extra messages. The encoding is
+//! bincode, so the order of the fields is part of the peer protocol.
 
 use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
@@ -46,7 +50,7 @@ pub struct Health {
     pub is_on_probation: bool,
     /// Its leader priority.
     pub priority: u8,
-    /// `None` until it has written enough to know.
+    /// `None` until the member has measured enough appends.
     pub disk_latency: Option<DiskLatency>,
 }
 

@@ -1,4 +1,8 @@
 //! Remembers which members have connected to this address, whether or not they were accepted.
+//!
+//! A member that has lost its disk looks like a new one, but its former peers keep dialing it.
+//! Startup reads these *inbound peers*, so that such a member does not bootstrap a second cluster.
+//! A cluster is *established* once it has a cluster ID.
 
 use std::collections::BTreeSet;
 use std::mem;

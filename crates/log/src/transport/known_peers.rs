@@ -1,4 +1,7 @@
 //! The peer processes that the node has accepted.
+//!
+//! Only the node, which runs raft, knows the membership and each member's data directory. So the
+//! transport asks it about each new *incarnation* of a peer: a directory ID and a boot number.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +21,7 @@ pub struct KnownPeers {
 
 #[derive(Default)]
 struct Known {
-    /// The process of each peer.
+    /// The accepted process of each peer, by member ID.
     processes: BTreeMap<u64, Incarnation>,
     /// Counts the calls to [`KnownPeers::forget`].
     forgotten: u64,

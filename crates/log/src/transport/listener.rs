@@ -1,4 +1,7 @@
 //! Serves the peer port: accepts connections and handles requests from other members.
+//!
+//! Probes, discovery and join requests need no membership. For all other requests, the listener
+//! first checks the headers that identify the sender, and that the node accepts this peer.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -38,7 +41,8 @@ use crate::discovery::{ClusterView, Report};
 const FIRST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The header timeout of later requests, which also closes idle connections.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Read and write buffer of a connection. A small one keeps few entries ahead of a heartbeat.
+/// The size of a connection's read and write buffers. They are small, because a heartbeat cannot
+/// overtake the entries that are already in a buffer.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// The maximum number of inbound peer connections.
 const CONNECTIONS_MAX: usize = 256;
@@ -70,6 +74,7 @@ impl Protocol for Port {
 
     /// Returns immediately if the transport closes, or if the peer is no longer a member.
     async fn serve(self, connection: Connection, stop: CancellationToken) {
+        // Exempt the connection from the memory limit that applies to clients before login.
         connection.account().set_user("");
         stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
     }
@@ -151,8 +156,8 @@ async fn route(
     }
 
     match path {
-        // Needs no headers, so that an operator can call it with curl. Error responses name the
-        // same IDs.
+        // A probe needs no headers, so that an operator can send one with curl. The IDs in the
+        // response are no secret: every error response has them, too.
         PROBING => return Ok(json(&Probe::new(shared))),
         // A joining member does not know the cluster yet, so it cannot send the handshake headers.
         DISCOVERY => return Ok(json(&Report::Member(view(shared).await?))),

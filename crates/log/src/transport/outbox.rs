@@ -1,7 +1,8 @@
 //! The queue of outgoing messages for one peer.
 //!
-//! The node enqueues messages without waiting. The peer's stream dequeues them. An outbox that is
-//! full or has no stream drops new messages, and raft retransmits those that still matter.
+//! The node enqueues messages without waiting. The *stream*, a long-lived HTTP response to the
+//! peer, dequeues them. An outbox that is full or has no stream drops new messages, and raft
+//! retransmits those that still matter.
 //!
 //! Heartbeats, votes and acknowledgements overtake log entries. Otherwise a leader that sends many
 //! entries could lose its leadership.
@@ -32,6 +33,7 @@ pub struct Outbox {
 
 #[derive(Default)]
 struct Queues {
+    /// Heartbeats, votes, acknowledgements and all other small messages.
     urgent: VecDeque<Packet>,
     /// Messages with entries or a snapshot. They wait until no urgent one is left.
     bulk: VecDeque<Packet>,

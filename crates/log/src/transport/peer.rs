@@ -1,4 +1,8 @@
 //! One peer: its addresses, its outbox and its connection state.
+//!
+//! All tasks that talk to the peer share this state. The peer's *stream* is the long-lived
+//! connection on which its raft messages arrive. An *incarnation* is one run of its process. A peer
+//! is *listed* if this member's log has it as a member; a lagging log may lack a new one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -111,6 +115,7 @@ impl ReceivedFrames {
     }
 }
 
+/// What the status and the log messages report about the connection.
 #[derive(Default)]
 struct Health {
     stream: Option<StreamState>,
@@ -230,7 +235,7 @@ impl Peer {
     /// Returns whether the peer was removed, or this member is stopping. Then there are no further
     /// connections.
     pub fn is_stopping(&self) -> bool {
-        // `stop` itself is cancelled after the connections.
+        // Cancellation reaches child tokens first, so `stop` itself may not show it yet.
         self.connections().is_cancelled()
     }
 
@@ -404,8 +409,7 @@ impl Peer {
         self.health.lock().system_clock = Some((unix_time, Instant::now()));
     }
 
-    /// Returns the Unix time that the peer's system clock shows now, unless it was set since the
-    /// last probe.
+    /// Estimates the peer's current Unix time: the result of the last probe, plus the time since.
     pub fn system_clock(&self) -> Option<Duration> {
         self.health.lock().system_clock.map(|(unix_time, read_at)| unix_time + read_at.elapsed())
     }

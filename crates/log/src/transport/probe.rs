@@ -1,6 +1,9 @@
-//! Measures the round-trip time and the clock drift to each peer, and asks which secrets it has.
+//! Probes each peer periodically, to measure the round-trip time and the drift of its system clock.
 //!
 //! Operators see the results, and the leader derives the cluster's Unix time from the clocks.
+//!
+//! A response also has the fingerprints of the peer's TLS secrets, so that an operator can follow a
+//! rotation of the secret.
 
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};

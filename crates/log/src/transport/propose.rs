@@ -47,8 +47,8 @@ pub fn decode_results(body: &[u8]) -> Option<Vec<ProposalResult>> {
     codec().deserialize(body).ok()
 }
 
-/// Counts and lengths are untrusted. Serde reserves at most 1 MiB for a count, and bincode checks a
-/// length against the body before it allocates.
+/// Returns the bincode options. They are safe for untrusted input: serde reserves at most 1 MiB for
+/// a count, and bincode checks a length against the body before it allocates.
 fn codec() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
 }

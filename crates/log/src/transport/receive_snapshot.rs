@@ -1,4 +1,7 @@
 //! Receives a snapshot from a peer. A thread writes the file, a few blocks behind the connection.
+//!
+//! A leader sends a snapshot to a member that needs entries which the leader has compacted. The
+//! request body is one frame with raft's `MsgSnapshot`, followed by the snapshot file.
 
 use std::io;
 use std::sync::Arc;
@@ -37,7 +40,7 @@ pub async fn receive_snapshot(
     request: Request<Incoming>,
 ) -> Result<(), RequestError> {
     let received = peer.stop.run_until_cancelled(receive_file(shared, peer, request)).await;
-    // The peer was removed. It learns the reason at its next attempt.
+    // `None` means that the peer was removed. It learns the reason at its next attempt.
     let received = received.unwrap_or(Err(RequestError::Busy));
     if let Err(error) = &received
         && peer.log_throttles.snapshot_rejected.is_due()
@@ -58,7 +61,7 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     let files = shared.snapshot_files.clone();
     let writing = shared.tasks.spawn_blocking(move || write_file(files.as_ref(), blocks));
-    // This also succeeds if the thread has failed. The next line reports that error.
+    // If the writing thread fails, `read_file` returns `Ok` early, and `writing` has the error.
     read_file(rest, body, blocks_in, &meter).await?;
     let sink = writing.await.map_err(io::Error::other).flatten().map_err(|error| store_error(&error))?;
 

@@ -1,4 +1,7 @@
 //! The errors that a member returns to its peers.
+//!
+//! An error response has an HTTP status, a message for the logs, and a *token* in the header
+//! `X-Raft-Rejection`. The requester acts on the token. For example, it stops after `removed`.
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
@@ -76,8 +79,9 @@ impl PeerRejection {
         }
     }
 
-    /// Whether only the expected peer can send this rejection. The others come from any process at
-    /// its address.
+    /// Returns whether the responder must prove its identity before this rejection is believed. The
+    /// other rejections mean that an unrelated or incompatible process listens at the peer's
+    /// address.
     pub fn is_from_peer(self) -> bool {
         match self {
             PeerRejection::BootstrapMismatch

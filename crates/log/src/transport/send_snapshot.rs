@@ -1,4 +1,7 @@
 //! Sends a snapshot to a peer. A thread serializes the state, a few blocks ahead of the connection.
+//!
+//! A leader sends a snapshot to a member that needs entries which the leader has compacted. The
+//! request body is one frame with raft's `MsgSnapshot`, followed by the snapshot file.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -41,7 +44,8 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
     shared.tasks.spawn(async move {
         let shared = owned;
         let result = match slot {
-            // Frees the slot. The node may send the next snapshot when it receives the event below.
+            // `send` frees the slot before the event below, on which the node may send the next
+            // snapshot.
             Ok(slot) => slot.send(&shared, &message, snapshot).await,
             Err(error) => Err(error.to_owned()),
         };
@@ -141,7 +145,7 @@ fn write_blocks(write: WriteSnapshot, blocks: mpsc::Sender<io::Result<Bytes>>) {
     });
     let mut out = BufWriter::with_capacity(BLOCK_BYTES, enqueue);
     if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
-        // The transfer may have ended.
+        // Abort the request. Sending fails only if the transfer has already ended.
         blocks.blocking_send(Err(error)).ok();
     }
 }

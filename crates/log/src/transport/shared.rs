@@ -1,4 +1,7 @@
 //! The state that all connections share.
+//!
+//! Every task of the transport holds the same [`Shared`]: this member's identity, the channel to
+//! the node, and the limits that apply across peers. The state of a single peer is in [`Peer`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

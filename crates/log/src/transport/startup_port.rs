@@ -1,4 +1,8 @@
-//! Serves the peer port until raft starts. It only reports its state and records its inbound peers.
+//! Serves the peer port until raft starts.
+//!
+//! Startup can take long, and peers must not mistake this member for one that is down. So the port
+//! answers discovery requests with a [`Report`], such as "loading" or "empty", and all others with
+//! 503. It also records the callers in [`InboundPeers`], because they reveal an existing cluster.
 
 use std::convert::Infallible;
 use std::io;

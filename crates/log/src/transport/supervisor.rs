@@ -1,4 +1,8 @@
 //! Starts and stops the tasks of each peer.
+//!
+//! Each peer has two tasks: one reads the stream of its raft messages, and one probes it. A peer is
+//! *listed* if this member's log has it as a member. An unlisted peer has connected on its own, for
+//! example because it joined while this member was down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The tasks of the transport.
+//! Tracks all tasks of the transport, so that closing it leaves no connection or thread behind.
 
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;

@@ -63,10 +63,12 @@ impl Transfers {
     }
 }
 
-/// Counts the bytes of one transfer, which holds this counter until its end.
+/// Counts the bytes of one transfer. The transfer owns its meter, and [`Transfers`] has only a weak
+/// reference, so a finished transfer disappears from the status.
 pub struct Meter {
     peer: u64,
     action: &'static str,
+    /// The estimated size of the snapshot.
     about_bytes: u64,
     counter: Counter,
     state: Mutex<MeterState>,

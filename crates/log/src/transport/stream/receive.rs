@@ -1,4 +1,7 @@
 //! The receiving end of a stream: a task that keeps it open and reads the peer's messages.
+//!
+//! A *stream* is an endless HTTP response with a peer's raft messages, one per frame. The
+//! supervisor runs [`keep_open`] for each peer.
 
 use std::fmt::Display;
 use std::future::{self, Future};
@@ -29,7 +32,7 @@ use crate::transport::{IO_TIMEOUT, reverse};
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// While a frame is incomplete, the node is told at this interval that the peer is still sending.
 const PARTIAL_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
-/// An unlisted peer is dropped after this time without a stream.
+/// A peer that the log does not list is dropped after this time without a stream.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Keeps the stream of a peer's messages open.
@@ -89,7 +92,7 @@ enum Ended {
     TlsFailed(String),
     ConnectionRefused(String),
     Rejected(PeerRejection),
-    /// The stream was open.
+    /// The stream was open, and then failed or was closed.
     Broken(String),
 }
 
@@ -151,6 +154,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, rou
     shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
 
     let reading = read_frames(shared, peer, response.into_body(), connection);
+    // The peer may be unable to dial this member, so offer it reverse connections meanwhile.
     Ended::Broken(match route {
         Route::Direct(address) => tokio::select! {
             biased;

@@ -1,4 +1,7 @@
 //! Delays between attempts to open a stream.
+//!
+//! The backoff is reset whenever the peer shows signs of life, so that a restarted peer is reached
+//! at once. The rate limit keeps a peer that does so constantly from causing a busy loop.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! The sending end of a stream: the response body from which a peer reads this member's messages.
+//!
+//! The response never ends. Whenever the connection can take more bytes, hyper polls the body,
+//! which takes the next messages from the peer's *outbox*, the queue that the node fills.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -29,6 +32,7 @@ pub struct MessageStream {
     peer: Arc<Peer>,
     /// The stream's number in the outbox, which serves only the newest.
     generation: u64,
+    /// Encoded frames that are not sent yet.
     buffer: BytesMut,
     last_write: Instant,
     keep_alive: Pin<Box<Sleep>>,
