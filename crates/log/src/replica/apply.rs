@@ -1,6 +1,7 @@
 //! Applies commits to the state machine, and shares its state with readers.
 
 use std::io::{Read, Write};
+use std::iter::{self, Peekable};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -123,16 +124,12 @@ impl<S: StateMachine> Applier<S> {
                 if let Commit::Restore { index, cluster_id, mut data } = next {
                     let restoring = applier.clone();
                     blocking::run(move || restoring.restore(index, &mut data)).await?;
-                    cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
+                    if let Some(cluster_id) = cluster_id {
+                        applier.identify(cluster_id);
+                    }
                 } else {
-                    let mut writes = count(&next);
-                    let mut in_slice = |commit: &Commit<S::Output>| {
-                        let fits = !matches!(commit, Commit::Restore { .. }) && writes < SLICE_WRITES.get();
-                        writes += count(commit);
-                        fits
-                    };
-                    let rest = std::iter::from_fn(|| commits.next_if(&mut in_slice));
-                    if let Some(slow) = applier.apply_fast(std::iter::once(next).chain(rest))? {
+                    let slice = next_slice(next, &mut commits);
+                    if let Some(slow) = applier.apply_fast(slice)? {
                         let applier = applier.clone();
                         blocking::run(move || applier.apply_slow(slow)).await?;
                     }
@@ -195,7 +192,8 @@ impl<S: StateMachine> Applier<S> {
                 break;
             }
         }
-        drop((state, seen));
+        drop(state);
+        drop(seen);
         self.notify(responses);
         Ok(slow)
     }
@@ -240,16 +238,8 @@ impl<S: StateMachine> Applier<S> {
                     drop(commands);
                     return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, writes, replies } }));
                 }
-                let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.insert(*request));
-                for offset in Vec::from_iter(duplicates.map(|(offset, _)| offset)).into_iter().rev() {
-                    count_reached("apply: a duplicate write is skipped");
-                    commands.remove(offset);
-                    // Dropping a responder reports an unknown outcome. That is correct for a duplicate:
-                    // the first copy may have arrived in a snapshot, which holds no results.
-                    if offset < replies.len() {
-                        replies.remove(offset);
-                    }
-                }
+                remove_duplicates(seen, &writes, &mut commands, &mut replies);
+
                 let mut replies = replies.into_iter();
                 apply_entry(state, &entry, commands, |output| {
                     // Outputs that no client waits for must not accumulate until the slice ends.
@@ -262,8 +252,12 @@ impl<S: StateMachine> Applier<S> {
                 self.view.clock.on_applied(term, state.last_entry_time());
             }
             Commit::Snapshot { reply } => {
-                let (seen, write_state) = (seen.clone(), self.view.checks.clone().observe(state.snapshot()));
-                let write = move |out: &mut dyn Write| seen.write(out).and_then(|()| write_state(out));
+                let seen = seen.clone();
+                let write_state = self.view.checks.clone().observe(state.snapshot());
+                let write = move |out: &mut dyn Write| {
+                    seen.write(out)?;
+                    write_state(out)
+                };
                 responses.push(Response::Snapshot(reply, Box::new(write)));
             }
             Commit::Restore { index, .. } => unreachable!("the restore at {index} cannot be part of a slice"),
@@ -284,7 +278,9 @@ impl<S: StateMachine> Applier<S> {
     /// visible.
     fn notify(&self, responses: Vec<Response<S::Output>>) {
         self.changed.send_replace(());
-        responses.into_iter().for_each(Response::send);
+        for response in responses {
+            response.send();
+        }
     }
 }
 
@@ -292,6 +288,51 @@ impl<S: StateMachine> Applier<S> {
 struct SlowCommit<S: StateMachine> {
     copy: S,
     commit: Commit<S::Output>,
+}
+
+/// Returns `first` and the commits after it, up to [`SLICE_WRITES`] or the next restore. The
+/// iterator is lazy: commits that the caller does not consume stay in `rest`.
+fn next_slice<A>(
+    first: Commit<A>,
+    rest: &mut Peekable<impl Iterator<Item = Commit<A>>>,
+) -> impl Iterator<Item = Commit<A>> {
+    let mut writes = count(&first);
+    let following = iter::from_fn(move || {
+        if writes >= SLICE_WRITES.get() {
+            return None;
+        }
+        let commit = rest.next_if(|commit| !matches!(commit, Commit::Restore { .. }))?;
+        writes += count(&commit);
+        Some(commit)
+    });
+    iter::once(first).chain(following)
+}
+
+/// Adds the writes of an entry to `seen`, and removes the command and the reply of each duplicate.
+fn remove_duplicates<C, A>(
+    seen: &mut SeenRequests,
+    writes: &Writes,
+    commands: &mut Vec<C>,
+    replies: &mut Vec<Option<Responder<A>>>,
+) {
+    let mut duplicates = Vec::new();
+    for (offset, (request, _)) in writes.iter().enumerate() {
+        let is_new = seen.insert(request);
+        if !is_new {
+            duplicates.push(offset);
+        }
+    }
+
+    // Remove from the back, so that the remaining offsets stay valid.
+    for offset in duplicates.into_iter().rev() {
+        count_reached("apply: a duplicate write is skipped");
+        commands.remove(offset);
+        // Dropping a responder reports an unknown outcome. That is correct for a duplicate: the
+        // first copy may have arrived in a snapshot, which holds no results.
+        if offset < replies.len() {
+            replies.remove(offset);
+        }
+    }
 }
 
 /// Counts the writes of a commit. Any other kind counts as one.
@@ -318,7 +359,11 @@ impl<A> Response<A> {
     fn send(self) {
         match self {
             Response::Write(reply, applied) => channel::respond(reply, Ok(applied)),
-            Response::Reads(replies) => replies.into_iter().for_each(|reply| channel::respond(reply, Ok(()))),
+            Response::Reads(replies) => {
+                for reply in replies {
+                    channel::respond(reply, Ok(()));
+                }
+            }
             Response::Snapshot(reply, write) => channel::respond(reply, write),
         }
     }

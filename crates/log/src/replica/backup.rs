@@ -34,7 +34,10 @@ impl Backup {
     pub fn with_state(self, index: u64, write: WriteSnapshot) -> Self {
         let write = self.checks.clone().observe(write);
         // A restore discards the request IDs.
-        let write_data = move |out: &mut dyn Write| SeenRequests::default().write(out).and_then(|()| write(out));
+        let write_data = move |out: &mut dyn Write| {
+            SeenRequests::default().write(out)?;
+            write(out)
+        };
         Backup { meta: Meta { index, ..self.meta }, write_data: Box::new(write_data), ..self }
     }
 

@@ -109,6 +109,13 @@ pub struct FormerMember {
     pub peers: Vec<Member>,
 }
 
+/// The result of [`DataDir::rebuild`]. The fields are those of [`Opened`].
+struct Rebuilt<S> {
+    meta: Meta,
+    replay: Replay,
+    applier: Applier<S>,
+}
+
 impl DataDir {
     fn log(&self) -> Options {
         Options { dir: self.path.join(LOG_DIR), segment_bytes: self.segment_bytes }
@@ -170,7 +177,10 @@ impl DataDir {
 
     /// Fails if the path no longer leads to the directory that the member has opened.
     pub fn check_path(&self) -> Result<(), wal::Error> {
-        self.disk.replaced_dir().map_or(Ok(()), |dir| Err(wal::Error::DirectoryReplaced { dir }))
+        match self.disk.replaced_dir() {
+            Some(dir) => Err(wal::Error::DirectoryReplaced { dir }),
+            None => Ok(()),
+        }
     }
 
     /// Repeats a `check` on a blocking thread until it fails.
@@ -179,7 +189,8 @@ impl DataDir {
         check: impl Fn(&DataDir) -> Result<(), wal::Error> + Clone + Send + 'static,
     ) -> wal::Error {
         loop {
-            let (dir, check) = (self.clone(), check.clone());
+            let dir = self.clone();
+            let check = check.clone();
             if let Err(error) = blocking::run(move || check(&dir)).await {
                 return error;
             }
@@ -208,7 +219,8 @@ impl DataDir {
     /// exit before.
     pub async fn mark(&self, mark: Mark, details: String) {
         loop {
-            let (DataDir { disk, path, .. }, text) = (self.clone(), format!("{details}\n"));
+            let DataDir { disk, path, .. } = self.clone();
+            let text = format!("{details}\n");
             let Err(cause) = blocking::run(move || mark.set(disk.as_ref(), &path, &text)).await else { return };
             error!(%cause, "cannot mark the data directory as unsafe; retrying. Do not restart this member: {details}");
             sleep(MARK_RETRY_DELAY).await;
@@ -225,10 +237,13 @@ impl DataDir {
                 Err(cause) => error!(%cause, "cannot record this restart, so the next fault will cause another one"),
             }
         }
+
+        let Some(mark) = stopped.mark() else { return };
         // Without a cluster ID, the removal notice may have come from an older cluster.
-        if let Some(mark) = stopped.mark().filter(|mark| *mark != Mark::Removed || cluster_id.is_some()) {
-            self.mark(mark, stopped.to_string()).await;
+        if mark == Mark::Removed && cluster_id.is_none() {
+            return;
         }
+        self.mark(mark, stopped.to_string()).await;
     }
 
     /// Whether the member has set its files aside before, and that copy still exists.
@@ -269,6 +284,7 @@ impl DataDir {
             Err(error) if error.mark().is_none() => return Err(error),
             Ok(None) | Err(_) => {}
         }
+
         match self.salvage::<S>() {
             Ok(Salvaged { meta, .. }) => {
                 // An initial member has its cluster ID only in its log.
@@ -292,7 +308,8 @@ impl DataDir {
     /// Moves the member's files and its marks to [`SET_ASIDE`], or completes an interrupted move.
     /// The data directory itself stays, because it may be a mount point.
     pub fn set_aside(&self) -> Result<(), wal::Error> {
-        let (disk, target) = (self.disk.as_ref(), self.path.join(SET_ASIDE));
+        let disk = self.disk.as_ref();
+        let target = self.path.join(SET_ASIDE);
         Mark::UnfinishedSetAside.set(disk, &self.path, "")?;
         set_aside::move_files(disk, &self.path, &target)?;
         for mark in Mark::list(disk, &self.path)?.into_iter().filter(|mark| mark.remedy() == Remedy::Heal) {
@@ -317,10 +334,11 @@ impl DataDir {
             None
         });
         let identity = identity.unwrap_or(Identity { member: 1, ..Identity::default() });
+
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
         let mut newest = None;
         for LogPosition { index, term } in snapshots.list()?.into_iter().rev() {
-            match snapshots.read(index, term).and_then(|(meta, data)| data.verify().map(|()| meta)) {
+            match snapshots.verify(index, term) {
                 Ok(meta) => {
                     newest = Some(meta);
                     break;
@@ -328,13 +346,18 @@ impl DataDir {
                 Err(error) => corruption.push(error),
             }
         }
+
         let base = newest.as_ref().map_or(BOOTSTRAP, Meta::position);
         let continues = recovered.entries.continues(base.index, base.term);
         if !continues && newest.is_none() {
             return Err(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index: base.index }.into());
         }
-        let before_entries = recovered.entries.last().map(|last| last - recovered.entries.len());
-        if let Some(index) = before_entries.or(recovered.compacted.map(|compacted| compacted.index))
+        // Report the gap if the log begins after the snapshot.
+        let log_begins_after = match recovered.entries.last() {
+            Some(last) => Some(last - recovered.entries.len()),
+            None => recovered.compacted.map(|compacted| compacted.index),
+        };
+        if let Some(index) = log_begins_after
             && index > base.index
         {
             corruption.push(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index });
@@ -342,8 +365,9 @@ impl DataDir {
         if !continues {
             recovered.entries.clear();
         }
+
         recovered.hard_state.commit = recovered.entries.last().unwrap_or(base.index);
-        let (_, replay, applier) = self.restore(&identity, &recovered, &snapshots, newest)?;
+        let Rebuilt { replay, applier, .. } = self.rebuild(&identity, &recovered, &snapshots, newest)?;
         if replay.applied() == BOOTSTRAP.index {
             return Err(StartError::NothingToResume { data_dir: data_dir.to_owned() });
         }
@@ -358,29 +382,44 @@ impl DataDir {
         let base = recovered.compacted.unwrap_or(BOOTSTRAP);
         let last = recovered.entries.last().unwrap_or(base.index);
         let newest = snapshots.newest(base, last, |index| recovered.entries.term(index))?;
-        let (meta, replay, applier) = self.restore(&identity, &recovered, &snapshots, newest)?;
-        // A snapshot beyond the log usually comes from a leader. Without other members, the log was
-        // rolled back, and a later purge would delete the only copy of the writes that it lacks.
-        if replay.members_in_log().iter().all(|member| member.id == identity.member)
-            && let Some(ahead) = snapshots.list()?.pop().filter(|snapshot| snapshot.index > last)
-        {
-            let path = snapshots.path(ahead.index, ahead.term);
-            if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.path, &path).map_err(wal::Error::from)? {
-                warn!(copy = %copy.display(), "set a snapshot aside that is newer than the log; restore it if writes are missing");
-            }
+        let Rebuilt { meta, replay, applier } = self.rebuild(&identity, &recovered, &snapshots, newest)?;
+
+        let is_alone = replay.members_in_log().iter().all(|member| member.id == identity.member);
+        if is_alone {
+            self.keep_snapshot_beyond_log(&snapshots, last)?;
         }
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }
 
+    /// Sets a copy of the newest snapshot aside if the log ends before it, at `last_index`.
+    ///
+    /// Such a snapshot usually comes from a leader. But if there are no other members, the log was
+    /// rolled back. The snapshot then has the only copy of the lost writes, and a later purge would
+    /// delete it.
+    fn keep_snapshot_beyond_log(&self, snapshots: &Snapshots, last_index: u64) -> Result<(), wal::Error> {
+        let Some(newest) = snapshots.list()?.pop() else { return Ok(()) };
+        if newest.index <= last_index {
+            return Ok(());
+        }
+        let path = snapshots.path(newest.index, newest.term);
+        if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.path, &path)? {
+            warn!(
+                copy = %copy.display(),
+                "set a snapshot aside that is newer than the log; restore it if writes are missing"
+            );
+        }
+        Ok(())
+    }
+
     /// Restores a snapshot, or the initial state, and applies the entries after it that are known
     /// to be committed.
-    fn restore<S: StateMachine>(
+    fn rebuild<S: StateMachine>(
         &self,
         identity: &Identity,
         recovered: &Recovered,
         snapshots: &Snapshots,
         newest: Option<Meta>,
-    ) -> Result<(Meta, Replay, Applier<S>), StartError> {
+    ) -> Result<Rebuilt<S>, StartError> {
         let applier = Applier::new(S::initial(BOOTSTRAP.index));
         let (meta, snapshot_bytes) = match newest {
             Some(meta) => {
@@ -394,15 +433,32 @@ impl DataDir {
             }
             None => (Meta { cluster_id: identity.cluster_id, ..Meta::bootstrap(&recovered.initial_members) }, 0),
         };
-        meta.cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
+        if let Some(cluster_id) = meta.cluster_id {
+            applier.identify(cluster_id);
+        }
+
         let mut replay = Replay::new(identity.member, recovered, &meta, snapshot_bytes, self.policy.clone());
-        let mut logged = Instant::now();
+        self.apply_log(recovered, &mut replay, &applier)?;
+        applier.set_joining(replay.is_joining());
+        Ok(Rebuilt { meta, replay, applier })
+    }
+
+    /// Passes all entries to `replay`, and applies those that it returns as committed.
+    fn apply_log<S: StateMachine>(
+        &self,
+        recovered: &Recovered,
+        replay: &mut Replay,
+        applier: &Applier<S>,
+    ) -> Result<(), StartError> {
+        let view = applier.view();
         let last = recovered.entries.last();
-        let (view, mut unprobed_bytes) = (applier.view(), 0);
+        let mut logged = Instant::now();
+        let mut unprobed_bytes = 0;
         for entry in recovered.entries.read() {
             let entry = entry?;
             unprobed_bytes += entry.data.len() as u64;
             applier.apply(replay.take(entry)?)?;
+
             if let Some(MemoryProbe(is_short)) = &self.memory_probe
                 && unprobed_bytes >= PROBE_BYTES_MIN.get().max(view.state().size_bytes() / PROBE_DIVISOR)
             {
@@ -416,8 +472,7 @@ impl DataDir {
                 info!(applied = replay.applied(), last, "reading the log");
             }
         }
-        applier.set_joining(replay.is_joining());
-        Ok((meta, replay, applier))
+        Ok(())
     }
 
     /// Creates the directory of a member that starts for the first time. A joining member knows the
@@ -439,7 +494,7 @@ impl DataDir {
         // After a crash before this copy, the next start creates the unused log again.
         identity.save(disk.as_ref(), &self.log().dir)?;
         let snapshots = Arc::new(Snapshots::open(disk, &self.path)?.checked_by(Applier::<S>::check_snapshot));
-        let (meta, replay, applier) = self.restore(&identity, &recovered, &snapshots, None)?;
+        let Rebuilt { meta, replay, applier } = self.rebuild(&identity, &recovered, &snapshots, None)?;
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }
 }

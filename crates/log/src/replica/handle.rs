@@ -39,11 +39,16 @@ pub struct Handle<S: StateMachine> {
 
 impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
-        let requests = self.requests.clone();
-        let leadership = self.leadership.clone();
-        let settings = self.settings.clone();
-        let own_urls = self.own_urls.clone();
-        Handle { requests, leadership, settings, view: self.view.clone(), own_urls, tls: self.tls.clone(), ..*self }
+        Handle {
+            id: self.id,
+            requests: self.requests.clone(),
+            leadership: self.leadership.clone(),
+            settings: self.settings.clone(),
+            view: self.view.clone(),
+            own_urls: self.own_urls.clone(),
+            tls: self.tls.clone(),
+            in_flight_bytes_max: self.in_flight_bytes_max,
+        }
     }
 }
 
@@ -127,11 +132,13 @@ impl<S: StateMachine> Handle<S> {
         if self.is_joining() {
             return Err(Rejection::Behind);
         }
-        // Boxed, so that this rare case does not enlarge the future of each read.
-        if checks.is_unconfirmed.load(Ordering::Relaxed)
-            && let Ok(Err(Rejection::Busy)) = Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await
-        {
-            return Err(Rejection::Busy);
+        if checks.is_unconfirmed.load(Ordering::Relaxed) {
+            // The barrier waits for contact with a leader, which compares the logs. Without a
+            // leader, the read goes ahead. The box keeps the future of the common case small.
+            let waited = Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await;
+            if let Ok(Err(Rejection::Busy)) = waited {
+                return Err(Rejection::Busy);
+            }
         }
         if checks.has_diverged.load(Ordering::Relaxed) {
             return Err(Rejection::Diverged);
@@ -201,7 +208,9 @@ impl<S: StateMachine> Handle<S> {
         let mut status = self.ask(|reply| Request::Status { reply }).await?;
         // The node knows nothing about TLS.
         for member in &mut status.members {
-            member.urls.iter_mut().for_each(|url| *url = url.with_https(self.tls.secures(Port::Peer)));
+            for url in &mut member.urls {
+                *url = url.with_https(self.tls.secures(Port::Peer));
+            }
             member.secrets = match &member.connection {
                 Some(peer) if peer.stream_in => peer.secrets.clone(),
                 None if member.id == status.id => self.tls.fingerprints(),
@@ -282,7 +291,8 @@ impl<S: StateMachine> Handle<S> {
         T: FnMut(u64) -> F,
         F: Future<Output = ()>,
     {
-        let (id, mut leadership) = (self.id, self.watch_leadership());
+        let id = self.id;
+        let mut leadership = self.watch_leadership();
         async move {
             while let Ok(elected) = leadership.wait_for(|now| now.leader == id).await.map(|now| *now) {
                 let run = task(elected.term);

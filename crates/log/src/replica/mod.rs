@@ -111,10 +111,12 @@ impl<S: StateMachine> Replica<S> {
     ///
     /// Propagates a panic of the state machine.
     pub async fn ended(&mut self) -> Result<(), Arc<Stopped>> {
-        if self.outcome.is_none() {
-            self.outcome = Some(blocking::finished(&mut self.running).await.map_err(Arc::new));
+        if let Some(outcome) = &self.outcome {
+            return outcome.clone();
         }
-        self.outcome.clone().expect("it was just set")
+        let outcome = blocking::finished(&mut self.running).await.map_err(Arc::new);
+        self.outcome = Some(outcome.clone());
+        outcome
     }
 }
 
@@ -184,6 +186,7 @@ impl<S: StateMachine> Prepared<S> {
             memory_probe: options.memory_probe.clone(),
             metrics,
         };
+
         let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());
         let started: Started<S> = tokio::select! {
             biased;
@@ -193,6 +196,7 @@ impl<S: StateMachine> Prepared<S> {
         };
         let checked = data_dir.clone();
         blocking::run(move || checked.check_path()).await?;
+
         let name = format!("member-{}", started.opened.identity.member);
         let mut settings = options.settings.clone();
         settings.insert(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(options.dead_voter_timeout));
@@ -261,6 +265,7 @@ impl<S: StateMachine> Prepared<S> {
             "data directory open"
         );
         let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().checks.clone());
+
         let seed = getrandom::u64().map_err(wal::Error::Random)?;
         let Options { tick, election_ticks, request_timeout, leader_priority, tls, .. } = options;
         let defaults = WireOptions::new(&opened, profile, seed, data_dir.metrics.clone());
@@ -284,6 +289,7 @@ impl<S: StateMachine> Prepared<S> {
             snapshots: opened.snapshots.clone(),
             metrics: data_dir.metrics.clone(),
         };
+
         let stop_transport = CancellationToken::new();
         let Wired { handle, node, commits, applier } = wire(
             opened,
@@ -297,6 +303,7 @@ impl<S: StateMachine> Prepared<S> {
                 Box::new(Transport::start(transport, listeners, members, events, stop_transport.clone()))
             },
         )?;
+
         let stop = CancellationToken::new();
         let node = node.run_and_migrate(raft_runtime, stop.clone());
         let view = applier.view();
@@ -311,7 +318,8 @@ impl<S: StateMachine> Prepared<S> {
         };
         let node = tokio::spawn(node);
         let applier = tokio::spawn(applier.run(commits));
-        Ok(Replica { handle, running: tokio::spawn(run(node, applier, replaced)), outcome: None, stop })
+        let running = tokio::spawn(run(node, applier, replaced));
+        Ok(Replica { handle, running, outcome: None, stop })
     }
 }
 

@@ -64,8 +64,8 @@ impl LockedDir {
             let has_files =
                 |name| dir.disk.list(&source.join(name)).map(|files| !files.is_empty()).map_err(wal::Error::from);
             if (has_files(LOG_DIR)? || has_files(SNAPSHOT_DIR)?)
-                && let Some(identity) =
-                    Identity::salvage(dir.disk.as_ref(), &source)?.filter(|identity| identity.member != 0)
+                && let Some(identity) = Identity::salvage(dir.disk.as_ref(), &source)?
+                && identity.member != 0
             {
                 return Ok(LockedDir { dir, source, identity });
             }
@@ -107,6 +107,7 @@ impl LockedDir {
             let reason = "it is a mount point; move its files into an ordinary directory of the same name first";
             return Err(disk_error("move", &dir)(io::Error::other(reason)).into());
         }
+
         let new = path.join(NEW_CLUSTER);
         remove_new_cluster(&self.dir)?;
         disk.create_dir(&new).map_err(wal::Error::from)?;
@@ -133,16 +134,22 @@ pub fn finish_recovery(data_dir: &Path) -> Result<Option<PathBuf>, wal::Error> {
 /// Replaces the old cluster's files with the new ones. After a crash, the member refuses to start
 /// until this has run again.
 fn swap(dir: &DataDir) -> Result<PathBuf, wal::Error> {
-    let (disk, data_dir) = (dir.disk.as_ref(), &dir.path);
+    let disk = dir.disk.as_ref();
+    let data_dir = &dir.path;
     let exists = |path: &Path| disk.size(path).map(|size| size.is_some());
     let new = data_dir.join(NEW_CLUSTER);
-    // The directory ID is new, so no earlier recovery has used this name.
-    let identity = Identity::load(disk, if exists(&new.join(IDENTITY))? { &new } else { data_dir })?;
+
+    // The old files go into a directory that is named after the new directory ID, which is unique.
+    // An interrupted swap may already have moved the new identity file into place.
+    let identity_dir = if exists(&new.join(IDENTITY))? { &new } else { data_dir };
+    let identity = Identity::load(disk, identity_dir)?;
     let directory_id = identity.map_or(0, |identity| identity.directory_id);
     let old = data_dir.join(format!("{OLD_CLUSTER}-{directory_id:016x}"));
     disk.create_dir(&old)?;
+
     for name in [SNAPSHOT_DIR, LOG_DIR, IDENTITY] {
-        let (here, next) = (data_dir.join(name), new.join(name));
+        let here = data_dir.join(name);
+        let next = new.join(name);
         if !exists(&next)? {
             // An interrupted recovery has already moved it.
             continue;
@@ -154,6 +161,7 @@ fn swap(dir: &DataDir) -> Result<PathBuf, wal::Error> {
         disk.rename(&next, &here)?;
         disk.sync_dir(data_dir)?;
     }
+
     set_aside::release_reserved_space(disk, &old);
     Mark::clear_all(disk, data_dir)?;
     remove_new_cluster(dir)?;
@@ -197,11 +205,13 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     let dir = locked_dir(data_dir).map_err(StartError::from)?;
     let new_cluster = new_cluster_in(&dir);
     new_cluster.begin_restore()?;
+
     let (meta, mut data) = open(backup, trailer).map_err(StartError::from)?;
     let applier = Applier::new(S::initial(BOOTSTRAP.index));
     applier.restore(meta.index, &mut data).map_err(StartError::from)?;
     let mut state = applier.into_state();
     prepare(&mut state)?;
+
     new_cluster.bootstrap(own, &meta, &state, Vec::new()).map_err(StartError::from)?;
     dir.check_path().map_err(StartError::from)?;
     Ok(state)

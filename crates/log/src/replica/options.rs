@@ -107,7 +107,9 @@ impl Startup {
 
     /// Returns the URLs at which the member looks for its cluster.
     pub fn seeds(&self) -> Vec<PeerUrl> {
-        self.members.iter().flat_map(|member| &member.urls).chain(self.join.iter().flatten()).cloned().collect()
+        let listed = self.members.iter().flat_map(|member| &member.urls);
+        let join = self.join.iter().flatten();
+        listed.chain(join).cloned().collect()
     }
 }
 

@@ -20,8 +20,15 @@ pub const WINDOW_SIZE: Threshold = Threshold { normal: 1 << 16, tiny: 64 };
 /// The applied writes of each member. This is replicated state, so snapshots include it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SeenRequests {
-    /// By member: its newest boot, and the writes of that boot.
-    members: BTreeMap<u64, (u64, Window)>,
+    /// By member ID.
+    members: BTreeMap<u64, NewestBoot>,
+}
+
+/// The newest start of a member, and the counters of its writes since then.
+#[derive(Debug, Clone, PartialEq)]
+struct NewestBoot {
+    boot: u64,
+    window: Window,
 }
 
 impl SeenRequests {
@@ -31,18 +38,18 @@ impl SeenRequests {
     /// Writes of an older boot count as too old. That process is gone, and no client waits for
     /// them.
     pub fn insert(&mut self, request: RequestId) -> bool {
-        let fresh = || (request.boot, Window::new(WINDOW_SIZE.get()));
-        let (boot, window) = self.members.entry(request.node).or_insert_with(fresh);
-        if request.boot > *boot {
-            (*boot, *window) = fresh();
+        let fresh = || NewestBoot { boot: request.boot, window: Window::new(WINDOW_SIZE.get()) };
+        let newest = self.members.entry(request.node).or_insert_with(fresh);
+        if request.boot > newest.boot {
+            *newest = fresh();
         }
-        request.boot == *boot && window.insert(request.counter) == Seen::New
+        request.boot == newest.boot && newest.window.insert(request.counter) == Seen::New
     }
 
     /// Writes the request IDs at the start of the snapshot data.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&(self.members.len() as u64).to_le_bytes())?;
-        for (member, (boot, window)) in &self.members {
+        for (member, NewestBoot { boot, window }) in &self.members {
             let (highest, bits) = window.parts();
             let numbers = [*member, *boot, highest];
             let bytes: Vec<u8> = numbers.iter().chain(bits).flat_map(|number| number.to_le_bytes()).collect();
@@ -53,18 +60,20 @@ impl SeenRequests {
 
     /// Reads what [`SeenRequests::write`] has written.
     pub fn read(data: &mut dyn Read) -> io::Result<Self> {
-        let mut number = || {
+        let mut read_u64 = || {
             let mut bytes = [0; 8];
             data.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
         };
         let mut members = BTreeMap::new();
         // The count may be corrupt, so it is not used to preallocate.
-        for _ in 0..number()? {
-            let [member, boot, highest] = [number()?, number()?, number()?];
-            let bits = (0..WINDOW_SIZE.get() / 64).map(|_| number()).collect::<io::Result<Vec<u64>>>()?;
+        for _ in 0..read_u64()? {
+            let member = read_u64()?;
+            let boot = read_u64()?;
+            let highest = read_u64()?;
+            let bits = (0..WINDOW_SIZE.get() / 64).map(|_| read_u64()).collect::<io::Result<Vec<u64>>>()?;
             let window = Window::from_parts(highest, bits);
             let window = window.ok_or_else(|| io::Error::other("the list of applied requests is corrupt"))?;
-            members.insert(member, (boot, window));
+            members.insert(member, NewestBoot { boot, window });
         }
         Ok(SeenRequests { members })
     }

@@ -57,7 +57,9 @@ impl NewCluster<'_> {
             set_aside::move_files(disk.as_ref(), data_dir, &data_dir.join(format!("{SET_ASIDE}-{}", self.now_micros)))?;
         }
         for dir in [LOG_DIR, SNAPSHOT_DIR].map(|name| data_dir.join(name)) {
-            disk.list(&dir)?.iter().try_for_each(|name| disk.remove(&dir.join(name)))?;
+            for name in disk.list(&dir)? {
+                disk.remove(&dir.join(name))?;
+            }
         }
         Ok(())
     }
@@ -65,7 +67,8 @@ impl NewCluster<'_> {
     /// Creates the data directory of a new cluster from what the member with this `identity` has
     /// salvaged. That member keeps its ID and URLs, and the IDs of the others are not used again.
     pub fn recover<S: StateMachine>(&self, identity: &Identity, salvaged: &Salvaged<S>) -> Result<(), StartError> {
-        let (id, Salvaged { meta, state, .. }) = (identity.member, salvaged);
+        let id = identity.member;
+        let Salvaged { meta, state, .. } = salvaged;
         let own = meta.members.iter().find(|member| member.id == id).ok_or(StartError::NotListed { id })?;
         let lost = meta.members.iter().map(|member| member.id).filter(|other| *other != id);
         let meta = Meta { removed: meta.removed.iter().copied().chain(lost).collect(), ..meta.clone() };
@@ -85,7 +88,8 @@ impl NewCluster<'_> {
         replaces: Vec<ClusterId>,
     ) -> Result<(), wal::Error> {
         let NewCluster { ref disk, data_dir, segment_bytes, now_micros } = *self;
-        let (id, initial_members) = (own.id, vec![own]);
+        let id = own.id;
+        let initial_members = vec![own];
         let random = || disk.random().map(|number| number.max(1)).map_err(wal::Error::Random);
         let meta = Meta {
             index: from.index,
@@ -95,15 +99,22 @@ impl NewCluster<'_> {
             removed: from.removed.clone(),
             ..Meta::bootstrap(&initial_members)
         };
+
         let options = wal::Options { dir: data_dir.join(LOG_DIR), segment_bytes };
         let (mut wal, _) = Wal::create(disk.clone(), &options, &initial_members, now_micros, Arc::default())?;
         let write_state = state.snapshot();
         // The new log has none of the old writes, so it cannot contain duplicates of them.
         let seen = SeenRequests::default();
-        Snapshots::open(disk.clone(), data_dir)?.write(&meta, |out| seen.write(out).and_then(|()| write_state(out)))?;
+        let snapshots = Snapshots::open(disk.clone(), data_dir)?;
+        snapshots.write(&meta, |out| {
+            seen.write(out)?;
+            write_state(out)
+        })?;
+
         let hard_state = HardState { term: meta.term, commit: meta.index, ..HardState::default() };
         let snapshot = Some(meta.position());
         wal.append(&[Append { number: 1, snapshot, hard_state: Some(hard_state), ..Append::default() }])?;
+
         let identity = Identity {
             bootstrap_hash: bootstrap_hash(&initial_members),
             member: id,

@@ -37,40 +37,56 @@ impl StoredMember {
 impl Startup {
     /// Returns the peer URLs of a member with data.
     pub(super) fn urls_on_resume(&self, known: &StoredMember, machine: &Machine) -> Result<Vec<PeerUrl>, Blocked> {
-        let logged = known.members.iter().find(|member| member.id == known.id);
-        // A backup can be restored on any machine, so the flags decide until other members join.
+        let from_flags = self.identify(machine).map(|own| own.urls);
+        let Some(logged) = known.members.iter().find(|member| member.id == known.id) else { return from_flags };
+
         let is_restored_alone = known.is_restored_alone();
-        let has_moved = logged.is_some_and(|own| own.is_at(&self.moved_from));
-        if let Some(logged) = logged.filter(|_| !is_restored_alone && !has_moved) {
+        let has_moved = logged.is_at(&self.moved_from);
+        if !is_restored_alone && !has_moved {
             self.check_owner(known, logged)?;
         }
-        let from_flags = || self.identify(machine).map(|own| own.urls);
-        match logged.filter(|_| self.advertise.is_none()) {
-            None => from_flags(),
-            Some(own) if self.members.is_empty() && self.join.is_none() => self.check_bindable(&own.urls, machine),
-            Some(_) if has_moved || is_restored_alone && !self.members.is_empty() => from_flags(),
-            Some(own) if is_restored_alone && own.urls == [PeerUrl::default()] => from_flags(),
-            Some(own) if from_flags().is_ok_and(|urls| self.is_on_other_machine(own, &urls, machine)) => from_flags(),
-            Some(own) if machine.lacks(&own.urls).is_none() => Ok(own.urls.clone()),
-            // The logged address is gone, has not been assigned yet, or belongs to a NAT gateway.
-            Some(own) => match from_flags() {
-                Ok(urls) if machine.lacks(&urls).is_none() => Ok(urls),
-                _ => self.check_bindable(&own.urls, machine),
-            },
+
+        if self.advertise.is_some() {
+            return from_flags;
+        }
+        if self.members.is_empty() && self.join.is_none() {
+            return self.check_bindable(&logged.urls, machine);
+        }
+        if has_moved {
+            return from_flags;
+        }
+        // A backup can be restored on any machine, so the flags decide until other members join.
+        if is_restored_alone && (!self.members.is_empty() || logged.urls == [PeerUrl::default()]) {
+            return from_flags;
+        }
+        if from_flags.as_ref().is_ok_and(|urls| self.is_on_other_machine(logged, urls, machine)) {
+            return from_flags;
+        }
+        if machine.find_nonlocal(&logged.urls).is_none() {
+            return Ok(logged.urls.clone());
+        }
+
+        // The logged address is gone, has not been assigned yet, or belongs to a NAT gateway.
+        match from_flags {
+            Ok(urls) if machine.find_nonlocal(&urls).is_none() => Ok(urls),
+            _ => self.check_bindable(&logged.urls, machine),
         }
     }
 
     /// Whether the directory of member `logged` is now on the listed machine with these `urls`.
     fn is_on_other_machine(&self, logged: &Member, urls: &[PeerUrl], machine: &Machine) -> bool {
-        let is_there = match logged.is_at(&self.seeds()) {
-            // The list still has the logged URL. A name that merely resolves to this machine may be
-            // stale.
-            true => urls.iter().any(|url| machine.is_named(url) || !url.has_name()),
+        if self.members.is_empty() || machine.is_at(&logged.urls) || !machine.is_at(urls) {
+            return false;
+        }
+        if logged.is_at(&self.seeds()) {
+            // The flags still have the logged URL. DNS may be stale, so only the machine's own host
+            // name or an IP address proves a move.
+            urls.iter().any(|url| machine.is_named(url) || !url.has_name())
+        } else {
             // With a listen address, the logged URL may belong to a NAT gateway in front of this
             // machine.
-            false => self.listen.is_none(),
-        };
-        !self.members.is_empty() && !machine.is_at(&logged.urls) && machine.is_at(urls) && is_there
+            self.listen.is_none()
+        }
     }
 
     /// Checks that the flags refer to this directory's member and cluster. The list may be out of
@@ -78,9 +94,14 @@ impl Startup {
     fn check_owner(&self, known: &StoredMember, logged: &Member) -> Result<(), StartError> {
         let is_initial = !known.is_restored && known.initial_members.iter().any(|member| member.id == known.id);
         let is_own_entry = |id| self.members.iter().any(|entry| entry.id == id && entry.is_at(&logged.urls));
-        if let Some(id) = self.id.filter(|id| is_initial && *id != known.id && !is_own_entry(*id)) {
+        if let Some(id) = self.id
+            && is_initial
+            && id != known.id
+            && !is_own_entry(id)
+        {
             return Err(StartError::NotTheOwner { id, owner: known.id });
         }
+
         let is_listed = |member: &Member| self.members.iter().any(|entry| entry.is_at(&member.urls));
         if !self.members.is_empty() && !known.members.iter().chain(&known.initial_members).any(is_listed) {
             return Err(StartError::AnotherCluster { members: format_members(&known.members) });
@@ -91,13 +112,18 @@ impl Startup {
     /// Returns this member according to the flags alone. Its ID is 0 if they do not imply one.
     pub(super) fn identify(&self, machine: &Machine) -> Result<Member, Blocked> {
         let entry = self.own_entry(machine)?;
-        let default_id = u64::from(self.members.is_empty() && self.join.is_none());
-        let id = entry.map(|entry| entry.id).or(self.id).unwrap_or(default_id);
+        let id = match (entry, self.id) {
+            (Some(entry), _) => entry.id,
+            (None, Some(id)) => id,
+            (None, None) if self.members.is_empty() && self.join.is_none() => 1,
+            (None, None) => 0,
+        };
         let urls = match (&self.advertise, entry, &machine.routed_url) {
             (Some(urls), _, _) => urls.clone(),
             (None, Some(entry), _) => entry.urls.clone(),
             (None, None, _) if !self.members.is_empty() => {
-                let (name, list) = (&machine.host_name, format_members(&self.members));
+                let name = &machine.host_name;
+                let list = format_members(&self.members);
                 let why = format!(
                     "no entry of {list} matches the host name {name} or an address of this machine; correct the \
                      list, or set the member ID"
@@ -121,24 +147,38 @@ impl Startup {
         let advertised = matching(&|url| self.advertise.as_ref().is_some_and(|own| own.contains(url)));
         let named = matching(&|url| machine.is_named(url));
         let local = matching(&|url| machine.local_urls.contains(url));
+        // The first criterion with exactly one match decides.
         let found = [&advertised, &named, &local].into_iter().find(|found| found.len() == 1).map(|found| found[0]);
-        // A contradiction that rests on DNS may be gone at the next attempt.
-        let may_be_stale = named.is_empty()
+
+        // If the match relies on DNS, the record may be stale. Then wait instead of failing.
+        let relies_on_dns = named.is_empty()
             && local.iter().flat_map(|entry| &entry.urls).any(|url| url.has_name() && !url.is_loopback());
-        let reject = |error: StartError| match may_be_stale {
-            true => wait(Address, format!("{error}; check the DNS records and the member ID")),
-            false => Err(error.into()),
-        };
-        let Some(id) = self.id else {
-            return if found.is_none() && local.len() > 1 { reject(StartError::AmbiguousEntry) } else { Ok(found) };
-        };
-        let has_address = self.advertise.is_some() || self.listen.is_some();
-        match (self.members.iter().find(|entry| entry.id == id), found) {
-            (Some(entry), Some(here)) if here != entry && !local.contains(&entry) && !has_address => {
-                reject(StartError::OtherMachine { id, here: here.id })
+        let reject = |error: StartError| {
+            if relies_on_dns {
+                wait(Address, format!("{error}; check the DNS records and the member ID"))
+            } else {
+                Err(error.into())
             }
-            (entry, _) => Ok(self.check_id().map(|()| entry)?),
+        };
+
+        let Some(id) = self.id else {
+            if found.is_none() && local.len() > 1 {
+                return reject(StartError::AmbiguousEntry);
+            }
+            return Ok(found);
+        };
+        let by_id = self.members.iter().find(|entry| entry.id == id);
+        let has_explicit_address = self.advertise.is_some() || self.listen.is_some();
+        if let Some(entry) = by_id
+            && let Some(here) = found
+            && here != entry
+            && !local.contains(&entry)
+            && !has_explicit_address
+        {
+            return reject(StartError::OtherMachine { id, here: here.id });
         }
+        self.check_id()?;
+        Ok(by_id)
     }
 
     /// Checks the ID. This needs only the flags, so a program can do it before it creates a data
@@ -155,13 +195,13 @@ impl Startup {
     }
 
     fn check_bindable(&self, urls: &[PeerUrl], machine: &Machine) -> Result<Vec<PeerUrl>, Blocked> {
-        match machine.lacks(urls).filter(|_| self.listen.is_none()) {
-            Some(url) => wait(
-                Address,
-                format!("this machine does not have the address of {url} yet; behind NAT, set a listen address"),
-            ),
-            None => Ok(urls.to_vec()),
+        if self.listen.is_none()
+            && let Some(url) = machine.find_nonlocal(urls)
+        {
+            let why = format!("this machine does not have the address of {url} yet; behind NAT, set a listen address");
+            return wait(Address, why);
         }
+        Ok(urls.to_vec())
     }
 }
 
@@ -179,7 +219,7 @@ impl Machine {
     }
 
     /// Returns a URL whose IP address this machine does not have. A name may resolve later.
-    fn lacks<'a>(&self, urls: &'a [PeerUrl]) -> Option<&'a PeerUrl> {
+    fn find_nonlocal<'a>(&self, urls: &'a [PeerUrl]) -> Option<&'a PeerUrl> {
         urls.iter().find(|url| {
             !url.has_name()
                 && !url.is_loopback()

@@ -118,6 +118,7 @@ impl Startup {
             );
             return wait(OtherCluster, why);
         }
+
         for (url, response) in &survey.responses {
             let is_listed = self.members.iter().any(|entry| entry.urls.contains(url));
             match response {
@@ -139,6 +140,7 @@ impl Startup {
                 Ok(_) | Err(_) => {}
             }
         }
+
         // Without a list, only its inbound peers reveal such a cluster.
         if seeds.iter().all(|url| own_urls.contains(url))
             && !survey.has_listened
@@ -181,6 +183,7 @@ impl Startup {
         let Some((url, view)) = self.find_cluster(directory, survey)? else {
             return wait(OwnCluster, format!("{marked}. No other member responds. {recover}"));
         };
+
         let standing = old.standing(own, view);
         match standing {
             Standing::Listed(_) => {}
@@ -197,6 +200,7 @@ impl Startup {
                 return wait(OwnCluster, why);
             }
         }
+
         if let Some(obstacle) = &old.obstacle {
             return wait(Operator, format!("{marked}. {obstacle}"));
         }
@@ -204,16 +208,19 @@ impl Startup {
         if !view.has_majority_in(with_leader) {
             return wait(Leader, format!("{marked}. The other members have no quorum; start them. {recover}"));
         }
-        match (self.enter(own, directory.directory_id, format, url, view, survey)?, standing) {
-            (Step::Join { replaces: None, .. }, Standing::Listed(Member { id, urls })) if !own.is_at(urls) => wait(
-                Operator,
-                format!(
-                    "{marked}. The cluster lists it at {}; to admit it here, run `raftkv member remove {id}`",
-                    format_urls(urls)
-                ),
-            ),
-            _ => Ok(()),
+
+        // At a new address, the member would join without replacing its old ID, which would stay.
+        let step = self.enter(own, directory.directory_id, format, url, view, survey)?;
+        if let Step::Join { replaces: None, .. } = step
+            && let Standing::Listed(Member { id, urls }) = standing
+            && !own.is_at(urls)
+        {
+            let urls = format_urls(urls);
+            let why =
+                format!("{marked}. The cluster lists it at {urls}; to admit it here, run `raftkv member remove {id}`");
+            return wait(Operator, why);
         }
+        Ok(())
     }
 
     /// Returns the ID of the cluster that the survey has found, if it lists the member of `old`.
@@ -260,19 +267,27 @@ impl Startup {
     /// Whether the flags or the log show that this machine belongs to the cluster of `view`. One
     /// URL in a longer list does not, because it may be a mistake.
     pub(super) fn belongs_to(&self, own: &Member, directory_id: u64, view: &ClusterView, survey: &Survey) -> bool {
-        let seeds = self.seeds();
-        let is_named = |id: &&u64| {
-            let is_at_seed = |(url, other): (_, &ClusterView)| {
-                seeds.contains(url) && (other.id, other.cluster_id) == (**id, view.cluster_id)
-            };
-            view.members.iter().any(|member| member.id == **id && member.is_at(&seeds))
-                || survey.views().any(is_at_seed)
-        };
         self.join.is_some()
             || self.members.len() <= 1
             || self.predecessor(own, directory_id, view, survey).is_some()
             || view.evicted_at(&own.urls).is_some()
-            || view.voters.iter().filter(is_named).count() > view.voters.len() / 2
+            || self.seeds_name_majority(view, survey)
+    }
+
+    /// Whether a majority of the voters in `view` is listed at a seed, or has responded at one.
+    fn seeds_name_majority(&self, view: &ClusterView, survey: &Survey) -> bool {
+        let seeds = self.seeds();
+        let mut named = 0;
+        for &voter in &view.voters {
+            let is_listed = view.members.iter().any(|member| member.id == voter && member.is_at(&seeds));
+            let has_responded = survey
+                .views()
+                .any(|(url, other)| seeds.contains(url) && other.id == voter && other.cluster_id == view.cluster_id);
+            if is_listed || has_responded {
+                named += 1;
+            }
+        }
+        named > view.voters.len() / 2
     }
 
     /// Returns the member that the log lists at this machine, perhaps under another URL than the
@@ -311,44 +326,47 @@ impl Startup {
             );
             return wait(OwnCluster, why);
         }
-        let views = Vec::from_iter(survey.views().filter(|(_, other)| other.cluster_id == view.cluster_id));
         if format < view.command_format {
             let failure = Conflict::TooOld { newest: format, used: view.command_format }.into();
             return Err(StartError::JoinRejected { url: url.clone(), failure }.into());
         }
-        // A listed member that never started keeps its ID. Only the leader or all other voters
-        // together can confirm that, because a lagging member may never have met it.
-        let has_responded = |id: u64| views.iter().any(|(_, view)| view.id == id);
-        let predecessor = self.predecessor(own, directory_id, view, survey);
-        let id_at_url = predecessor.map(|member| member.id);
-        // A peer may have met this very directory before a crash interrupted its bootstrap.
-        let knows_other =
-            |view: &ClusterView, id| view.directories.get(&id).is_some_and(|known| *known != directory_id);
-        let never_started_id = id_at_url.filter(|id| !views.iter().any(|(_, view)| knows_other(view, *id)));
-        let is_confirmed = |id: &u64| {
-            view.id == view.leader
-                || view.leader == 0 && view.voters.iter().all(|voter| voter == id || has_responded(*voter))
-        };
-        let assigned =
-            view.members.iter().map(|member| member.id).find(|id| view.directories.get(id) == Some(&directory_id));
-        if let Some(id) = assigned.or(never_started_id.filter(is_confirmed)) {
+
+        let start_as = |id| {
             let ClusterView { cluster_id, initial_members, members, .. } = view.clone();
-            return Ok(Step::Create { id, cluster_id, initial_members, members });
+            Step::Create { id, cluster_id, initial_members, members }
+        };
+        // The cluster may already have assigned an ID to this directory.
+        let assigned = view.members.iter().find(|member| view.directories.get(&member.id) == Some(&directory_id));
+        if let Some(member) = assigned {
+            return Ok(start_as(member.id));
         }
-        let replaces = id_at_url.filter(|_| never_started_id.is_none());
-        if let Some(id) = replaces {
-            self.check_replacement(own, id, has_responded(id))?;
+
+        let views = Vec::from_iter(survey.views().filter(|(_, other)| other.cluster_id == view.cluster_id));
+        let Some(predecessor) = self.predecessor(own, directory_id, view, survey) else {
+            if let Some(evicted) = view.evicted_at(&own.urls) {
+                self.check_evicted(evicted)?;
+            }
+            return Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: own.clone(), replaces: None });
+        };
+
+        // The leader replaces only a member at the requested URLs. So request the predecessor's
+        // URLs if they differ. Once the new member runs, it moves to its own.
+        let urls = if predecessor.is_at(&own.urls) { own.urls.clone() } else { predecessor.urls.clone() };
+        let id = predecessor.id;
+        if has_run_with_other_directory(id, directory_id, &views) {
+            self.check_replacement(own, id, has_responded(id, &views))?;
+            let url = choose_join_url(url, view, &views)?;
+            return Ok(Step::Join { url, member: Member { id: 0, urls }, replaces: Some(id) });
         }
-        if predecessor.is_none()
-            && let Some(evicted) = view.evicted_at(&own.urls)
-        {
-            self.check_evicted(evicted)?;
+
+        // The predecessor seems never to have started, so this member can take its ID. Only the
+        // leader or all other voters together can confirm that: a lagging member may not have met it.
+        let is_from_leader = view.id == view.leader;
+        let others_have_responded = view.voters.iter().all(|voter| *voter == id || has_responded(*voter, &views));
+        if is_from_leader || (view.leader == 0 && others_have_responded) {
+            return Ok(start_as(id));
         }
-        let preferred_id = if id_at_url.is_some() { never_started_id.unwrap_or(0) } else { own.id };
-        // The leader replaces only a member at the requested URLs. Once it runs, the new member
-        // moves to its own.
-        let urls = predecessor.filter(|old| !old.is_at(&own.urls)).unwrap_or(own).urls.clone();
-        Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: Member { id: preferred_id, urls }, replaces })
+        Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: Member { id, urls }, replaces: None })
     }
 
     /// Checks that this machine may replace member `id`, which the log lists at its address.
@@ -391,19 +409,40 @@ impl Startup {
     fn bootstrap(&self, own: &Member, directory: &EmptyDirectory, survey: &Survey) -> Result<Step, Blocked> {
         let listed = if self.members.is_empty() { vec![own.clone()] } else { self.members.clone() };
         if self.join.is_some() || listed.iter().all(|entry| entry.id != own.id) {
-            let errors = || survey.responses.values().filter_map(|response| response.as_ref().err());
-            let hint = match errors().find(|error| !matches!(error, DiscoveryError::Unreachable(_))) {
-                None => ". A member on another machine must advertise a peer URL other than loopback",
-                Some(DiscoveryError::Unusable(_) | DiscoveryError::OtherProgram(_)) => {
-                    ". If only one of a member's two ports has TLS, join through the peer URL"
-                }
-                Some(_) => "",
-            };
+            let hint = join_hint(survey);
             return wait(OwnCluster, format!("found no cluster to join ({}){hint}", survey.describe(&self.seeds())));
         }
-        if let Some(reason) = listed.iter().find_map(|one| listed.iter().find_map(|other| separation(one, other))) {
-            return Err(StartError::Separated(reason).into());
+        for member in &listed {
+            if let Some(reason) = listed.iter().find_map(|other| separation(member, other)) {
+                return Err(StartError::Separated(reason).into());
+            }
         }
+        self.check_peers_are_new(own, directory, &listed, survey)?;
+
+        let count = listed.len();
+        let needed = if self.id.is_some() { count / 2 + 1 } else { count };
+        let is_up = |entry: &&Member| entry.id == own.id || entry.urls.iter().any(|url| survey.is_up(url, &own.urls));
+        if listed.iter().filter(is_up).count() < needed {
+            let found = survey.describe(&self.seeds());
+            let why =
+                format!("a new cluster needs {needed} of its {count} members to be reachable and empty ({found})");
+            return wait(InitialMembers, why);
+        }
+        if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
+            return wait(PeerWithData, "listening for members of an existing cluster before bootstrapping a new one");
+        }
+        Ok(Step::Create { id: own.id, cluster_id: None, initial_members: listed.clone(), members: listed })
+    }
+
+    /// Checks that no peer may have data or knows of an earlier cluster, and that all seeds were
+    /// started with the `listed` members.
+    fn check_peers_are_new(
+        &self,
+        own: &Member,
+        directory: &EmptyDirectory,
+        listed: &[Member],
+        survey: &Survey,
+    ) -> Result<(), Blocked> {
         let mut empty = vec![directory];
         for (url, response) in &survey.responses {
             let their_list = match response {
@@ -430,7 +469,8 @@ impl Startup {
                 }
             };
             if *their_list != listed && self.seeds().contains(url) {
-                let [theirs, ours] = [their_list, &listed].map(|list| format_members(list));
+                let theirs = format_members(their_list);
+                let ours = format_members(listed);
                 let why = format!(
                     "{url} was started with the members [{theirs}], and this member with [{ours}]; give all \
                      members the same list, in the same order"
@@ -438,36 +478,51 @@ impl Startup {
                 return wait(InitialMembers, why);
             }
         }
-        let is_up = |url: &PeerUrl| own.urls.contains(url) || survey.responses.get(url).is_some_and(Result::is_ok);
-        if let Some(url) = empty.iter().flat_map(|empty| &empty.former_peers).find(|url| !is_up(url)) {
+
+        let mut former_peers = empty.iter().flat_map(|empty| &empty.former_peers);
+        if let Some(url) = former_peers.find(|url| !survey.is_up(url, &own.urls)) {
             let why = format!("{url} has data and is unreachable; start it, or restart this member if it is obsolete");
             return wait(PeerWithData, why);
         }
         if empty.iter().any(|empty| empty.has_seen_cluster) {
-            return wait(
-                PeerWithData,
-                if listed.len() == 1 {
-                    "this address belongs to an existing cluster; join through one of its members. If that cluster is \
+            let why = if listed.len() == 1 {
+                "this address belongs to an existing cluster; join through one of its members. If that cluster is \
                  obsolete, use a new data directory"
-                } else {
-                    "these members had a cluster, but no reachable member has its data; check that their volumes are \
+            } else {
+                "these members had a cluster, but no reachable member has its data; check that their volumes are \
                  mounted and start them, or restore a backup. To start over with an empty store, stop all members and \
                  move their data directories aside"
-                },
-            );
+            };
+            return wait(PeerWithData, why);
         }
-        let needed = if self.id.is_some() { listed.len() / 2 + 1 } else { listed.len() };
-        if listed.iter().filter(|entry| entry.id == own.id || entry.urls.iter().any(is_up)).count() < needed {
-            let (count, found) = (listed.len(), survey.describe(&self.seeds()));
-            let why =
-                format!("a new cluster needs {needed} of its {count} members to be reachable and empty ({found})");
-            return wait(InitialMembers, why);
-        }
-        if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
-            return wait(PeerWithData, "listening for members of an existing cluster before bootstrapping a new one");
-        }
-        Ok(Step::Create { id: own.id, cluster_id: None, initial_members: listed.clone(), members: listed })
+        Ok(())
     }
+}
+
+/// Whether any of the `views` knows member `id` by a data directory other than `directory_id`.
+///
+/// A peer may have met `directory_id` itself, before a crash interrupted this member's bootstrap.
+fn has_run_with_other_directory(id: u64, directory_id: u64, views: &[(&PeerUrl, &ClusterView)]) -> bool {
+    views.iter().any(|(_, view)| view.directories.get(&id).is_some_and(|known| *known != directory_id))
+}
+
+fn has_responded(id: u64, views: &[(&PeerUrl, &ClusterView)]) -> bool {
+    views.iter().any(|(_, view)| view.id == id)
+}
+
+/// Returns advice for an operator whose member finds no cluster to join.
+fn join_hint(survey: &Survey) -> &'static str {
+    for response in survey.responses.values() {
+        match response {
+            Ok(_) | Err(DiscoveryError::Unreachable(_)) => {}
+            Err(DiscoveryError::Unusable(_) | DiscoveryError::OtherProgram(_)) => {
+                return ". If only one of a member's two ports has TLS, join through the peer URL";
+            }
+            // These errors explain themselves.
+            Err(DiscoveryError::Untrusted(_) | DiscoveryError::NeedsTls(_)) => return "",
+        }
+    }
+    ". A member on another machine must advertise a peer URL other than loopback"
 }
 
 /// Returns the peer URL of a member that knows the leader. A seed may be a client URL.

@@ -56,7 +56,10 @@ pub trait Environment: Clone + Send + Sync + 'static {
 }
 
 /// The peer port, and the URLs for which it was bound.
-type Bound = Option<(Vec<PeerUrl>, StartupPort)>;
+struct Bound {
+    own_urls: Vec<PeerUrl>,
+    port: StartupPort,
+}
 
 /// The environment of a real process.
 #[derive(Clone)]
@@ -68,7 +71,7 @@ pub struct RealEnvironment {
     given: Arc<Mutex<Option<Arc<std::net::TcpListener>>>>,
     /// Whether the peer port stays the same when this member's URLs change.
     has_fixed_port: bool,
-    bound: Arc<Mutex<Bound>>,
+    bound: Arc<Mutex<Option<Bound>>>,
 }
 
 impl RealEnvironment {
@@ -85,7 +88,20 @@ impl RealEnvironment {
 
     /// Passes the peer port on to the transport.
     pub fn take_listeners(&self) -> Vec<TcpListener> {
-        self.bound.lock().take().expect("startup has bound the peer port").1.into_listeners()
+        self.bound.lock().take().expect("startup has bound the peer port").port.into_listeners()
+    }
+
+    /// Binds the peer port, or adopts the socket from the options, and serves `report` there.
+    async fn bind(&self, own_urls: &[PeerUrl], report: Report) -> Result<StartupPort, StartError> {
+        let failed = |source| StartError::Bind { address: own_urls[0].authority(), source };
+        let given = self.given.lock().take();
+        let listeners = match given {
+            Some(listener) => vec![adopt(&listener).map_err(failed)?],
+            None => listen(self.flags.listen.as_deref(), own_urls).await?,
+        };
+        let addresses = Vec::from_iter(listeners.iter().filter_map(|listener| listener.local_addr().ok()));
+        info!(?addresses, "listening for peers");
+        StartupPort::serve(listeners, self.tls.clone(), report, self.inbound_peers.clone()).map_err(failed)
     }
 }
 
@@ -96,24 +112,17 @@ impl Environment for RealEnvironment {
     }
 
     async fn listen(&self, own_urls: &[PeerUrl], report: Report) -> Result<(), StartError> {
-        let bound = self.bound.lock().take().filter(|(urls, _)| urls == own_urls || self.has_fixed_port);
+        let bound = self.bound.lock().take();
         let port = match bound {
-            Some((_, port)) => port,
-            None => {
-                let failed = |source| StartError::Bind { address: own_urls[0].authority(), source };
-                let given = self.given.lock().take();
-                let listeners = match given {
-                    Some(listener) => vec![adopt(&listener).map_err(failed)?],
-                    None => listen(self.flags.listen.as_deref(), own_urls).await?,
-                };
-                let addresses = Vec::from_iter(listeners.iter().filter_map(|listener| listener.local_addr().ok()));
-                info!(?addresses, "listening for peers");
-                let port = StartupPort::serve(listeners, self.tls.clone(), report.clone(), self.inbound_peers.clone());
-                port.map_err(failed)?
+            Some(bound) if bound.own_urls == own_urls || self.has_fixed_port => bound.port,
+            outdated => {
+                // The new URLs may need the same port, so release it first.
+                drop(outdated);
+                self.bind(own_urls, report.clone()).await?
             }
         };
         port.set_report(report);
-        *self.bound.lock() = Some((own_urls.to_vec(), port));
+        *self.bound.lock() = Some(Bound { own_urls: own_urls.to_vec(), port });
         Ok(())
     }
 
@@ -121,7 +130,7 @@ impl Environment for RealEnvironment {
         let mut peers = self.inbound_peers.take();
         // An empty member trusts only the hosts in its flags, so its former peers may fail the handshake.
         // They must still prevent a bootstrap. Their port is a guess, but an unreachable peer does that, too.
-        if let Some((own_urls, _)) = &*self.bound.lock()
+        if let Some(Bound { own_urls, .. }) = &*self.bound.lock()
             && let Some(host) = self.tls.peer_names.take_rejected_caller()
         {
             peers.extend(PeerUrl::parse(&format!("https://{host}:{}", own_urls[0].port())));
@@ -131,10 +140,15 @@ impl Environment for RealEnvironment {
 
     fn trust_hosts(&self, members: &[Member]) {
         let host = |url: &PeerUrl| url.host().to_owned();
+        let join_urls = self.flags.join.as_deref().unwrap_or_default();
+        let mut member_urls = Vec::from_iter(members.iter().chain(&self.flags.members).flat_map(|member| &member.urls));
         // A join URL may name a load balancer, whose certificate must not make it a member.
-        let join = self.flags.join.iter().flatten().filter(|_| members.is_empty());
-        let urls = members.iter().chain(&self.flags.members).flat_map(|member| &member.urls).chain(join);
-        self.tls.peer_names.set_hosts(urls.map(host).collect(), self.flags.join.iter().flatten().map(host).collect());
+        if members.is_empty() {
+            member_urls.extend(join_urls);
+        }
+        let member_hosts = member_urls.into_iter().map(host).collect();
+        let join_hosts = join_urls.iter().map(host).collect();
+        self.tls.peer_names.set_hosts(member_hosts, join_hosts);
     }
 
     async fn discover(self, url: PeerUrl) -> Result<Report, DiscoveryError> {

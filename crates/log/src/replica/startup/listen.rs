@@ -30,11 +30,15 @@ pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Resul
         }
     } else {
         let mut ports = BTreeSet::new();
-        for url in own_urls.iter().filter(|url| url.has_name() && ports.insert(url.port())) {
+        for url in own_urls.iter().filter(|url| url.has_name()) {
+            let is_new_port = ports.insert(url.port());
+            if !is_new_port {
+                continue;
+            }
             info!(%url, "a host name listens on all interfaces; set a listen address to choose one");
             let bound = raftkv_net::bind_all(url.port()).await;
-            listeners
-                .push(bound.map_err(|source| StartError::Bind { address: format!("port {}", url.port()), source })?);
+            let address = format!("port {}", url.port());
+            listeners.push(bound.map_err(|source| StartError::Bind { address, source })?);
         }
         for address in own_urls.iter().filter(|url| !url.has_name()).map(PeerUrl::authority) {
             if !is_served(&address, &listeners).await {
@@ -62,20 +66,29 @@ async fn look_up(url: &PeerUrl) -> Vec<SocketAddr> {
 
 /// Whether an address is local.
 ///
-/// With `ip_nonlocal_bind`, any address can be bound, so the route must confirm it. IPv4 has no
-/// route from a foreign address. IPv6 chooses a local address as the source of the route to itself,
-/// which IPv4 does not do for a secondary address.
+/// With the sysctl `ip_nonlocal_bind`, any address can be bound, so this also checks the routes.
 fn is_own(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok_and(|socket| match ip.to_canonical() {
+    let Ok(socket) = UdpSocket::bind((ip, 0)) else { return false };
+    match ip.to_canonical() {
+        // There is no route from a foreign IPv4 address. Connecting a UDP socket only looks up the
+        // route, so the port is arbitrary.
         IpAddr::V4(_) => socket.connect((ip, 9)).is_ok(),
+        // The route to a local IPv6 address has that address as its source. With IPv4, this test
+        // would miss the secondary addresses of an interface.
         IpAddr::V6(_) => source_address(ip) == Some(ip),
-    })
+    }
 }
 
 /// Returns the URLs that resolve to this machine.
 pub async fn local_urls(urls: Vec<PeerUrl>) -> BTreeSet<PeerUrl> {
-    let if_local = async |url| look_up(&url).await.iter().any(|found| is_own(found.ip())).then_some(url);
-    JoinSet::from_iter(urls.into_iter().map(if_local)).join_all().await.into_iter().flatten().collect()
+    let mut lookups = JoinSet::new();
+    for url in urls {
+        lookups.spawn(async move {
+            let is_local = look_up(&url).await.iter().any(|found| is_own(found.ip()));
+            is_local.then_some(url)
+        });
+    }
+    lookups.join_all().await.into_iter().flatten().collect()
 }
 
 /// Returns a peer URL at which the members at `join` can reach this machine.
@@ -86,10 +99,16 @@ pub async fn routed_url(join: &[PeerUrl]) -> Option<PeerUrl> {
         // This prefers IPv4 if the name has both kinds of address.
         sources.push(found.iter().filter_map(|found| source_address(found.ip())).min());
     }
-    // This machine's own name may resolve to loopback, so prefer another source. An unresolved name
-    // may be remote, so use loopback only if every URL has a route (`None` sorts first).
+
+    // A join URL with this machine's own name may resolve to loopback, so prefer another source.
     let remote = sources.iter().flatten().copied().find(|ip| !ip.is_loopback());
-    let ip = remote.or(sources.into_iter().min().flatten())?;
+    let ip = match remote {
+        Some(ip) => ip,
+        // A URL without a route may be on another machine, which could not reach loopback.
+        None if sources.contains(&None) => return None,
+        None => sources.into_iter().flatten().min()?,
+    };
+
     // Members that share a machine need a port each.
     let is_free = |port: &u16| !ip.is_loopback() || std::net::TcpListener::bind((ip, *port)).is_ok();
     let port = (PeerUrl::default().port()..).take(100).find(is_free)?;

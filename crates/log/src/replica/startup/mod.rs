@@ -66,7 +66,7 @@ pub async fn open<S: StateMachine>(
 ) -> Result<Started<S>, StartError> {
     environment.trust_hosts(&[]);
     let mut opener = Opener::new(flags, settings, data_dir, environment);
-    let (mut opened, members, own_urls) = match opener.open::<S>().await {
+    let OpenedMember { mut opened, members, own_urls } = match opener.open::<S>().await {
         Ok(opened) => opened,
         Err(error) => {
             if let Some(mark) = error.mark() {
@@ -76,17 +76,19 @@ pub async fn open<S: StateMachine>(
         }
     };
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
-    let origin = match opened.is_restored() {
-        true => Origin::Restored { replaces: opened.identity.replaces.clone() },
-        false if opened.recovered.initial_members.len() == 1 && opened.identity.cluster_id.is_none() => {
-            Origin::BootstrappedAlone
-        }
-        false => Origin::Cluster,
+
+    let mut invitations = Vec::new();
+    let origin = if opened.is_restored() {
+        // A restored member invites the hosts of its join URLs. The cluster's first machine has no
+        // seeds, so it would otherwise bootstrap a second cluster.
+        let remote_urls = flags.join.iter().flatten().filter(|url| !url.is_loopback());
+        invitations.extend(remote_urls.map(|url| url.with_port(own_urls[0].port())));
+        Origin::Restored { replaces: opened.identity.replaces.clone() }
+    } else if opened.recovered.initial_members.len() == 1 && opened.identity.cluster_id.is_none() {
+        Origin::BootstrappedAlone
+    } else {
+        Origin::Cluster
     };
-    // A restored member invites the hosts of its join URLs. The cluster's first machine has no
-    // seeds, so it would otherwise bootstrap a second cluster.
-    let join = flags.join.iter().flatten().filter(|url| opened.is_restored() && !url.is_loopback());
-    let invitations = join.map(|url| url.with_port(own_urls[0].port())).collect();
     let monitor = Monitor { seeds: flags.seeds(), origin, invitations };
     Ok(Started { opened, members, own_urls, monitor })
 }
@@ -107,10 +109,12 @@ pub async fn listen_for_peers(port: u16, tls: &raftkv_net::Tls) -> Result<BTreeS
             biased;
             () = &mut end => return Ok(inbound_peers.take()),
             Ok((stream, from)) = listener.accept() => {
-                let (tls, inbound_peers) = (tls.clone(), inbound_peers.clone());
+                let tls = tls.clone();
+                let inbound_peers = inbound_peers.clone();
                 connections.spawn(async move {
-                    let connection = tls.accept_member(stream).await;
-                    record_inbound_peer(connection.map_err(|cause| ListenError::Handshake { from, cause })?, inbound_peers).await;
+                    let accepted = tls.accept_member(stream).await;
+                    let connection = accepted.map_err(|cause| ListenError::Handshake { from, cause })?;
+                    record_inbound_peer(connection, inbound_peers).await;
                     Ok(())
                 });
             }
@@ -135,8 +139,12 @@ pub enum ListenError {
     },
 }
 
-/// An open directory, the members to connect to, and this member's URLs.
-type OpenedMember<S> = (Opened<S>, Vec<Member>, Vec<PeerUrl>);
+/// The result of [`Opener::open`]. The fields are those of [`Started`].
+struct OpenedMember<S> {
+    opened: Opened<S>,
+    members: Vec<Member>,
+    own_urls: Vec<PeerUrl>,
+}
 
 struct Opener<'a, E> {
     flags: &'a Startup,
@@ -183,7 +191,10 @@ impl<'a, E: Environment> Opener<'a, E> {
                 }
             }
         }
-        if let Some(opened) = self.load().await? { self.resume(opened).await } else { self.create().await }
+        match self.load().await? {
+            Some(opened) => self.resume(opened).await,
+            None => self.create().await,
+        }
     }
 
     /// Replays the log, and reports that to the peers meanwhile. Returns `None` if the directory
@@ -198,11 +209,14 @@ impl<'a, E: Environment> Opener<'a, E> {
         {
             debug!(%error, "cannot listen at the listed address; the log may have another one");
         }
-        let (data_dir, boot) = (self.data_dir.clone(), self.boot);
+
+        let data_dir = self.data_dir.clone();
+        let boot = self.boot;
         let opened: Opened<S> = blocking::run(move || data_dir.recover(identity, boot)).await?;
         if !opened.replay.is_fresh() || !opened.snapshots.list()?.is_empty() {
             return Ok(Some(opened));
         }
+
         // The log has no vote and no entry, and the decision that created it may be outdated.
         self.boot = opened.recovered.boot;
         self.data_dir.discard_unused_log(opened)?;
@@ -217,6 +231,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let initial_members = opened.recovered.initial_members.clone();
         let known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
         environment.trust_hosts(&known.members);
+
         let logged = known.members.iter().find(|member| member.id == id).map_or(&[][..], |own| &own.urls);
         let own_urls = loop {
             match flags.urls_on_resume(&known, &self.machine(logged).await) {
@@ -225,6 +240,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             }
         };
         environment.listen(&own_urls, Report::Loading { directory_id, boot }).await?;
+
         // A copy of a single node has no peers that could mistake it for the original.
         if own_urls != logged
             && known.members.len() > 1
@@ -237,7 +253,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         {
             self.wait(blocked).await?;
         }
-        Ok((opened, known.members, own_urls))
+        Ok(OpenedMember { opened, members: known.members, own_urls })
     }
 
     /// Sets the files of a corrupt, rolled-back or evicted member aside, once it can rejoin.
@@ -246,20 +262,27 @@ impl<'a, E: Environment> Opener<'a, E> {
         self.read_former_member::<S>(data_dir.clone()).await?;
         let FormerMember { directory_id, cluster_id, .. } = self.healing;
         let mut old = UnsafeDirectory { marked, directory_id, cluster_id, listed_by: None, obstacle: None };
-        let mut own = None;
+        let mut last_own = None;
         loop {
-            let own = self.identify(&mut own).await?;
+            let own = self.identify(&mut last_own).await?;
             // The empty directory has no ID yet. A temporary one lets this process recognize
             // itself.
-            let (temporary_id, has_seen_cluster) = (self.boot, true);
+            let temporary_id = self.boot;
+            let has_seen_cluster = true;
             let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
             old.obstacle = data_dir.set_aside_obstacle(old.marked.mark)?;
             match flags.check_healing(&own, &old, &directory, S::FORMAT, &survey) {
-                Ok(()) => break self.check_memory(&directory, &survey)?,
+                Ok(()) => {
+                    self.check_memory(&directory, &survey)?;
+                    break;
+                }
                 Err(blocked) => self.wait(blocked).await?,
             }
-            old.listed_by = flags.listing_cluster(&own, &old, &directory, &survey).or(old.listed_by);
+            if let Some(cluster_id) = flags.listing_cluster(&own, &old, &directory, &survey) {
+                old.listed_by = Some(cluster_id);
+            }
         }
+
         data_dir.rename_set_aside(self.boot)?;
         Ok(data_dir.set_aside()?)
     }
@@ -274,10 +297,12 @@ impl<'a, E: Environment> Opener<'a, E> {
 
     async fn create<S: StateMachine>(&mut self) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, data_dir, environment, .. } = *self;
-        let mut found = None;
+        let mut last_own = None;
         // Nothing is written before the port is bound, so that a port conflict leaves no files.
         let loading = Report::Loading { directory_id: 0, boot: 0 };
-        environment.listen(&self.identify(&mut found).await?.urls, loading).await?;
+        let own = self.identify(&mut last_own).await?;
+        environment.listen(&own.urls, loading).await?;
+
         let mut identity = data_dir.provisional_identity(None)?;
         let mut has_seen_cluster =
             self.flags.has_seen_cluster || identity.cluster_id.is_some() || data_dir.has_set_aside()?;
@@ -285,8 +310,9 @@ impl<'a, E: Environment> Opener<'a, E> {
         if self.healing.cluster_id.is_none() && data_dir.has_set_aside()? {
             self.read_former_member::<S>(DataDir { path: data_dir.path.join(SET_ASIDE), ..data_dir.clone() }).await?;
         }
+
         loop {
-            let own = self.identify(&mut found).await?;
+            let own = self.identify(&mut last_own).await?;
             let directory_id = identity.directory_id;
             let (directory, survey) = self.survey_as_empty(&own, directory_id, has_seen_cluster).await?;
             // The cluster would keep a voter that never returns, and could lose its quorum for good.
@@ -295,6 +321,7 @@ impl<'a, E: Environment> Opener<'a, E> {
             {
                 return Err(StartError::DurableCluster { url: url.clone() });
             }
+
             for view in survey.views().map(|(_, view)| view).filter(|view| view.cluster_id.is_some()) {
                 has_seen_cluster = true;
                 // A cluster at a mistyped URL must not block the bootstrap once the list is
@@ -303,6 +330,7 @@ impl<'a, E: Environment> Opener<'a, E> {
                     identity = data_dir.provisional_identity(view.cluster_id)?;
                 }
             }
+
             let step = flags.decide(&own, &directory, S::FORMAT, &survey);
             if step.is_ok() {
                 self.check_memory(&directory, &survey)?;
@@ -314,7 +342,7 @@ impl<'a, E: Environment> Opener<'a, E> {
                     let action =
                         if cluster_id.is_some() { "joined an existing cluster" } else { "bootstrapping a new cluster" };
                     info!(id, data_dir = %data_dir.path.display(), "first start: {action}");
-                    return Ok((opened, members, own.urls));
+                    return Ok(OpenedMember { opened, members, own_urls: own.urls });
                 }
                 Ok(Step::Join { url, member: Member { id, urls }, replaces }) => {
                     let directory = Some(Directory { directory_id, command_format: S::FORMAT });
@@ -344,12 +372,17 @@ impl<'a, E: Environment> Opener<'a, E> {
     /// Its entry in the list is looked up each time, because DNS may have been stale. Without a
     /// list, it keeps the port that it has bound.
     async fn identify(&mut self, last: &mut Option<Member>) -> Result<Member, StartError> {
-        if let Some(own) = last.clone().filter(|_| self.flags.members.is_empty()) {
-            return Ok(own);
+        if self.flags.members.is_empty()
+            && let Some(own) = last
+        {
+            return Ok(own.clone());
         }
         loop {
             match self.flags.identify(&self.machine(&[]).await) {
-                Ok(own) => return Ok(last.insert(own).clone()),
+                Ok(own) => {
+                    *last = Some(own.clone());
+                    return Ok(own);
+                }
                 Err(blocked) => self.wait(blocked).await?,
             }
         }
@@ -362,13 +395,17 @@ impl<'a, E: Environment> Opener<'a, E> {
         directory_id: u64,
         has_seen_cluster: bool,
     ) -> Result<(EmptyDirectory, Survey), StartError> {
-        let (listed, former_peers) = (self.flags.members.clone(), self.collect_former_peers());
+        let listed = self.flags.members.clone();
+        let former_peers = self.collect_former_peers();
         let directory = EmptyDirectory { directory_id, listed, has_seen_cluster, former_peers };
         self.environment.listen(&own.urls, Report::Empty(directory.clone())).await?;
         let survey = self.survey(&own.urls).await;
         let reported = survey.views().flat_map(|(_, view)| &view.members);
         self.environment.trust_hosts(&Vec::from_iter(reported.chain(&self.healing.peers).cloned()));
-        Ok((EmptyDirectory { former_peers: self.former_peers.iter().cloned().collect(), ..directory }, survey))
+
+        // More peers may have connected since the report.
+        let former_peers = self.former_peers.iter().cloned().collect();
+        Ok((EmptyDirectory { former_peers, ..directory }, survey))
     }
 
     /// Collects the reports of the seeds, the former peers, and the peers in a healing member's log.

@@ -54,7 +54,7 @@ impl Monitor {
     async fn watch(self, environment: impl Environment, node: &mpsc::Sender<Event>) -> Option<()> {
         let mut due = Instant::now();
         let mut located = BTreeMap::new();
-        let mut foreign = BTreeSet::new();
+        let mut warned = BTreeSet::new();
         let mut tasks = JoinSet::new();
         let mut own_move = Move::default();
         let mut invitations = Vec::new();
@@ -64,16 +64,19 @@ impl Monitor {
         }
         // The views of the peers whose logs list members that this one may not know yet.
         let mut ahead = Vec::new();
+
         loop {
             sleep(INTERVAL).await;
             let own = describe(node).await?;
             let mut urls = environment.take_inbound_peers();
             let is_restored_alone = matches!(self.origin, Origin::Restored { .. }) && own.members.len() == 1;
-            if own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty() && Instant::now() < due {
+            let is_idle = own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty();
+            if is_idle && Instant::now() < due {
                 trust_members(&environment, &own, &mut ahead);
                 continue;
             }
             due = Instant::now() + IDLE_INTERVAL;
+
             let logged = own.members.iter().flat_map(|member| &member.urls);
             urls.extend(logged.chain(&self.seeds).chain(located.values()).cloned());
             // This member's own name may lead to a peer while DNS is stale.
@@ -81,26 +84,17 @@ impl Monitor {
             let survey = Survey::take(urls, &skipped, |url| environment.clone().discover(url)).await;
             ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| own.is_same_cluster(view)).collect();
             trust_members(&environment, &own, &mut ahead);
-            for (_, view) in
-                survey.views().filter(|(_, view)| own.cluster_id.is_some() && view.cluster_id == own.cluster_id)
-            {
-                node.send(Event::PeerVoters { voters: view.voters.clone() }).await.ok()?;
-            }
-            if let Some(event) = self.find_other_cluster(&own, &survey) {
-                node.send(event).await.ok()?;
-            }
-            for (url, view) in survey.views() {
-                if view.cluster_id.is_some() && !own.is_same_cluster(view) && foreign.insert(url.clone()) {
-                    warn!(
-                        "{url} belongs to another cluster. Check which of the two is current before you stop or \
-                         delete anything"
-                    );
+
+            self.report_clusters(&own, &survey, node).await?;
+            warn_of_other_clusters(&own, &survey, &mut warned);
+            for (invited, task) in &invitations {
+                let has_joined =
+                    survey.views().any(|(url, view)| url.host() == invited.host() && own.is_same_cluster(view));
+                if has_joined {
+                    task.abort();
                 }
             }
-            foreign.retain(|url| survey.responses.contains_key(url));
-            let has_joined =
-                |host: &str| survey.views().any(|(url, view)| url.host() == host && own.is_same_cluster(view));
-            invitations.iter().filter(|(url, _)| has_joined(url.host())).for_each(|(_, task)| task.abort());
+
             located = locate_peers(&own, &survey);
             for (peer, url) in located.clone() {
                 node.send(Event::Located { peer, url }).await.ok()?;
@@ -111,25 +105,54 @@ impl Monitor {
         }
     }
 
+    /// Tells the node which voters its peers know, and whether another cluster claims its address.
+    /// Returns `None` if the node has stopped.
+    async fn report_clusters(&self, own: &ClusterView, survey: &Survey, node: &mpsc::Sender<Event>) -> Option<()> {
+        for (_, view) in survey.views() {
+            if own.cluster_id.is_some() && view.cluster_id == own.cluster_id {
+                node.send(Event::PeerVoters { voters: view.voters.clone() }).await.ok()?;
+            }
+        }
+        if let Some(event) = self.find_other_cluster(own, survey) {
+            node.send(event).await.ok()?;
+        }
+        Some(())
+    }
+
     /// Returns the event that stops this node if its address belongs to another cluster.
     fn find_other_cluster(&self, own: &ClusterView, survey: &Survey) -> Option<Event> {
-        let find =
-            |is_found: &dyn Fn(&ClusterView) -> bool| Some(survey.views().find(|(_, view)| is_found(view))?.0.clone());
         match &self.origin {
-            Origin::Cluster => find(&|view| preempts(view, own)).map(|by| Event::Preempted { by }),
-            Origin::BootstrappedAlone => {
-                let displaces =
-                    |view: &ClusterView| !own.is_same_cluster(view) && view.leader != 0 && has_run_at(view, &own.urls);
-                find(&displaces).map(|by| Event::Displaced { by })
+            Origin::Cluster => {
+                let (url, _) = survey.views().find(|(_, view)| preempts(view, own))?;
+                Some(Event::Preempted { by: url.clone() })
             }
-            // The members of a replaced cluster stop when they reach this one.
-            Origin::Restored { replaces } if own.members.len() == 1 => survey
-                .claims(&self.seeds, &own.urls)
-                .find(|(_, cluster_id)| own.cluster_id != Some(*cluster_id) && !replaces.contains(cluster_id))
-                .map(|(at, _)| Event::OtherCluster { at: at.clone() }),
+            Origin::BootstrappedAlone => {
+                let (url, _) = survey.views().find(|(_, view)| displaces(view, own))?;
+                Some(Event::Displaced { by: url.clone() })
+            }
+            Origin::Restored { replaces } if own.members.len() == 1 => {
+                // A replaced cluster does not count: its members stop when they reach this one.
+                let is_other = |id: &ClusterId| own.cluster_id != Some(*id) && !replaces.contains(id);
+                let (url, _) = survey.claims(&self.seeds, &own.urls).find(|(_, id)| is_other(id))?;
+                Some(Event::OtherCluster { at: url.clone() })
+            }
             Origin::Restored { .. } => None,
         }
     }
+}
+
+/// Logs a warning for each URL that belongs to another cluster, unless it is already in `warned`.
+fn warn_of_other_clusters(own: &ClusterView, survey: &Survey, warned: &mut BTreeSet<PeerUrl>) {
+    for (url, view) in survey.views() {
+        if view.cluster_id.is_some() && !own.is_same_cluster(view) && !warned.contains(url) {
+            warned.insert(url.clone());
+            warn!(
+                "{url} belongs to another cluster. Check which of the two is current before you stop or \
+                 delete anything"
+            );
+        }
+    }
+    warned.retain(|url| survey.responses.contains_key(url));
 }
 
 /// Returns the peer URL at which each other member has responded. A URL that the log lists for the
@@ -137,13 +160,12 @@ impl Monitor {
 fn locate_peers(own: &ClusterView, survey: &Survey) -> BTreeMap<u64, PeerUrl> {
     let mut located = BTreeMap::new();
     for (url, view) in survey.views().filter(|(_, view)| view.id != own.id && own.is_same_cluster(view)) {
-        let listed_for = |id: Option<u64>| {
-            own.members.iter().any(|member| id.is_none_or(|id| id == member.id) && member.urls.contains(url))
-        };
-        if listed_for(Some(view.id)) {
+        let is_listed_for_peer = own.members.iter().any(|member| member.id == view.id && member.urls.contains(url));
+        // Client ports answer discovery, too, so the URL must be known as that of a peer port.
+        let is_peer_port = view.urls.contains(url) || own.members.iter().any(|member| member.urls.contains(url));
+        if is_listed_for_peer {
             located.insert(view.id, url.clone());
-        } else if view.urls.contains(url) || listed_for(None) {
-            // Any other URL may be a client port.
+        } else if is_peer_port {
             located.entry(view.id).or_insert(url.clone());
         }
     }
@@ -202,4 +224,9 @@ async fn invite(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<
 fn preempts(view: &ClusterView, own: &ClusterView) -> bool {
     let knows_other = view.directories.get(&own.id).is_some_and(|id| own.directories.get(&own.id) != Some(id));
     own.cluster_id.is_none() && view.cluster_id.is_some() && (knows_other || !own.is_same_cluster(view))
+}
+
+/// Whether `view` shows another cluster that has a leader, and a member at this member's address.
+fn displaces(view: &ClusterView, own: &ClusterView) -> bool {
+    !own.is_same_cluster(view) && view.leader != 0 && has_run_at(view, &own.urls)
 }

@@ -32,10 +32,15 @@ impl Survey {
         let mut asked = BTreeSet::from_iter(own_urls.iter().cloned());
         let mut next = Vec::from_iter(urls);
         loop {
-            for url in next.into_iter().filter(|url| asked.len() < URLS_MAX && asked.insert(url.clone())) {
+            for url in next {
+                if asked.len() >= URLS_MAX || asked.contains(&url) {
+                    continue;
+                }
+                asked.insert(url.clone());
                 let response = discover(url.clone());
                 requests.spawn(async move { (url, response.await) });
             }
+
             let Some(done) = requests.join_next().await else { return survey };
             let (url, response) = blocking::finished(async { done }).await;
             next = match &response {
@@ -57,6 +62,11 @@ impl Survey {
         })
     }
 
+    /// Whether `url` has sent a report, or is one of this member's own.
+    pub fn is_up(&self, url: &PeerUrl, own_urls: &[PeerUrl]) -> bool {
+        own_urls.contains(url) || self.responses.get(url).is_some_and(Result::is_ok)
+    }
+
     /// Returns the members of working clusters that claim a restored member: its `seeds` name the
     /// cluster, or the cluster lists a member at `own_urls`.
     pub fn claims<'a>(
@@ -64,10 +74,16 @@ impl Survey {
         seeds: &'a [PeerUrl],
         own_urls: &'a [PeerUrl],
     ) -> impl Iterator<Item = (&'a PeerUrl, ClusterId)> {
-        let works = |view: &ClusterView| view.leader != 0 || view.has_majority_in(self.views().map(|(_, view)| view));
-        let claiming =
-            self.views().filter(move |(url, view)| (seeds.contains(url) || has_run_at(view, own_urls)) && works(view));
-        claiming.filter_map(|(url, view)| Some((url, view.cluster_id?)))
+        self.views().filter_map(move |(url, view)| {
+            let cluster_id = view.cluster_id?;
+            let has_claim = seeds.contains(url) || has_run_at(view, own_urls);
+            if has_claim && self.is_working(view) { Some((url, cluster_id)) } else { None }
+        })
+    }
+
+    /// Whether the cluster of `view` has a leader, or enough running voters to elect one.
+    fn is_working(&self, view: &ClusterView) -> bool {
+        view.leader != 0 || view.has_majority_in(self.views().map(|(_, view)| view))
     }
 
     /// Describes the responses from `urls` for a log message. Assumes that none has the wanted
