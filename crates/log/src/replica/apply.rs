@@ -1,4 +1,8 @@
 //! Applies commits to the state machine, and shares its state with readers.
+//!
+//! The applier takes the state's write lock once for a *slice* of commits, and responds to their
+//! clients after it has released the lock. A *slow* commit would block readers for too long. The
+//! applier applies it to a copy of the state on another thread, and then swaps the copy in.
 
 use std::io::{Read, Write};
 use std::iter::{self, Peekable};
@@ -17,7 +21,7 @@ use crate::cluster::ClusterId;
 use crate::state_checks::StateChecks;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
 
-/// Writes that are applied under one lock, not counting the last entry's.
+/// A slice ends with the entry at which it reaches this many writes.
 const SLICE_WRITES: Threshold = Threshold { normal: 512, tiny: 2 };
 
 /// A read-only handle on the state. Clones are cheap.
@@ -77,7 +81,7 @@ pub enum ApplyStopped {
 #[derive(Debug)]
 pub struct Applier<S> {
     view: View<S>,
-    /// The writes that the state contains.
+    /// The request IDs of the applied writes, to detect duplicates.
     seen: Mutex<SeenRequests>,
     changed: watch::Sender<()>,
 }
@@ -161,8 +165,8 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Restores a snapshot and discards the state. Once raft has accepted a snapshot, the member
-    /// cannot continue without it.
+    /// Checks that a received snapshot can be restored, and discards the result. This must happen
+    /// before raft accepts the snapshot, because a later failure would stop the member.
     pub(super) fn check_snapshot(index: u64, data: &mut dyn Read) -> Result<(), String> {
         SeenRequests::read(data).map_err(|error| error.to_string())?;
         restore_state::<S>(index, data).map(drop).map_err(|error| error.to_string())
@@ -205,7 +209,7 @@ impl<S: StateMachine> Applier<S> {
         self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses, |_, _, _| None)?;
         let old = std::mem::replace(&mut *self.view.state_mut(), copy);
         self.notify(responses);
-        // Neither readers nor clients wait while it is freed.
+        // Neither readers nor clients wait while the old state is freed.
         drop(old);
         Ok(())
     }

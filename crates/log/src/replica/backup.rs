@@ -27,9 +27,10 @@ impl Backup {
         Backup { meta, write_data, checks }
     }
 
-    /// Replaces the state with one that `write` produces, for example without data that a restore
-    /// does not need. It must be a state from before this backup began, with the entries up to
-    /// `index`.
+    /// Replaces the content of the backup, for example to omit data that a restore does not need.
+    ///
+    /// `write` must write the state after the entry at `index`, which must not be newer than this
+    /// backup.
     #[must_use]
     pub fn with_state(self, index: u64, write: WriteSnapshot) -> Self {
         let write = self.checks.clone().observe(write);
@@ -47,7 +48,8 @@ impl Backup {
     ///
     /// Fails if `out`, the state machine or the system's random number generator does.
     pub fn write(self, out: &mut dyn Write) -> Result<(), wal::Error> {
-        // The checksum of a scheduled backup enters the log, which a simulation must reproduce.
+        // The simulation uses a fixed salt. The checksum of a scheduled backup goes into the log,
+        // so a random one would make runs differ.
         let salt = if blocking::is_in_place() { 1 } else { getrandom::u64().map_err(wal::Error::Random)? };
         snapshot::send(&self.meta, salt, out, self.write_data)
     }

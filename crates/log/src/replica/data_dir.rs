@@ -1,4 +1,9 @@
 //! Opens a member's data directory, and rebuilds the state from its snapshots and its log.
+//!
+//! The *identity* file names the member and the cluster that own the directory. A *mark* is a file
+//! that declares the directory unsafe, for example after corruption. A marked member may *heal*: it
+//! sets its files aside in a subdirectory, and rejoins under a new ID. To *salvage* is to read as
+//! much as possible from files that may be corrupt.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,17 +32,18 @@ use crate::wal::{self, Options, Recovered, Wal};
 /// The interval between progress messages during startup.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A snapshot of this size takes seconds to read.
+/// A snapshot of this size takes seconds to read, so startup logs a message first.
 const LARGE_BYTES: u64 = 64 << 20;
 
-/// A replay probes the memory after this much log, or after the state's size divided by the divisor if
-/// that is more. That bounds both the fragmentation and the time for removing it.
+/// While startup applies the log, it checks whether to defragment the state after this many bytes
+/// of entries, or after `1 / PROBE_DIVISOR` of the state's size if that is more. A larger state
+/// takes longer to defragment, so it is checked less often.
 const PROBE_BYTES_MIN: Threshold<u64> = Threshold { normal: 8 << 20, tiny: 1 << 10 };
 const PROBE_DIVISOR: u64 = 4;
 
 const MARK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How often a member looks at its data directory. It takes a few system calls, and no sync.
+/// How often a member checks that its data directory was not replaced. The check needs no sync.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where a data directory is, and how its log is written.
@@ -60,14 +66,16 @@ pub struct Opened<S> {
     /// The newest snapshot, or the synthetic one that every initial member starts from.
     #[cfg_attr(not(any(test, feature = "testing")), expect(dead_code, reason = "the simulation reads it"))]
     pub meta: Meta,
-    /// Where the node continues.
+    /// The log and the membership from which the node starts.
     pub replay: Replay,
     pub applier: Applier<S>,
 }
 
 impl<S> Opened<S> {
-    /// Whether a restore or a disaster recovery created the directory. No other member has the
-    /// cluster ID in its identity and is also the only initial member.
+    /// Whether a restore or a disaster recovery created the directory.
+    ///
+    /// Only then is the member the sole initial one and also has a cluster ID in its identity. A
+    /// member that bootstraps has no ID there, and a member that joins has other initial members.
     pub fn is_restored(&self) -> bool {
         let Identity { member: id, cluster_id, .. } = self.identity;
         cluster_id.is_some() && self.recovered.initial_members.iter().all(|member| member.id == id)
@@ -143,8 +151,9 @@ impl DataDir {
         }
     }
 
-    /// Returns the durable identity of a directory without a log. It keeps the first cluster that
-    /// the member has `seen`, so that a restart does not forget that one exists.
+    /// Returns the identity of a directory without a log, and creates it if needed. The identity
+    /// records the first cluster that the member has `seen`, so that the member does not bootstrap
+    /// a new one after a restart.
     pub fn provisional_identity(&self, seen: Option<ClusterId>) -> Result<Identity, wal::Error> {
         self.check_no_log()?;
         match Identity::load(self.disk.as_ref(), &self.path)? {
@@ -229,6 +238,8 @@ impl DataDir {
 
     /// Marks the directory if the reason why its node has stopped makes it unsafe.
     pub async fn mark_if_unsafe(&self, stopped: &Stopped, cluster_id: Option<ClusterId>) {
+        // If the state in memory is corrupt, a restart reloads it from the disk. Only a repeated
+        // fault marks the directory.
         if let Stopped::CorruptState { detail } = stopped {
             let DataDir { disk, path, .. } = self.clone();
             match blocking::run(move || set_reloaded(disk.as_ref(), &path)).await {
@@ -259,7 +270,8 @@ impl DataDir {
     /// Returns why the member cannot set its files aside, and what the operator must do.
     pub fn set_aside_obstacle(&self, mark: Mark) -> Result<Option<String>, wal::Error> {
         let copy = self.path.join(SET_ASIDE);
-        // An eviction says nothing about the disk.
+        // A second fault suggests a bad disk, which an operator must check. Evictions do not count
+        // as faults.
         if self.has_set_aside()? && mark != Mark::Evicted && Mark::list(self.disk.as_ref(), &copy)? != [Mark::Evicted] {
             return Ok(Some(format!(
                 "{} has files from an earlier fault; check the disk, then move or delete them",
@@ -271,7 +283,7 @@ impl DataDir {
         }))
     }
 
-    /// Reads whose files these are, although they may be corrupt.
+    /// Reads the directory ID, the cluster ID and the peers from files that may be corrupt.
     pub fn former_member<S: StateMachine>(&self) -> Result<FormerMember, wal::Error> {
         let mut former = FormerMember::default();
         let mut own_id = None;
@@ -366,6 +378,7 @@ impl DataDir {
             recovered.entries.clear();
         }
 
+        // Treat every readable entry as committed.
         recovered.hard_state.commit = recovered.entries.last().unwrap_or(base.index);
         let Rebuilt { replay, applier, .. } = self.rebuild(&identity, &recovered, &snapshots, newest)?;
         if replay.applied() == BOOTSTRAP.index {
@@ -374,7 +387,7 @@ impl DataDir {
         Ok(Salvaged { meta: replay.meta(), state: applier.into_state(), corruption })
     }
 
-    /// Recovers what an earlier start left.
+    /// Opens the existing log and snapshots, and rebuilds the state from them.
     pub fn recover<S: StateMachine>(&self, identity: Identity, now_micros: u64) -> Result<Opened<S>, StartError> {
         let (wal, recovered) = Wal::open(self.disk.clone(), &self.log(), now_micros, self.metrics.clone())?;
         let snapshots =

@@ -1,4 +1,6 @@
 //! How much disk space a member needs, for programs that share its disk.
+//!
+//! For example, the backup schedule uses it to leave enough space for the log.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,7 @@
 //! A handle for the clients of a member: writes, reads, membership changes.
+//!
+//! Most methods send a [`Request`] to the node, the task that runs raft, and wait for its reply. A
+//! read accesses the state directly, and needs the node only for its barrier.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -206,7 +209,7 @@ impl<S: StateMachine> Handle<S> {
     /// Fails if the member is overloaded or stopping.
     pub async fn status(&self) -> Result<NodeStatus, Rejection> {
         let mut status = self.ask(|reply| Request::Status { reply }).await?;
-        // The node knows nothing about TLS.
+        // The node knows nothing about TLS, so add the URL schemes and the secrets' fingerprints.
         for member in &mut status.members {
             for url in &mut member.urls {
                 *url = url.with_https(self.tls.secures(Port::Peer));
@@ -299,6 +302,7 @@ impl<S: StateMachine> Handle<S> {
                 tokio::select! {
                     biased;
                     changed = leadership.wait_for(|now| *now != elected) => if changed.is_err() { return },
+                    // A task that finishes early must not run again in the same term.
                     () = async { run.await; pending().await } => {}
                 }
             }

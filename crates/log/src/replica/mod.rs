@@ -1,5 +1,9 @@
 //! A running member: opens its data directory, connects to the others, and replicates a
 //! [`StateMachine`].
+//!
+//! A member starts in two steps. [`Prepared::new`] opens the data directory and finds the cluster.
+//! [`Prepared::start`] then spawns two tasks: the *node* runs raft, and the *applier* applies the
+//! committed entries to the state machine.
 
 pub(crate) mod apply;
 mod backup;
@@ -191,7 +195,7 @@ impl<S: StateMachine> Prepared<S> {
         let started: Started<S> = tokio::select! {
             biased;
             started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
-            // A member that waits for its cluster must notice the volume that it should have started with.
+            // Stop waiting for a cluster if the volume with the real data is mounted late.
             error = data_dir.clone().watch(DataDir::check_path) => return Err(error.into()),
         };
         let checked = data_dir.clone();
@@ -294,7 +298,7 @@ impl<S: StateMachine> Prepared<S> {
         let Wired { handle, node, commits, applier } = wire(
             opened,
             WireOptions { node, own_urls, tls, ..defaults },
-            // The node may be gone before its log, if the disk hangs. Then the events go nowhere.
+            // If the disk hangs, the log thread may outlive the node. Its events are then dropped.
             |wal, events| Writer::spawn(wal, move |event| drop(events.send(event))),
             |_, events| {
                 let _entered = raft_runtime.enter();

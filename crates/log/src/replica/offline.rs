@@ -6,6 +6,8 @@
 //! writes may be lost.
 //!
 //! All functions here block on the disk.
+//!
+//! A *mark* is a file that keeps members from starting with an unsafe or half-written directory.
 
 #[cfg(not(any(test, feature = "testing")))]
 mod new_cluster;
@@ -187,8 +189,9 @@ pub fn begin_restore(data_dir: &Path) -> Result<(), StartError> {
 
 /// Creates the data directory of a new cluster from a backup, and returns the restored state.
 ///
-/// `own` is the only member, and moves to the address of its first start. `prepare` may adjust
-/// the state before it is written.
+/// `own` is the only member. Its first start may give it another address. `prepare` may adjust the
+/// state before it is written. For a file from [`Backup::write`](crate::Backup::write), pass
+/// [`Trailer::Forbidden`].
 ///
 /// # Errors
 ///

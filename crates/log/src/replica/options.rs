@@ -37,8 +37,9 @@ pub struct Options {
     pub election_ticks: usize,
     /// How long a request may wait for a leader and for its commit.
     pub request_timeout: Duration,
-    /// The silence after which a voter becomes a learner, if a successor has joined. The default is
-    /// 5 minutes, and zero turns this off. The longest value among the voters applies.
+    /// How long a voter may be unreachable before the leader demotes it to a learner, provided that
+    /// another member has joined to take its place. The default is 5 minutes, and zero turns
+    /// demotion off. The longest value among the voters applies.
     pub dead_voter_timeout: Duration,
     /// This member's values for the service's own [shared settings](crate::settings).
     pub settings: MemberSettings,
@@ -52,7 +53,8 @@ pub struct Options {
     ///
     /// To use a free port, bind port 0, and put the socket's address in [`Startup::advertise`].
     pub peer_listener: Option<Arc<TcpListener>>,
-    /// Tells a start when to [defragment](crate::StateMachine::defragment) the state. By default it never does.
+    /// Tells the member when to [defragment](crate::StateMachine::defragment) the state while it
+    /// replays its log. Without a probe, it never does.
     pub memory_probe: Option<MemoryProbe>,
 }
 
@@ -77,7 +79,7 @@ pub struct Startup {
     pub members: Vec<Member>,
     /// The ID of this member's entry. `None` finds the entry by host name or local address.
     ///
-    /// With an ID, a majority of the list can bootstrap a cluster. Without one, that takes all.
+    /// With an ID, a majority of the list can bootstrap a cluster. Otherwise all must be up.
     pub id: Option<u64>,
     /// If set, the member never bootstraps a cluster. It also looks for one at these URLs.
     pub join: Option<Vec<PeerUrl>>,
@@ -90,8 +92,8 @@ pub struct Startup {
     /// Whether a member that has lost its data waits until an operator removes its old ID, instead
     /// of replacing it.
     pub rejoins_manually: bool,
-    /// Whether the caller knows that this member has had a cluster. Then neither it nor an empty peer
-    /// that meets it bootstraps a new one.
+    /// Whether this member is known to have belonged to a cluster. If so, it never bootstraps a new
+    /// one, and neither do the empty peers that reach it.
     pub has_seen_cluster: bool,
 }
 
@@ -105,7 +107,7 @@ impl Startup {
         Startup { id: Some(id), members, ..Startup::default() }
     }
 
-    /// Returns the URLs at which the member looks for its cluster.
+    /// Returns the *seeds*: the URLs at which the member looks for its cluster.
     pub fn seeds(&self) -> Vec<PeerUrl> {
         let listed = self.members.iter().flat_map(|member| &member.urls);
         let join = self.join.iter().flatten();

@@ -4,6 +4,8 @@
 //! response arrives, it sends them again, and the log may then contain both copies. Each write has
 //! a [`RequestId`] for this reason: member 2 sends its write number 7, and every member applies
 //! "number 7 of member 2" only once.
+//!
+//! A member counts its writes from 1 after each start. Its *boot* number tells the starts apart.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -13,8 +15,8 @@ use raftkv_base::rare_paths::Threshold;
 use crate::channel::RequestId;
 use crate::window::{Seen, Window};
 
-/// Writes of one member that may overtake each other on their way into the log. All members need
-/// the same number.
+/// The number of recent writes that are remembered per member. A write is skipped if this many
+/// later ones have overtaken it. All members must use the same value.
 pub const WINDOW_SIZE: Threshold = Threshold { normal: 1 << 16, tiny: 64 };
 
 /// The applied writes of each member. This is replicated state, so snapshots include it.

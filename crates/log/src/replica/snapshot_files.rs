@@ -1,4 +1,7 @@
-//! The snapshot files as the transport sees them.
+//! Lets the transport store a received snapshot in the snapshot directory.
+//!
+//! The transport knows neither the file format nor the errors of the WAL. This adapter implements
+//! its traits, and reports a corrupt file as [`io::ErrorKind::InvalidData`].
 
 use std::io;
 

@@ -114,7 +114,7 @@ impl WireOptions {
             election_ticks: 10,
             seed,
             request_timeout: Duration::from_secs(5),
-            // Enough for any number of elections.
+            // Log space that stays free, so that the member can still vote on a full disk.
             reserve_bytes: 1 << 20,
             message_bytes_max: 1 << 20,
             leader_priority: 1,

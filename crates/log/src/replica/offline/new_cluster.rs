@@ -1,4 +1,8 @@
 //! Writes the data directory of a restored or recovered cluster. The caller holds its lock.
+//!
+//! The new cluster has one member and a new cluster ID. Its directory holds a snapshot of the
+//! state, and an empty log that begins after it. During a restore, the file
+//! `mark.unfinished-restore` keeps members from starting there.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -35,7 +39,8 @@ impl NewCluster<'_> {
         Ok(self.mark_and_clear()?)
     }
 
-    /// Whether the directory holds more than a failed restore or a provisional identity.
+    /// Whether the directory holds a member's data. The remains of a failed restore do not count,
+    /// nor does the identity file of a member that has never created its log.
     fn has_member(&self) -> Result<bool, wal::Error> {
         if Mark::list(self.disk.as_ref(), self.data_dir)?.contains(&Mark::UnfinishedRestore) {
             return Ok(false);
@@ -46,11 +51,12 @@ impl NewCluster<'_> {
             || Identity::load(self.disk.as_ref(), self.data_dir)?.is_some_and(|identity| identity.has_log))
     }
 
+    /// Marks the restore as unfinished, and empties the log and snapshot directories.
     fn mark_and_clear(&self) -> Result<(), wal::Error> {
         let NewCluster { disk, data_dir, .. } = self;
         Mark::UnfinishedRestore.set(disk.as_ref(), data_dir, "")?;
-        // A restore writes the identity last. Files that have one may be a member's, which an operator
-        // has put back after the restore failed.
+        // A restore writes the identity last. So if there is one, an operator may have put a
+        // member's files back after the restore failed. Move them aside instead of deleting them.
         if disk.size(&data_dir.join(LOG_DIR).join(IDENTITY))?.is_some()
             || matches!(Identity::load(disk.as_ref(), data_dir), Ok(Some(Identity { has_log: true, .. })))
         {

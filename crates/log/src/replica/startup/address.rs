@@ -1,4 +1,8 @@
 //! Chooses a member's own peer URLs from the flags, the log and the machine's addresses.
+//!
+//! All machines may get the same member *list* in their flags, so each must find its own *entry* in
+//! it. A member with data also has *logged* URLs, those in its log. It keeps them unless it has
+//! evidently moved. The functions here do no I/O: the caller collects the facts in [`Machine`].
 
 use std::collections::BTreeSet;
 
@@ -11,13 +15,13 @@ use crate::replica::options::{StartError, Startup};
 #[derive(Debug, Clone, Default)]
 pub struct Machine {
     pub host_name: String,
-    /// The URLs in question that resolve to this machine.
+    /// Those URLs from the flags and the log that resolve to this machine.
     pub local_urls: BTreeSet<PeerUrl>,
     /// A peer URL with the source address of the route to the join URLs.
     pub routed_url: Option<PeerUrl>,
 }
 
-/// What a data directory that has taken part in a cluster knows.
+/// A member and its cluster, according to its data directory.
 #[derive(Debug, Clone)]
 pub struct StoredMember {
     pub id: u64,
@@ -73,7 +77,8 @@ impl Startup {
         }
     }
 
-    /// Whether the directory of member `logged` is now on the listed machine with these `urls`.
+    /// Whether the data directory of member `logged` was moved to another machine of the list.
+    /// `urls` are those that the flags give this machine.
     fn is_on_other_machine(&self, logged: &Member, urls: &[PeerUrl], machine: &Machine) -> bool {
         if self.members.is_empty() || machine.is_at(&logged.urls) || !machine.is_at(urls) {
             return false;
@@ -89,8 +94,10 @@ impl Startup {
         }
     }
 
-    /// Checks that the flags refer to this directory's member and cluster. The list may be out of
-    /// date, and a member that has replaced itself no longer has the ID of its position.
+    /// Checks that the flags refer to this directory's member and cluster.
+    ///
+    /// The check is lenient, because the list may be out of date. For example, a member that has
+    /// rejoined after losing its disk has a new ID, while its flags still have the old one.
     fn check_owner(&self, known: &StoredMember, logged: &Member) -> Result<(), StartError> {
         let is_initial = !known.is_restored && known.initial_members.iter().any(|member| member.id == known.id);
         let is_own_entry = |id| self.members.iter().any(|entry| entry.id == id && entry.is_at(&logged.urls));
@@ -194,6 +201,7 @@ impl Startup {
         if has_url { Ok(()) } else { Err(StartError::NotListed { id }) }
     }
 
+    /// Returns `urls` if the member can listen for them. Otherwise it must wait for the address.
     fn check_bindable(&self, urls: &[PeerUrl], machine: &Machine) -> Result<Vec<PeerUrl>, Blocked> {
         if self.listen.is_none()
             && let Some(url) = machine.find_nonlocal(urls)

@@ -6,6 +6,17 @@
 //! log lists member 3 at this URL, with another directory ID, and returns a [`Step::Join`] that
 //! replaces member 3. If no member had responded, `bootstrap` would wait for the initial members
 //! instead.
+//!
+//! The terms in this file:
+//!
+//! - The *seeds* are the URLs in the flags: the member list and the join URLs.
+//! - A *survey* has the reports of all reachable peers. A running member reports its *view* of its
+//!   cluster.
+//! - A *former peer*, or *inbound peer*, is a member of an existing cluster that has dialed this
+//!   address.
+//! - A member with a corrupt or outdated directory *heals*: it sets its files aside, and joins
+//!   under a new ID.
+//! - `format` is the newest command format that this version can apply.
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
@@ -77,7 +88,7 @@ pub enum WaitsFor {
     OwnCluster,
     /// The log lists another member at this URL, which has not lost its data.
     FreeUrl,
-    /// Only an operator may admit this member, or make room for its files.
+    /// Only an operator may let this member join, or make room for its files.
     Operator,
     /// No leader has accepted the join request yet.
     Leader,
@@ -107,7 +118,8 @@ pub enum Step {
 }
 
 impl Startup {
-    /// Checks that no working cluster claims a restored member that is still alone.
+    /// Checks that a member which was restored from a backup, and is still alone, may serve. It
+    /// must wait if its old cluster still works, because that cluster may have newer data.
     pub(super) fn check_restored(&self, own_urls: &[PeerUrl], survey: &Survey) -> Result<(), Blocked> {
         let seeds = self.seeds();
         if let Some((url, _)) = survey.claims(&seeds, own_urls).next() {
@@ -122,12 +134,13 @@ impl Startup {
         for (url, response) in &survey.responses {
             let is_listed = self.members.iter().any(|entry| entry.urls.contains(url));
             match response {
-                // A join URL may name a load balancer.
+                // Another program at a join URL is no obstacle, because it may be a load balancer.
                 Err(error @ DiscoveryError::OtherProgram(_)) if is_listed || !seeds.contains(url) => {
                     let why = format!("this member was restored, but {error}; stop all members of the previous store");
                     return wait(OtherCluster, why);
                 }
-                // That member may be restored, too. Once both have seen each other, the lower URL starts.
+                // The peer may be restored, too. After both have listened for peers, the member
+                // with the lower URL starts first.
                 Ok(Report::Loading { .. })
                     if is_listed && (!survey.has_listened || own_urls.iter().all(|own| url < own)) =>
                 {
@@ -141,7 +154,7 @@ impl Startup {
             }
         }
 
-        // Without a list, only its inbound peers reveal such a cluster.
+        // If the flags name no other member, only inbound peers can reveal the old cluster.
         if seeds.iter().all(|url| own_urls.contains(url))
             && !survey.has_listened
             && !own_urls.iter().all(PeerUrl::is_loopback)
@@ -166,7 +179,7 @@ impl Startup {
     }
 
     /// Decides whether a member may set its unsafe files aside: its own cluster must have a quorum
-    /// without it, and must admit the empty `directory` that remains.
+    /// without it, and must accept the empty `directory` that remains.
     pub(super) fn check_healing(
         &self,
         own: &Member,
@@ -176,6 +189,7 @@ impl Startup {
         survey: &Survey,
     ) -> Result<(), Blocked> {
         let marked = &old.marked;
+        // A member without any peers has no cluster to rejoin.
         if survey.responses.is_empty() && survey.has_listened {
             return Err(StartError::Wal(wal::Error::Marked(marked.clone())).into());
         }
@@ -188,8 +202,8 @@ impl Startup {
         match standing {
             Standing::Listed(_) => {}
             Standing::Evicted(evicted) => self.check_evicted(evicted)?,
-            // The operator admits a member by removing its old ID while it waits. Without automatic
-            // rejoining, an earlier removal counts, too.
+            // An operator lets a waiting member rejoin by removing its old ID. Without automatic
+            // rejoining, a removal from before this start counts, too.
             Standing::Unknown if old.listed_by == view.cluster_id => {}
             Standing::Unknown if self.rejoins_manually && old.cluster_id == view.cluster_id => {}
             Standing::Unknown => {
@@ -264,8 +278,8 @@ impl Startup {
         Ok(first.cluster_id.and_then(newest_view))
     }
 
-    /// Whether the flags or the log show that this machine belongs to the cluster of `view`. One
-    /// URL in a longer list does not, because it may be a mistake.
+    /// Whether the flags or the log show that this machine belongs to the cluster of `view`. It is
+    /// not enough that one URL of a longer list leads there, because that URL may be a typo.
     pub(super) fn belongs_to(&self, own: &Member, directory_id: u64, view: &ClusterView, survey: &Survey) -> bool {
         self.join.is_some()
             || self.members.len() <= 1
@@ -299,7 +313,8 @@ impl Startup {
         view: &'a ClusterView,
         survey: &Survey,
     ) -> Option<&'a Member> {
-        // A seed stands for another machine, even if a stale DNS record leads here.
+        // A URL is an alias of this process if its report has this directory's ID. Seeds do not
+        // count: they name other machines, and lead here only through a stale DNS record.
         let is_alias = |url: &PeerUrl| {
             matches!(survey.responses.get(url), Some(Ok(Report::Empty(empty))) if empty.directory_id == directory_id)
                 && !url.is_loopback()
@@ -308,7 +323,7 @@ impl Startup {
         view.member_at(&own.urls).or_else(|| view.members.iter().find(|member| member.urls.iter().any(is_alias)))
     }
 
-    /// Enters the existing cluster whose newest `view` comes from `url`.
+    /// Decides how an empty directory enters the cluster whose newest `view` comes from `url`.
     fn enter(
         &self,
         own: &Member,
@@ -375,7 +390,8 @@ impl Startup {
             let why = format!("member {id} has moved away from this address, but the log does not say so yet");
             return wait(FreeUrl, why);
         }
-        // A port that happened to be free does not show that its member has lost its data.
+        // This member has just picked a free loopback port. The member that the log lists there may
+        // only be stopped, and still have its data.
         if self.join.is_some() && self.members.is_empty() && self.advertise.is_none() && own.urls[0].is_loopback() {
             let why = format!(
                 "{} belongs to member {id}; to replace that member, pass this URL in --advertise-peer. Otherwise, \

@@ -1,4 +1,8 @@
 //! The network and the clock, as startup uses them.
+//!
+//! Startup reaches the outside world only through [`Environment`], so that the simulation can run
+//! the same code. A *report* tells other processes whether this one is loading, empty or running.
+//! An *inbound peer* is a member of an existing cluster that has dialed this address.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,8 +33,9 @@ pub trait Environment: Clone + Send + Sync + 'static {
     /// this one since the last call.
     fn take_inbound_peers(&self) -> BTreeSet<PeerUrl>;
 
-    /// Accepts certificates that name the hosts of these members or of the seeds, and no others.
-    /// Once there are members, the hosts of join URLs count only when this member dials.
+    /// Sets the hosts whose TLS certificates this member accepts: those of `members` and of the
+    /// URLs in the flags. Unless `members` is empty, a join URL counts only for outgoing
+    /// connections.
     ///
     /// The members must come from a log, not from what a peer claims about itself.
     fn trust_hosts(&self, members: &[Member]);
@@ -128,8 +133,10 @@ impl Environment for RealEnvironment {
 
     fn take_inbound_peers(&self) -> BTreeSet<PeerUrl> {
         let mut peers = self.inbound_peers.take();
-        // An empty member trusts only the hosts in its flags, so its former peers may fail the handshake.
-        // They must still prevent a bootstrap. Their port is a guess, but an unreachable peer does that, too.
+        // An empty member trusts only the hosts in its flags, so a former peer may fail the TLS
+        // handshake. That peer must still prevent a bootstrap. Assume that it uses this member's
+        // port. A wrong guess is harmless, because an unreachable former peer prevents a bootstrap,
+        // too.
         if let Some(Bound { own_urls, .. }) = &*self.bound.lock()
             && let Some(host) = self.tls.peer_names.take_rejected_caller()
         {

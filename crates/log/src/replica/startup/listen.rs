@@ -19,8 +19,9 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Listens at `addresses`, or else at this member's own URLs.
 ///
-/// A host name stands for all interfaces, because its address may change while the member runs. It
-/// may also be unknown until a pod has started, or resolve to a NAT gateway or to 127.0.1.1.
+/// For a URL with a host name, the member listens on all interfaces, because the name's address may
+/// change while it runs. The name may also be unknown until a pod has started, or resolve to a NAT
+/// gateway or to 127.0.1.1.
 pub async fn listen(addresses: Option<&[String]>, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, StartError> {
     let mut listeners = Vec::new();
     if let Some(addresses) = addresses {

@@ -3,6 +3,11 @@
 //! [`open`] gathers the facts, `address` chooses this member's URLs, and `decision` chooses between
 //! bootstrapping, joining, setting unsafe files aside, and waiting. Once raft runs, [`Monitor`]
 //! continues to compare this member's view with its peers'.
+//!
+//! A *survey* asks the peers whether they are empty, loading or running. It begins with the
+//! *seeds*, the URLs in the flags, and the *former peers*, members of an existing cluster that have
+//! dialed this address. A member whose directory is marked as unsafe may *heal*: it sets its files
+//! aside, and joins under a new ID.
 
 pub mod address;
 pub mod decision;
@@ -146,10 +151,11 @@ struct OpenedMember<S> {
     own_urls: Vec<PeerUrl>,
 }
 
+/// The state of one start, which lasts across its attempts.
 struct Opener<'a, E> {
     flags: &'a Startup,
     settings: &'a MemberSettings,
-    /// The shared settings that this member would reduce, as it has last logged them.
+    /// The cluster's limits that this member's small memory would lower, as of the last warning.
     reductions: Vec<String>,
     data_dir: &'a DataDir,
     environment: &'a E,
@@ -158,7 +164,7 @@ struct Opener<'a, E> {
     /// The start of the first survey. Inbound peers have been recorded since then.
     listening_since: Option<Instant>,
     former_peers: BTreeSet<PeerUrl>,
-    /// The member that this one was before it began to heal.
+    /// What the old files of a healing member say about it. Empty for any other member.
     healing: FormerMember,
     retry: Retry,
 }
@@ -223,6 +229,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         Ok(None)
     }
 
+    /// Continues as the member that owns the directory: chooses its URLs, and checks that starting
+    /// is safe.
     async fn resume<S>(&mut self, opened: Opened<S>) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, environment, .. } = *self;
         let Identity { member: id, directory_id, .. } = opened.identity.clone();
@@ -241,7 +249,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         };
         environment.listen(&own_urls, Report::Loading { directory_id, boot }).await?;
 
-        // A copy of a single node has no peers that could mistake it for the original.
+        // At a new address, this directory may be a copy whose original still runs. That is
+        // harmless only for a single node, which has no peers to confuse the two.
         if own_urls != logged
             && known.members.len() > 1
             && let Some(url) = find_duplicate(logged, directory_id, boot, |url| environment.clone().discover(url)).await
@@ -295,6 +304,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         Ok(())
     }
 
+    /// Surveys the peers until an empty directory can bootstrap or join a cluster, and creates its
+    /// log.
     async fn create<S: StateMachine>(&mut self) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, data_dir, environment, .. } = *self;
         let mut last_own = None;
@@ -315,7 +326,8 @@ impl<'a, E: Environment> Opener<'a, E> {
             let own = self.identify(&mut last_own).await?;
             let directory_id = identity.directory_id;
             let (directory, survey) = self.survey_as_empty(&own, directory_id, has_seen_cluster).await?;
-            // The cluster would keep a voter that never returns, and could lose its quorum for good.
+            // A temporary member loses its data when it stops. A durable cluster would keep it as a
+            // dead voter, and could lose its quorum for good.
             if data_dir.disk.is_temporary()
                 && let Some((url, _)) = survey.views().find(|(_, view)| !view.is_temporary)
             {
@@ -324,8 +336,8 @@ impl<'a, E: Environment> Opener<'a, E> {
 
             for view in survey.views().map(|(_, view)| view).filter(|view| view.cluster_id.is_some()) {
                 has_seen_cluster = true;
-                // A cluster at a mistyped URL must not block the bootstrap once the list is
-                // corrected.
+                // Record only this member's own cluster on disk. One at a mistyped URL must not
+                // block the bootstrap once the list is corrected.
                 if identity.cluster_id.is_none() && flags.belongs_to(&own, directory_id, view, &survey) {
                     identity = data_dir.provisional_identity(view.cluster_id)?;
                 }

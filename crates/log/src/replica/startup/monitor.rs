@@ -1,5 +1,8 @@
 //! Continues discovery while a member runs. It finds peers whose logged address is out of date,
 //! announces this member's new address, and stops a node that has become a second cluster.
+//!
+//! Each round of discovery is a *survey*, which asks every known URL for its *view* of its cluster.
+//! Startup cannot see a cluster that is down or cut off, so the monitor repeats its checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,6 +22,7 @@ use crate::transport::Event;
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
 /// still alone, or has new inbound peers.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The interval between surveys at all other times.
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The background task of a running member.
@@ -51,6 +55,7 @@ impl Monitor {
         }
     }
 
+    /// Takes surveys and acts on them. Returns `None` when the node has stopped.
     async fn watch(self, environment: impl Environment, node: &mpsc::Sender<Event>) -> Option<()> {
         let mut due = Instant::now();
         let mut located = BTreeMap::new();
@@ -79,7 +84,7 @@ impl Monitor {
 
             let logged = own.members.iter().flat_map(|member| &member.urls);
             urls.extend(logged.chain(&self.seeds).chain(located.values()).cloned());
-            // This member's own name may lead to a peer while DNS is stale.
+            // Skip this member's own IP addresses, but not its names: stale DNS may lead to a peer.
             let skipped = Vec::from_iter(own.urls.iter().filter(|url| !url.has_name()).cloned());
             let survey = Survey::take(urls, &skipped, |url| environment.clone().discover(url)).await;
             ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| own.is_same_cluster(view)).collect();
@@ -180,8 +185,8 @@ struct Move {
 }
 
 impl Move {
-    /// Asks the next peer to commit the URLs. It first checks that this member responds there, so a
-    /// mistyped URL never gets into the log.
+    /// Asks the next peer in turn to commit the URLs. The peer first checks that this member
+    /// responds there, so a mistyped URL never gets into the log.
     async fn request(&mut self, environment: &impl Environment, own: &ClusterView, peers: &BTreeMap<u64, PeerUrl>) {
         let Some(url) = peers.values().nth(self.attempts % peers.len().max(1)) else { return };
         self.attempts += 1;
@@ -199,7 +204,7 @@ impl Move {
     }
 }
 
-/// Trusts the hosts in this member's log, and in the logs that are still ahead of it.
+/// Accepts the TLS certificates of the members in this member's log, and in any newer log.
 fn trust_members(environment: &impl Environment, own: &ClusterView, ahead: &mut Vec<ClusterView>) {
     ahead.retain(|view| view.commit > own.commit);
     environment.trust_hosts(&Vec::from_iter(ahead.iter().chain([own]).flat_map(|view| view.members.clone())));

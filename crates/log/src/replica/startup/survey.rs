@@ -1,4 +1,8 @@
 //! Collects the reports of other members.
+//!
+//! A *survey* asks each known URL whether its process is empty, loading or running. A running
+//! member reports its *view* of its cluster. Startup decides from a survey whether to bootstrap,
+//! join or wait, and the monitor takes further surveys while the member runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +12,16 @@ use tokio::task::JoinSet;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
 
-/// URLs in one round. Further URLs are left out and count as unreachable.
+/// The maximum number of URLs in a survey. Further ones count as unreachable.
 const URLS_MAX: usize = 256;
 
 /// The result of one round of discovery.
 #[derive(Debug, Default)]
 pub struct Survey {
     pub responses: BTreeMap<PeerUrl, Result<Report, DiscoveryError>>,
-    /// Whether former peers had enough time to connect before this round.
+    /// Whether the peer port has been open long enough for an existing cluster to dial it.
     pub has_listened: bool,
-    /// The cluster in the old files of a healing member.
+    /// The cluster in this member's old files, if it is rejoining because they are unsafe.
     pub former_cluster: Option<ClusterId>,
 }
 
@@ -67,8 +71,10 @@ impl Survey {
         own_urls.contains(url) || self.responses.get(url).is_some_and(Result::is_ok)
     }
 
-    /// Returns the members of working clusters that claim a restored member: its `seeds` name the
-    /// cluster, or the cluster lists a member at `own_urls`.
+    /// Returns the URL and the cluster ID of each responder whose working cluster has a claim on
+    /// this machine: the responder is at one of the `seeds`, which are the URLs in the flags, or
+    /// its cluster lists a member at `own_urls`. A restored member must not serve beside such a
+    /// cluster.
     pub fn claims<'a>(
         &'a self,
         seeds: &'a [PeerUrl],
