@@ -60,8 +60,11 @@ impl RequestId {
 
     fn from_array(bytes: &[u8; Self::BYTES]) -> Self {
         let (numbers, _) = bytes.as_chunks();
-        let [node, boot, counter] = std::array::from_fn(|field| u64::from_le_bytes(numbers[field]));
-        RequestId { node, boot, counter }
+        RequestId {
+            node: u64::from_le_bytes(numbers[0]),
+            boot: u64::from_le_bytes(numbers[1]),
+            counter: u64::from_le_bytes(numbers[2]),
+        }
     }
 }
 

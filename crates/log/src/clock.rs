@@ -52,8 +52,10 @@ impl Timestamp {
     /// Returns this time plus `millis`.
     #[must_use]
     pub fn after(self, millis: u64) -> Timestamp {
-        let [clock_millis, unix_millis] = [self.clock_millis, self.unix_millis].map(|time| time.saturating_add(millis));
-        Timestamp { clock_millis, unix_millis }
+        Timestamp {
+            clock_millis: self.clock_millis.saturating_add(millis),
+            unix_millis: self.unix_millis.saturating_add(millis),
+        }
     }
 }
 
@@ -81,8 +83,15 @@ struct Reading {
     /// What readers may have seen already. Slewing or a delayed message sets `time` back slightly,
     /// and readers then get this until `time` has caught up.
     floor: Timestamp,
-    /// The term and the clock of the newest message from a leader.
-    newest_message: (u64, u64),
+    /// The newest message from a leader.
+    newest_message: SentAt,
+}
+
+/// When a leader has sent a message. A later message compares as greater.
+#[derive(Debug, Default, PartialEq, PartialOrd)]
+struct SentAt {
+    term: u64,
+    clock_millis: u64,
 }
 
 /// Where a member's time comes from.
@@ -95,8 +104,14 @@ pub enum ClockRole {
 
 impl Default for Clock {
     fn default() -> Self {
-        let (role, time, read_at) = (ClockRole::NoLeader, Timestamp::default(), Instant::now());
-        Clock(Mutex::new(Reading { role, time, read_at, applied_millis: 0, floor: time, newest_message: (0, 0) }))
+        Clock(Mutex::new(Reading {
+            role: ClockRole::NoLeader,
+            time: Timestamp::default(),
+            read_at: Instant::now(),
+            applied_millis: 0,
+            floor: Timestamp::default(),
+            newest_message: SentAt::default(),
+        }))
     }
 }
 
@@ -122,16 +137,20 @@ impl Clock {
     /// it.
     pub fn follow(&self, term: u64, time: Timestamp) {
         let mut reading = self.0.lock();
-        if (term, time.clock_millis) < reading.newest_message {
+        let sent_at = SentAt { term, clock_millis: time.clock_millis };
+        if sent_at < reading.newest_message {
             return;
         }
+
         let mut floor = reading.now().advance_to(time);
-        if term > reading.newest_message.0 {
+        if term > reading.newest_message.term {
             // The new leader's clock has stood still for another time than this member's.
             floor.clock_millis = 0;
         }
         reading.time = Timestamp { clock_millis: time.clock_millis.max(reading.applied_millis), ..time };
-        (reading.read_at, reading.floor, reading.newest_message) = (Instant::now(), floor, (term, time.clock_millis));
+        reading.read_at = Instant::now();
+        reading.floor = floor;
+        reading.newest_message = sent_at;
     }
 
     /// Catches up with the time of an applied entry of `term`. After a restart of all members, the
@@ -162,7 +181,8 @@ impl Clock {
         if current.saturating_sub(target) > SLEWED_MILLIS_MAX {
             let error = Duration::from_millis(current - target);
             warn!(?error, "the cluster's time was ahead of the members' system clocks, and is set back");
-            (reading.time.unix_millis, reading.floor.unix_millis) = (target, 0);
+            reading.time.unix_millis = target;
+            reading.floor.unix_millis = 0;
         } else if current.saturating_sub(target) > ERROR_MILLIS_MIN {
             reading.floor.unix_millis = reading.floor.unix_millis.max(current);
             reading.time.unix_millis -= 1;
@@ -178,7 +198,8 @@ impl Reading {
     }
 
     fn now(&self) -> Timestamp {
-        let (time, floor) = (self.after(self.elapsed_millis()), self.floor);
+        let time = self.after(self.elapsed_millis());
+        let floor = self.floor;
         Timestamp {
             clock_millis: time.clock_millis.max(floor.clock_millis),
             unix_millis: time.unix_millis.max(floor.unix_millis),
@@ -188,7 +209,10 @@ impl Reading {
     /// Returns the time `elapsed_millis` after `read_at`.
     fn after(&self, elapsed_millis: u64) -> Timestamp {
         let counted = if self.role == ClockRole::NoLeader { 0 } else { elapsed_millis.min(SILENCE_MILLIS_MAX) };
-        Timestamp { clock_millis: self.time.after(counted).clock_millis, ..self.time.after(elapsed_millis) }
+        Timestamp {
+            clock_millis: self.time.clock_millis.saturating_add(counted),
+            unix_millis: self.time.unix_millis.saturating_add(elapsed_millis),
+        }
     }
 
     /// Moves `read_at` to the present. It moves by whole milliseconds, so no fraction is lost.

@@ -143,28 +143,21 @@ impl PeerUrl {
         if authority.contains('@') {
             return reject("has user information");
         }
+
         let Some((host, port)) = authority.rsplit_once(':') else {
             return reject("has no port");
         };
         if host.len() > HOST_BYTES_MAX {
             return reject("has a host of more than 253 bytes");
         }
-        let host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            // Each address has one spelling, so that duplicates are found.
-            Some(address) => address.parse::<Ipv6Addr>().ok().map(|address| format!("[{address}]")),
-            None => {
-                let is_valid =
-                    !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b));
-                is_valid.then(|| host.to_ascii_lowercase())
-            }
-        };
-        let Some(host) = host else {
+        let Some(host) = normalize_host(host) else {
             return reject("has no valid host (a name, an IPv4 address, or an IPv6 address in brackets)");
         };
         let port = match port.parse() {
             Ok(number) if number != 0 && port.bytes().all(|b| b.is_ascii_digit()) => number,
             _ => return reject("has no valid port (1 to 65535)"),
         };
+
         let url = PeerUrl { host, port, is_https: Ignored(scheme == "https") };
         match url.address() {
             Some(address) if address.to_canonical().is_unspecified() => {
@@ -223,6 +216,20 @@ impl PeerUrl {
     pub fn authority(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
+}
+
+/// Returns the canonical spelling of a host, so that equal hosts compare as equal. Returns `None`
+/// if the host is invalid.
+fn normalize_host(host: &str) -> Option<String> {
+    if let Some(rest) = host.strip_prefix('[') {
+        let address: Ipv6Addr = rest.strip_suffix(']')?.parse().ok()?;
+        return Some(format!("[{address}]"));
+    }
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    if host.is_empty() || !host.bytes().all(is_allowed) {
+        return None;
+    }
+    Some(host.to_ascii_lowercase())
 }
 
 impl Default for PeerUrl {
@@ -336,8 +343,9 @@ impl Process {
     /// Whether this is a later start with the same data directory, or the same start with the
     /// settings that the log has left out during an upgrade.
     pub fn supersedes(&self, other: &Process) -> bool {
-        let age = |process: &Process| (process.boot, process.profile.settings.len());
-        self.directory_id == other.directory_id && age(self) > age(other)
+        let has_more_settings = self.profile.settings.len() > other.profile.settings.len();
+        let is_newer = self.boot > other.boot || (self.boot == other.boot && has_more_settings);
+        self.directory_id == other.directory_id && is_newer
     }
 }
 
@@ -357,7 +365,6 @@ impl ClusterId {
 
     /// Parses 16 hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
-        // `from_str_radix` alone would accept a sign.
         parse_hex(text).and_then(ClusterId::new)
     }
 
@@ -377,7 +384,10 @@ impl fmt::Display for ClusterId {
 pub fn parse_hex(text: &str) -> Option<u64> {
     // `from_str_radix` alone would accept a sign.
     let is_hex = text.len() == 16 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    u64::from_str_radix(text, 16).ok().filter(|_| is_hex)
+    if !is_hex {
+        return None;
+    }
+    u64::from_str_radix(text, 16).ok()
 }
 
 /// Formats cluster IDs as comma-separated hexadecimal numbers, or as 0 if there are none.
@@ -387,9 +397,14 @@ pub fn format_cluster_ids(ids: &[ClusterId]) -> String {
 }
 
 pub fn parse_cluster_ids(text: &str) -> Option<Vec<ClusterId>> {
-    let numbers = text.split(',').map(|number| u64::from_str_radix(number, 16).ok());
-    let numbers: Option<Vec<u64>> = numbers.collect();
-    numbers.map(|numbers| numbers.into_iter().filter_map(ClusterId::new).collect())
+    let mut ids = Vec::new();
+    for digits in text.split(',') {
+        let number = u64::from_str_radix(digits, 16).ok()?;
+        if let Some(id) = ClusterId::new(number) {
+            ids.push(id);
+        }
+    }
+    Some(ids)
 }
 
 /// Explains why two members cannot reach each other, if only one of them is on loopback.
@@ -402,8 +417,10 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
     }
     let local_url = local.urls.first()?;
     let remote_url = remote.urls.first()?;
-    let (local, remote) = (local.id, remote.id);
-    Some(format!("only its own machine reaches member {local} at {local_url}, but member {remote} is at {remote_url}"))
+    Some(format!(
+        "only its own machine reaches member {} at {local_url}, but member {} is at {remote_url}",
+        local.id, remote.id
+    ))
 }
 
 /// Returns the hash of a cluster's initial members, which must be sorted by ID.

@@ -97,8 +97,11 @@ impl ClusterView {
     /// Whether both members belong to one cluster. A member that does not know its cluster ID yet
     /// matches any, as in the handshake.
     pub fn is_same_cluster(&self, other: &ClusterView) -> bool {
-        self.initial_members == other.initial_members
-            && self.cluster_id.zip(other.cluster_id).is_none_or(|(a, b)| a == b)
+        let ids_match = match (self.cluster_id, other.cluster_id) {
+            (Some(own), Some(other)) => own == other,
+            (None, _) | (_, None) => true,
+        };
+        ids_match && self.initial_members == other.initial_members
     }
 
     /// Whether a majority of this cluster's voters is among the running members in `views`.

@@ -91,7 +91,10 @@ impl SharedSettings {
         let largest = self.by_voter(name).map(|(_, setting)| setting.value).max();
         let (value, cap) = match largest {
             Some(largest) => (largest, self.lowest_cap(name)),
-            None => self.own.get(name).map(|own| (own.value, own.cap))?,
+            None => {
+                let own = self.own.get(name)?;
+                (own.value, own.cap)
+            }
         };
         Some(value.min(cap.unwrap_or(UNLIMITED)))
     }
@@ -122,10 +125,13 @@ impl SharedSettings {
 
     /// Returns what a new voter needs while the state has this size.
     pub(crate) fn requirements(&self, state_bytes: u64) -> Requirements {
-        // A full store may exceed its quota, and must still accept a machine like those that it has.
-        let smallest = self.lowest_cap(QUOTA_BYTES).or_else(|| self.own.get(QUOTA_BYTES)?.cap).unwrap_or(UNLIMITED);
+        let own_cap = self.own.get(QUOTA_BYTES).and_then(|quota| quota.cap);
+        let lowest_cap = self.lowest_cap(QUOTA_BYTES).or(own_cap).unwrap_or(UNLIMITED);
+        // A full store may exceed its quota. It must still accept a machine of the same size as its
+        // smallest voter, so it never requires more than that.
+        let required_bytes_max = lowest_cap - lowest_cap / CAP_TOLERANCE_DIVISOR;
         Requirements {
-            state_bytes: state_bytes.min(smallest - smallest / CAP_TOLERANCE_DIVISOR),
+            state_bytes: state_bytes.min(required_bytes_max),
             values: self.own.keys().filter_map(|name| Some((name.clone(), self.value(name)?))).collect(),
         }
     }

@@ -56,7 +56,8 @@ impl StateChecks {
     /// Returns the hash of the state after a recent entry.
     pub fn hash_at(&self, index: u64) -> Option<u64> {
         let recent = self.recent.lock();
-        recent.newest_first.get(recent.applied.checked_sub(index)? as usize).copied()
+        let age = recent.applied.checked_sub(index)?;
+        recent.newest_first.get(age as usize).copied()
     }
 
     /// Returns the index of the last recorded hash.
@@ -67,9 +68,13 @@ impl StateChecks {
     /// Makes `write` request a verification if it finds the state corrupt.
     pub fn observe(self: Arc<Self>, write: WriteSnapshot) -> WriteSnapshot {
         Box::new(move |out| {
-            write(out).inspect_err(|error| {
-                self.needs_verification.fetch_or(error.kind() == io::ErrorKind::InvalidData, Ordering::Relaxed);
-            })
+            let written = write(out);
+            if let Err(error) = &written
+                && error.kind() == io::ErrorKind::InvalidData
+            {
+                self.needs_verification.store(true, Ordering::Relaxed);
+            }
+            written
         })
     }
 }

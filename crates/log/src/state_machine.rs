@@ -213,6 +213,7 @@ pub(crate) fn restore_state<S: StateMachine>(index: u64, data: &mut dyn Read) ->
 /// Fails if writing or restoring fails, or if [`StateMachine::restore`] leaves data unread.
 pub fn snapshot_round_trip<S: StateMachine>(state: &S, index: u64) -> Result<S, Error> {
     let mut data = Vec::new();
-    state.snapshot()(&mut data)?;
+    let write = state.snapshot();
+    write(&mut data)?;
     restore_state(index, &mut &data[..])
 }

@@ -45,20 +45,21 @@ impl Window {
             // The skipped counters reuse the bits of counters that leave the window. Clear them.
             let skipped = (counter - self.highest - 1).min(self.size());
             for between in counter - skipped..counter {
-                self.with_bit(between, |word, mask| *word &= !mask);
+                self.clear_bit(between);
             }
             self.highest = counter;
-            self.with_bit(counter, |word, mask| *word |= mask);
+            self.set_bit(counter);
             return Seen::New;
         }
-        if counter == 0 || self.highest - counter >= self.size() {
-            return if counter == 0 && self.highest < self.size() { Seen::Duplicate } else { Seen::TooOld };
+
+        if self.highest - counter >= self.size() {
+            return Seen::TooOld;
         }
-        self.with_bit(counter, |word, mask| {
-            let seen = if *word & mask == 0 { Seen::New } else { Seen::Duplicate };
-            *word |= mask;
-            seen
-        })
+        if counter == 0 || self.has_bit(counter) {
+            return Seen::Duplicate;
+        }
+        self.set_bit(counter);
+        Seen::New
     }
 
     /// Returns the highest counter and the bits, for a snapshot.
@@ -71,16 +72,31 @@ impl Window {
         if bits.is_empty() {
             return None;
         }
-        let mut window = Window { highest, bits };
-        let is_seen = window.with_bit(highest, |word, mask| *word & mask != 0);
-        // The highest counter is always seen, except for 0 in an empty window.
-        (is_seen == (highest > 0)).then_some(window)
+        let window = Window { highest, bits };
+        // The bit of the highest counter is always set, except for 0 in an empty window.
+        let is_valid = window.has_bit(highest) == (highest > 0);
+        is_valid.then_some(window)
     }
 
-    /// Calls `then` with the word that contains the counter's bit, and the mask of the bit.
-    fn with_bit<T>(&mut self, counter: u64, then: impl FnOnce(&mut u64, u64) -> T) -> T {
+    fn has_bit(&self, counter: u64) -> bool {
+        let (word, mask) = self.locate(counter);
+        self.bits[word] & mask != 0
+    }
+
+    fn set_bit(&mut self, counter: u64) {
+        let (word, mask) = self.locate(counter);
+        self.bits[word] |= mask;
+    }
+
+    fn clear_bit(&mut self, counter: u64) {
+        let (word, mask) = self.locate(counter);
+        self.bits[word] &= !mask;
+    }
+
+    /// Returns the index of the word that contains the counter's bit, and the mask of the bit.
+    fn locate(&self, counter: u64) -> (usize, u64) {
         let bit = counter % self.size();
-        then(&mut self.bits[(bit / 64) as usize], 1 << (bit % 64))
+        ((bit / 64) as usize, 1 << (bit % 64))
     }
 }
 

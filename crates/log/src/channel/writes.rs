@@ -132,8 +132,8 @@ impl Writes {
         let (headers, _) = self.request_ids().as_chunks();
         let mut rest = &self.data[..];
         one.into_iter().chain(headers.iter().map(read_header)).map(move |(request, len)| {
-            let command;
-            (command, rest) = rest.split_at(len);
+            let (command, after) = rest.split_at(len);
+            rest = after;
             (request, command)
         })
     }
@@ -152,17 +152,23 @@ impl Writes {
 /// Returns how many of these writes go into the next entry.
 fn next_entry_len(writes: &[(RequestId, Bytes)]) -> usize {
     let mut bytes = 0;
-    let fits = |(_, command): &&(RequestId, Bytes)| {
+    let mut len = 0;
+    for (_, command) in writes.iter().take(SHARED_WRITES_MAX.get()) {
         bytes += command.len();
-        command.len() <= SHARED_COMMAND_BYTES_MAX && bytes <= SHARED_BYTES_MAX.get()
-    };
-    writes.iter().take(SHARED_WRITES_MAX.get()).take_while(fits).count().max(1)
+        if command.len() > SHARED_COMMAND_BYTES_MAX || bytes > SHARED_BYTES_MAX.get() {
+            break;
+        }
+        len += 1;
+    }
+    // A command that is too long to share an entry gets its own.
+    len.max(1)
 }
 
 fn write_stamp(Stamp { time, is_transferred }: Stamp) -> [u8; STAMP_BYTES] {
-    let mut bytes = [is_transferred.into(); STAMP_BYTES];
+    let mut bytes = [0; STAMP_BYTES];
     bytes[..8].copy_from_slice(&time.clock_millis.to_le_bytes());
     bytes[8..16].copy_from_slice(&time.unix_millis.to_le_bytes());
+    bytes[16] = is_transferred.into();
     bytes
 }
 
