@@ -1,4 +1,4 @@
-//! The two channels between a service and the node that replicates it.
+//! The two channels between a service and its *node*, the task that runs raft.
 //!
 //! The service's clients send [`Request`]s to the node. The node sends [`Commit`]s to the service,
 //! which applies them in log order. Commands are bytes and the service's output `A` is opaque, so
@@ -73,8 +73,8 @@ impl RequestId {
 pub enum Space {
     /// The state may grow.
     Takes,
-    /// The state does not grow, and the command must work on a full disk. The last of the log space
-    /// is still reserved for commands that free space.
+    /// The state does not grow, so the command is accepted on a full disk. It cannot use the very
+    /// last of the log space, which is reserved for [`Space::Frees`].
     Keeps,
     /// The state may shrink, and does not grow.
     Frees,
@@ -164,6 +164,8 @@ pub enum Failure {
 }
 
 /// Why a node rejected a request.
+///
+/// The order of the variants is part of the peer protocol, so add new ones at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Rejection {
@@ -263,6 +265,7 @@ struct ApplyProgress {
     applied: AtomicU64,
 }
 
+/// The node's end of the commit channel.
 pub struct CommitSender<A> {
     sender: mpsc::UnboundedSender<Vec<Commit<A>>>,
     progress: Arc<ApplyProgress>,
@@ -292,12 +295,13 @@ impl<A> CommitSender<A> {
 #[error("the service that applies commits has ended")]
 pub struct ServiceGone;
 
+/// The service's end of the commit channel.
 pub struct CommitReceiver<A> {
     receiver: mpsc::UnboundedReceiver<Vec<Commit<A>>>,
     progress: Arc<ApplyProgress>,
     /// Bytes of the commands that the last call of [`CommitReceiver::receive`] returned.
     received_bytes: usize,
-    /// Index of the last entry that it has returned.
+    /// Index of the last entry that `receive` has returned.
     received_index: u64,
 }
 

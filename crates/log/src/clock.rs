@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::warn;
 
-/// A member that has had neither a raft tick nor a message from its leader for longer was paused or
-/// cut off. The rest of that time does not count.
+/// The monotonic clock advances by at most this much between two updates. After a longer time
+/// without a raft tick or a message from the leader, the member was paused or cut off.
 const SILENCE_MILLIS_MAX: u64 = 1000;
 
-/// The Unix time steps back only if it is further ahead than this. A smaller error is slewed.
+/// The Unix time jumps back only if it is further ahead than this. A smaller error is *slewed*: the
+/// leader removes 1 ms of it per tick.
 const SLEWED_MILLIS_MAX: u64 = 1000;
 
 /// The leader uses its own system clock if it is this close to the median. The peers' clocks are
@@ -36,10 +37,11 @@ pub struct Timestamp {
 }
 
 impl Timestamp {
-    /// Returns the time after this one, given the `next` reading.
+    /// Returns `next`, but keeps each clock from going backward.
     ///
-    /// A leader that has just restarted may be behind its own log. Time then waits for it. Only the
-    /// correction of a Unix time that is more than a second ahead is a step back.
+    /// A leader that has just restarted may be behind the times in its own log. The result then
+    /// stands still until the leader has caught up. The exception is a Unix time that goes back by
+    /// more than a second: that is the correction of a wrong clock, and takes effect.
     #[must_use]
     pub fn advance_to(self, next: Timestamp) -> Timestamp {
         let is_correction = self.unix_millis.saturating_sub(next.unix_millis) > SLEWED_MILLIS_MAX;
@@ -80,8 +82,8 @@ struct Reading {
     read_at: Instant,
     /// The clock of the last applied entry.
     applied_millis: u64,
-    /// What readers may have seen already. Slewing or a delayed message sets `time` back slightly,
-    /// and readers then get this until `time` has caught up.
+    /// The lower bound for what readers get, because they may have seen this time already. Slewing
+    /// or a delayed message can set `time` slightly below it.
     floor: Timestamp,
     /// The newest message from a leader.
     newest_message: SentAt,
@@ -144,7 +146,8 @@ impl Clock {
 
         let mut floor = reading.now().advance_to(time);
         if term > reading.newest_message.term {
-            // The new leader's clock has stood still for another time than this member's.
+            // Each member's clock stood still for a different time during the election. Adopt the
+            // new leader's, even if it is behind.
             floor.clock_millis = 0;
         }
         reading.time = Timestamp { clock_millis: time.clock_millis.max(reading.applied_millis), ..time };

@@ -1,4 +1,7 @@
 //! Members, their peer URLs, and the identity of a cluster.
+//!
+//! All layers of the crate share these types. They are stored in the log and sent to peers as JSON,
+//! so their field names are part of those formats.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -288,7 +291,7 @@ impl ClientUrl {
         authority.rsplit_once(':').expect("the URL has a port").0
     }
 
-    /// Returns the URL for a client. One that uses TLS is never sent to a plain URL.
+    /// Returns the URL to give to a client. A client that uses TLS always gets `https://`.
     pub fn for_client(&self, uses_tls: bool) -> String {
         if uses_tls { self.0.replacen("http://", "https://", 1) } else { self.0.clone() }
     }
@@ -340,8 +343,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Whether this is a later start with the same data directory, or the same start with the
-    /// settings that the log has left out during an upgrade.
+    /// Whether this announcement should replace `other` in the log: it is from a later start with
+    /// the same data directory, or it adds the settings that the log omits during an upgrade.
     pub fn supersedes(&self, other: &Process) -> bool {
         let has_more_settings = self.profile.settings.len() > other.profile.settings.len();
         let is_newer = self.boot > other.boot || (self.boot == other.boot && has_more_settings);
@@ -396,6 +399,7 @@ pub fn format_cluster_ids(ids: &[ClusterId]) -> String {
     if ids.is_empty() { format!("{:016x}", 0) } else { ids.join(",") }
 }
 
+/// Parses the output of [`format_cluster_ids`].
 pub fn parse_cluster_ids(text: &str) -> Option<Vec<ClusterId>> {
     let mut ids = Vec::new();
     for digits in text.split(',') {

@@ -120,7 +120,8 @@ pub enum DiscoveryError {
     /// A process accepted the connection, but sent no valid report. It may have data.
     #[error("{0}")]
     Unusable(String),
-    /// A server responds, but does not know the peer protocol. It may be the store that this one replaces.
+    /// A server responds, but does not know the peer protocol. During a migration, it may be the
+    /// previous store.
     #[error("the server at {0} does not know the peer protocol")]
     OtherProgram(PeerUrl),
     /// A process and the requester do not accept each other's certificates. It may have data.

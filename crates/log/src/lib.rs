@@ -112,6 +112,7 @@
 //! The feature also exposes the internal modules to raftkv's simulation. Those are not part of the
 //! supported interface.
 
+// Test builds export the internal modules, so these lints run only in the production build.
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 #![warn(clippy::disallowed_types)]
 

@@ -148,7 +148,8 @@ pub fn add<M: Metric + Clone + Default + Debug>(to: &mut Registry, name: &str, h
     metric
 }
 
-/// Keeps the description of a family without series, which the library would omit.
+/// Exports the help text of a labeled metric even while it has no series. `prometheus_client` would
+/// omit the metric until then.
 #[derive(Debug)]
 struct AlwaysListed<M>(M);
 

@@ -5,8 +5,8 @@
 //! applies. So a lower value takes effect only once all voters have it, and a typo on one member
 //! deletes nothing.
 //!
-//! The exception is physical. A member may announce a cap, which is the most that its memory
-//! allows. The lowest cap among the voters overrides all values.
+//! The exception is a lack of memory. A member may announce a *cap*, the largest value that its
+//! memory allows. The lowest cap among the voters overrides all values.
 //!
 //! | Voter 1 | Voter 2 | Voter 3 | In effect |
 //! |---|---|---|---|
@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The silence in milliseconds after which a voter gives up its vote to a successor.
+/// How many milliseconds a voter may be unreachable before the leader demotes it in favor of a new
+/// member.
 pub const DEAD_VOTER_TIMEOUT: &str = "dead-voter-timeout";
 
 /// The limit for [`StateMachine::size_bytes`](crate::StateMachine::size_bytes), which the service
@@ -31,8 +32,8 @@ pub const UNLIMITED: u64 = u64::MAX;
 
 pub(crate) const DEAD_VOTER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
-/// Machines of one type report slightly different amounts of memory. Caps count as equal if they
-/// differ by less than the larger one divided by this.
+/// Two caps count as equal if they differ by less than 1/20, because machines of the same type
+/// report slightly different amounts of memory.
 const CAP_TOLERANCE_DIVISOR: u64 = 20;
 
 /// The settings of one member, by name. The names and the units are part of the log format.
@@ -78,15 +79,15 @@ pub struct SharedSettings {
     ///
     /// A learner that replaces a voter's lost disk counts as a voter here.
     pub voters: BTreeMap<u64, MemberSettings>,
-    /// This member's settings. They apply while those of no voter are known.
+    /// This member's settings. They apply until the settings of any voter are known.
     pub own: MemberSettings,
 }
 
 impl SharedSettings {
     /// Returns the value in effect, or `None` if no member has this setting.
     ///
-    /// An unknown voter may have a larger value. So use [`Self::agreed`] for a step that cannot be
-    /// undone.
+    /// A voter that has not announced its settings may have a larger value. So use [`Self::agreed`]
+    /// for a step that cannot be undone, such as deleting data.
     pub fn value(&self, name: &str) -> Option<u64> {
         let largest = self.by_voter(name).map(|(_, setting)| setting.value).max();
         let (value, cap) = match largest {

@@ -1,5 +1,9 @@
 //! What the applier, the node and the handles share about the integrity and the size of the local
 //! state.
+//!
+//! The applier records a hash of the state after each entry. The node, which runs raft, compares
+//! these hashes with those of its peers. If this member has diverged, the node sets a flag, and the
+//! clients' handles reject reads.
 
 use std::collections::VecDeque;
 use std::io;
@@ -25,7 +29,7 @@ pub struct StateChecks {
     pub capacity_bytes: Mutex<Option<u64>>,
     /// The memory usage of the log entries at the last tick.
     pub log_bytes: AtomicU64,
-    /// The state has failed its check while it was written.
+    /// Writing a snapshot or a backup has found the state corrupt, so the node must verify it.
     pub needs_verification: AtomicBool,
     /// The member has just restarted, and no leader has compared its log yet.
     pub is_unconfirmed: AtomicBool,
@@ -47,6 +51,7 @@ impl StateChecks {
     /// Records the hash of the state after an entry or a snapshot.
     pub fn record(&self, index: u64, hash: u64) {
         let mut recent = self.recent.lock();
+        // The hashes must be those of consecutive entries. A snapshot skips entries, so start over.
         let kept = if index == recent.applied + 1 { HASHES_MAX - 1 } else { 0 };
         recent.newest_first.truncate(kept);
         recent.newest_first.push_front(hash);
@@ -65,7 +70,7 @@ impl StateChecks {
         self.recent.lock().applied
     }
 
-    /// Makes `write` request a verification if it finds the state corrupt.
+    /// Wraps `write`, so that it sets `needs_verification` if it finds the state corrupt.
     pub fn observe(self: Arc<Self>, write: WriteSnapshot) -> WriteSnapshot {
         Box::new(move |out| {
             let written = write(out);

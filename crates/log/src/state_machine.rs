@@ -137,8 +137,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// finds memory short. A running service uses [`Handle::reorganize`](crate::Handle::reorganize).
     fn defragment(&mut self) {}
 
-    /// Runs before this restored state replaces the `old` one, for example to take over what the
-    /// member shares with its other tasks.
+    /// Runs before this restored state replaces the `old` one. Use it to carry over what a snapshot
+    /// lacks, such as channels to the service's other tasks.
     fn on_replace(&mut self, _old: &Self) {}
 }
 
@@ -165,6 +165,10 @@ impl<'a> Entry<'a> {
     }
 
     /// Decodes all commands before the first is applied, so that no entry is partly applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`StateMachine::decode`] does for any command.
     #[doc(hidden)]
     pub fn decode<S: StateMachine>(&self) -> Result<Vec<S::Command<'a>>, Error> {
         let mut commands = Vec::with_capacity(self.writes.count());

@@ -1,4 +1,7 @@
 //! The status that a member reports to operators.
+//!
+//! The field names appear in JSON output, and members exchange some of these types. A *finding* is
+//! a failed integrity check, such as a corrupt file.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +30,8 @@ pub struct NodeStatus {
     pub position: Position,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
-    /// The number of voters below which no dead voter is demoted. `None` during an upgrade from 0.1.
+    /// The cluster size: the leader demotes a dead voter only if this many voters remain. `None`
+    /// during an upgrade from 0.1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size: Option<usize>,
     /// The members that are not known to run this version, while the cluster uses an older format.
@@ -209,7 +213,7 @@ pub struct Position {
     pub committed: u64,
     /// Index of the last entry that its state machine has applied.
     pub applied: u64,
-    /// The first entry in memory of each of its log's last 16 terms, the newest first.
+    /// Where each of the last 16 terms begins among its entries in memory, the newest term first.
     pub log_terms: Vec<LogPosition>,
     /// The last round-trip time to its leader.
     pub round_trip_seconds: Option<f64>,

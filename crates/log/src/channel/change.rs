@@ -1,4 +1,7 @@
 //! Membership changes and leadership transfers, and why they fail.
+//!
+//! A *voter* counts toward the quorum, and a *learner* only receives the log. Members exchange
+//! these types as JSON, so the names of the variants and fields are part of the peer protocol.
 
 use std::fmt;
 

@@ -10,6 +10,9 @@
 //!
 //! stamp            clock and Unix time in milliseconds, u64 LE each; 1 after a transfer, u8
 //! ```
+//!
+//! `context` and `data` are the two byte fields of a raft entry. The [`Stamp`] is the leader's
+//! time.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raftkv_base::rare_paths::Threshold;
@@ -19,14 +22,14 @@ use crate::clock::{Stamp, Timestamp};
 
 /// The longest command that shares an entry, in bytes.
 ///
-/// A longer command has its own entry. Then the service can keep a part of it without keeping other
-/// commands in memory.
+/// A longer command has its own entry. The service can then keep a slice of it, such as a large
+/// value, without also keeping other commands in memory.
 pub const SHARED_COMMAND_BYTES_MAX: usize = 4 << 10;
 
-/// Bytes of commands that share an entry. An entry is sent in one message.
+/// The maximum total size of the commands in a shared entry. An entry is sent in one message.
 const SHARED_BYTES_MAX: Threshold = Threshold { normal: 64 << 10, tiny: 512 };
 
-/// Writes that share an entry. The service applies them in one step.
+/// The maximum number of writes in an entry. The service applies them in one step.
 const SHARED_WRITES_MAX: Threshold = Threshold { normal: 512, tiny: 8 };
 
 /// Bytes of the stamp at the start of the context.
@@ -88,6 +91,7 @@ impl Writes {
         (is_one || writes.is_shared()).then_some(writes)
     }
 
+    /// Whether this is a valid entry with several writes.
     fn is_shared(&self) -> bool {
         let (headers, rest) = self.request_ids().as_chunks();
         let lens = || headers.iter().map(|header| read_header(header).1);
@@ -103,7 +107,7 @@ impl Writes {
         Writes::count_in(&self.context)
     }
 
-    /// Returns the number of writes in an entry with this context. Without writes, it is 1.
+    /// Returns the number of writes in an entry with this context. An empty entry counts as 1.
     pub fn count_in(context: &[u8]) -> usize {
         (context.len().saturating_sub(STAMP_BYTES) / HEADER_BYTES).max(1)
     }
@@ -128,7 +132,7 @@ impl Writes {
     /// Returns the request ID and the command of each write.
     pub fn iter(&self) -> impl Iterator<Item = (RequestId, &[u8])> {
         let one = RequestId::from_bytes(self.request_ids()).map(|request| (request, self.data.len()));
-        // The ID of a single write is shorter than a header, so it has none.
+        // Either `one` or `headers` is empty: a lone request ID is shorter than a header.
         let (headers, _) = self.request_ids().as_chunks();
         let mut rest = &self.data[..];
         one.into_iter().chain(headers.iter().map(read_header)).map(move |(request, len)| {
