@@ -1,9 +1,9 @@
 //! Shared settings: limits on the cluster's data, which must not depend on who leads.
 //!
 //! Each member announces its own values, and the leader records them in the log. A setting is a
-//! number for which larger is more cautious, such as a retention. The largest value among the voters
-//! applies. So a lower value takes effect only once all voters have it, and a typo on one member
-//! deletes nothing.
+//! number for which larger is more cautious, such as a retention. The largest value among the
+//! voters applies. So a lower value takes effect only once all voters have it, and a typo on one
+//! member deletes nothing.
 //!
 //! The exception is a lack of memory. A member may announce a *cap*, the largest value that its
 //! memory allows. The lowest cap among the voters overrides all values.

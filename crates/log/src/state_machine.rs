@@ -68,8 +68,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Restores the state from a snapshot that any member took at `index`.
     ///
-    /// Read `data` to its end, because only the end proves that it is complete. This may run while the
-    /// snapshot is still being received, and its result may be discarded, so avoid side effects.
+    /// Read `data` to its end, because only the end proves that it is complete. This may run while
+    /// the snapshot is still being received, and its result may be discarded, so avoid side
+    /// effects.
     ///
     /// # Errors
     ///
@@ -133,8 +134,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Frees the memory that deletions have left fragmented, without any visible change.
     ///
-    /// It runs while a start replays the log, if [`Options::memory_probe`](crate::Options::memory_probe)
-    /// finds memory short. A running service uses [`Handle::reorganize`](crate::Handle::reorganize).
+    /// It runs while a start replays the log, if
+    /// [`Options::memory_probe`](crate::Options::memory_probe) finds memory short. A running
+    /// service uses [`Handle::reorganize`](crate::Handle::reorganize).
     fn defragment(&mut self) {}
 
     /// Runs before this restored state replaces the `old` one. Use it to carry over what a snapshot

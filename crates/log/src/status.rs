@@ -156,7 +156,8 @@ pub struct MemberStatus {
     /// Whether the member was a dead voter, and is a learner until it has caught up.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_demoted: bool,
-    /// Whether the member is a learner whose memory is too small for the data, so that it cannot vote.
+    /// Whether the member is a learner whose memory is too small for the data, so that it cannot
+    /// vote.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_too_small: bool,
     /// The replication progress, which only the leader knows.

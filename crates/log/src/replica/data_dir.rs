@@ -166,8 +166,8 @@ impl DataDir {
         }
     }
 
-    /// Fails if a log has appeared in a directory that had none at the start. A member may wait long
-    /// for its cluster, and would then overwrite that log with a new one.
+    /// Fails if a log has appeared in a directory that had none at the start. A member may wait
+    /// long for its cluster, and would then overwrite that log with a new one.
     fn check_no_log(&self) -> Result<(), wal::Error> {
         let log = self.log().dir;
         if Wal::exists(self.disk.as_ref(), &log)? { Err(wal::Error::ForeignFiles { path: log }) } else { Ok(()) }
@@ -207,8 +207,8 @@ impl DataDir {
         }
     }
 
-    /// Waits until the path no longer leads to the files with this identity. Meanwhile, it keeps the
-    /// list of the files that were set aside current.
+    /// Waits until the path no longer leads to the files with this identity. Meanwhile, it keeps
+    /// the list of the files that were set aside current.
     pub async fn watch_files(self, identity: Identity, checks: Arc<StateChecks>) -> wal::Error {
         let check = move |DataDir { disk, path, .. }: &DataDir| {
             // After an error, the last list is the best one until the next attempt.

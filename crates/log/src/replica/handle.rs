@@ -101,8 +101,8 @@ impl<S: StateMachine> Handle<S> {
 
     /// Changes how the local state is laid out in memory, for example to defragment it.
     ///
-    /// `change` must not alter anything that a command, a reader or a snapshot can see. Otherwise the
-    /// members diverge. Reads and writes wait while it runs.
+    /// `change` must not alter anything that a command, a reader or a snapshot can see. Otherwise
+    /// the members diverge. Reads and writes wait while it runs.
     pub fn reorganize<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
         change(&mut self.view.state_mut())
     }
@@ -112,8 +112,8 @@ impl<S: StateMachine> Handle<S> {
         self.view.checks.log_bytes.load(Ordering::Relaxed)
     }
 
-    /// Sets the largest [`StateMachine::size_bytes`] that this member's memory can hold now. All members
-    /// see it in [`Handle::positions`]. The log does not enforce it.
+    /// Sets the largest [`StateMachine::size_bytes`] that this member's memory can hold now. All
+    /// members see it in [`Handle::positions`]. The log does not enforce it.
     pub fn report_capacity(&self, bytes: u64) {
         *self.view.checks.capacity_bytes.lock() = Some(bytes);
     }
@@ -240,8 +240,8 @@ impl<S: StateMachine> Handle<S> {
         self.ask(|reply| Request::Lags { reply }).await.ok()?
     }
 
-    /// Returns the position of this member, and of each other one that responds within 1 s. It needs
-    /// no quorum.
+    /// Returns the position of this member, and of each other one that responds within 1 s. It
+    /// needs no quorum.
     ///
     /// # Errors
     ///
@@ -250,8 +250,8 @@ impl<S: StateMachine> Handle<S> {
         self.ask(|reply| Request::Positions { reply }).await
     }
 
-    /// Makes all members verify their memory and their files now, and compare their hashes. It needs
-    /// no quorum, and takes as long as the slowest member needs to read its files.
+    /// Makes all members verify their memory and their files now, and compare their hashes. It
+    /// needs no quorum, and takes as long as the slowest member needs to read its files.
     ///
     /// # Errors
     ///
@@ -260,8 +260,8 @@ impl<S: StateMachine> Handle<S> {
         self.ask(|reply| Request::Verify { reply }).await
     }
 
-    /// Reads the settings of the current voters. After [`Handle::barrier`], they include every change
-    /// that was committed before that call.
+    /// Reads the settings of the current voters. After [`Handle::barrier`], they include every
+    /// change that was committed before that call.
     ///
     /// `read` runs under a lock, for which the node may wait.
     pub fn read_settings<T>(&self, read: impl FnOnce(&SharedSettings) -> T) -> T {

@@ -166,8 +166,8 @@ pub struct Prepared<S> {
 impl<S: StateMachine> Prepared<S> {
     /// Opens or creates the data directory and binds the peer port, without starting raft.
     ///
-    /// An empty member waits here until it can join a cluster, or until enough of the listed members
-    /// are empty, too. So start the members of a new cluster concurrently.
+    /// An empty member waits here until it can join a cluster, or until enough of the listed
+    /// members are empty, too. So start the members of a new cluster concurrently.
     ///
     /// # Errors
     ///
@@ -246,9 +246,10 @@ impl<S: StateMachine> Prepared<S> {
 
     /// Starts the tasks. From now on the member takes part in the cluster.
     ///
-    /// The state machine runs on the current runtime. Raft and the peer connections run on the one that
-    /// ran [`Prepared::new`]. If that is a separate one, a busy service cannot delay heartbeats. A
-    /// member that starts alone runs raft beside the state machine until another member is added.
+    /// The state machine runs on the current runtime. Raft and the peer connections run on the one
+    /// that ran [`Prepared::new`]. If that is a separate one, a busy service cannot delay
+    /// heartbeats. A member that starts alone runs raft beside the state machine until another
+    /// member is added.
     ///
     /// # Errors
     ///

@@ -34,8 +34,8 @@ struct NewestBoot {
 }
 
 impl SeenRequests {
-    /// Records a write as seen. Returns false if it must be skipped: it was applied before, or it is
-    /// too old to tell.
+    /// Records a write as seen. Returns false if it must be skipped: it was applied before, or it
+    /// is too old to tell.
     ///
     /// Writes of an older boot count as too old. That process is gone, and no client waits for
     /// them.

@@ -1,5 +1,5 @@
-//! The requests that need no membership: `GET /v1/discovery` for a [`Report`], and `POST /raft/join`
-//! for a member ID.
+//! The requests that need no membership: `GET /v1/discovery` for a [`Report`], and `POST
+//! /raft/join` for a member ID.
 //!
 //! Only TLS can verify the responses, because the sender does not know the cluster yet.
 

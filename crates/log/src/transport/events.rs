@@ -90,8 +90,8 @@ pub enum Event {
     Rejected { peer: u64, rejection: PeerRejection },
 }
 
-/// The node's response to [`Event::CheckPeer`]. A peer may connect if its directory ID is on record,
-/// or if this follower may not have learned of the new member yet.
+/// The node's response to [`Event::CheckPeer`]. A peer may connect if its directory ID is on
+/// record, or if this follower may not have learned of the new member yet.
 pub type PeerCheck = Result<(), PeerRejection>;
 
 /// Sends events to the node.

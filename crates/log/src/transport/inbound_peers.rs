@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 use super::handshake;
 use crate::cluster::PeerUrl;
 
-/// Further URLs are ignored until the next [`InboundPeers::take`]. Their members will connect again.
+/// Further URLs are ignored until the next [`InboundPeers::take`]. Their members will connect
+/// again.
 const URLS_MAX: usize = 64;
 
 /// The URLs that inbound peers have advertised. Clones share the set.

@@ -194,8 +194,9 @@ pub trait Peers: Send {
     /// Connects to new members, and reconnects immediately if a member's URLs have changed. Removes
     /// peers that are no longer listed. Peers that were never listed stay.
     ///
-    /// `peers` has the URLs to dial, and `logged` those in the log. They differ if discovery has found
-    /// a member elsewhere. Either may be stale, so the check for a copy of a member tries both.
+    /// `peers` has the URLs to dial, and `logged` those in the log. They differ if discovery has
+    /// found a member elsewhere. Either may be stale, so the check for a copy of a member tries
+    /// both.
     fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>);
 
     /// Closes all connections with a member. The node must accept it again at its next attempt.

@@ -5,7 +5,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Runs tasks on the runtime that started the transport, and cancels them when the transport closes.
+/// Runs tasks on the runtime that started the transport, and cancels them when the transport
+/// closes.
 pub struct Tasks {
     /// Cancelled when the transport closes.
     pub stop: CancellationToken,

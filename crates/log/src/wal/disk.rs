@@ -113,8 +113,8 @@ impl DiskError {
         matches!(self.source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     }
 
-    /// Returns true if the file is missing, too short or unreadable on its medium. Other errors, such
-    /// as a lack of file descriptors, say nothing about its content.
+    /// Returns true if the file is missing, too short or unreadable on its medium. Other errors,
+    /// such as a lack of file descriptors, say nothing about its content.
     pub(crate) fn has_lost_data(&self) -> bool {
         matches!(self.source.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof)
             || Errno::from_io_error(&self.source).is_some_and(|errno| MEDIUM_ERRORS.contains(&errno))

@@ -1,7 +1,7 @@
 //! Verifies the files of a running member: everything that its next start will read.
 //!
-//! The log keeps changing meanwhile. The scrubber reads only frames that were durable when it began,
-//! and ignores a file that the member has released since.
+//! The log keeps changing meanwhile. The scrubber reads only frames that were durable when it
+//! began, and ignores a file that the member has released since.
 //!
 //! To *set a file aside* is to keep a copy for the operator, before a repair replaces the file.
 
@@ -60,8 +60,8 @@ impl Scrubber {
 
     /// Verifies both identity files, the `snapshot` that the log continues, and the log.
     ///
-    /// It sets a copy of each bad file aside. It then replaces a bad identity file at once, and still
-    /// returns the error. The node replaces the other files.
+    /// It sets a copy of each bad file aside. It then replaces a bad identity file at once, and
+    /// still returns the error. The node replaces the other files.
     pub fn verify(&self, snapshot: LogPosition) -> Result<(), ScrubError> {
         let disk = self.disk.as_ref();
         self.identity.check_owner(disk, &self.data_dir)?;
@@ -127,7 +127,8 @@ impl Scrubber {
             // Reading the data checks each block. The throttle discards the bytes.
             Ok((_, mut data)) => match io::copy(&mut data, &mut Throttle::default()) {
                 Ok(_) => Ok(()),
-                // `verify` reads the bad block again, and returns an `Error` instead of an I/O error.
+                // `verify` reads the bad block again, and returns an `Error` instead of an I/O
+                // error.
                 Err(_) => data.verify(),
             },
         };

@@ -47,8 +47,8 @@ pub fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<PathBuf>, DiskError>
     Ok(dirs)
 }
 
-/// Makes a durable copy of a bad file, which a repair is about to replace. Returns its path, or `None`
-/// if the file is gone.
+/// Makes a durable copy of a bad file, which a repair is about to replace. Returns its path, or
+/// `None` if the file is gone.
 ///
 /// The file is not moved, because a restart must find it until the repair is complete. The copy's
 /// name ends in its checksum, so a repeated repair adds no second one.
@@ -114,8 +114,8 @@ fn read_content(
     Ok(checksum)
 }
 
-/// Moves the log, the snapshots and the identity to the directory `target`, as far as they exist. This
-/// is durable when it returns.
+/// Moves the log, the snapshots and the identity to the directory `target`, as far as they exist.
+/// This is durable when it returns.
 pub fn move_files(disk: &dyn Disk, data_dir: &Path, target: &Path) -> Result<(), DiskError> {
     if let Some(dir) = mount_point(disk, data_dir) {
         return Err(failed("move", &dir)(io::Error::other("it is a mount point; move the files aside yourself")));

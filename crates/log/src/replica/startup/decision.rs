@@ -257,8 +257,8 @@ impl Startup {
         self.members.len() <= 1 && self.join.is_none()
     }
 
-    /// Returns the newest view of the cluster that the seeds belong to. If they have none, a healing
-    /// member accepts its former cluster at any URL.
+    /// Returns the newest view of the cluster that the seeds belong to. If they have none, a
+    /// healing member accepts its former cluster at any URL.
     pub(super) fn find_cluster<'a>(
         &self,
         directory: &EmptyDirectory,
@@ -375,7 +375,8 @@ impl Startup {
         }
 
         // The predecessor seems never to have started, so this member can take its ID. Only the
-        // leader or all other voters together can confirm that: a lagging member may not have met it.
+        // leader or all other voters together can confirm that: a lagging member may not have met
+        // it.
         let is_from_leader = view.id == view.leader;
         let others_have_responded = view.voters.iter().all(|voter| *voter == id || has_responded(*voter, &views));
         if is_from_leader || (view.leader == 0 && others_have_responded) {

@@ -296,8 +296,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         Ok(data_dir.set_aside()?)
     }
 
-    /// Adds the peers in the `old` files to all later surveys. The flags may name only machines that
-    /// are gone, and no peer dials an evicted member.
+    /// Adds the peers in the `old` files to all later surveys. The flags may name only machines
+    /// that are gone, and no peer dials an evicted member.
     async fn read_former_member<S: StateMachine>(&mut self, old: DataDir) -> Result<(), wal::Error> {
         self.healing = blocking::run(move || old.former_member::<S>()).await?;
         self.environment.trust_hosts(&self.healing.peers);
@@ -366,7 +366,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         }
     }
 
-    /// Fails if this member is too small for the cluster's data, and warns if it would lower a limit.
+    /// Fails if this member is too small for the cluster's data, and warns if it would lower a
+    /// limit.
     fn check_memory(&mut self, directory: &EmptyDirectory, survey: &Survey) -> Result<(), StartError> {
         let Ok(Some((_, newest))) = self.flags.find_cluster(directory, survey) else { return Ok(()) };
         newest.requirements.check(self.settings)?;
@@ -420,7 +421,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         Ok((EmptyDirectory { former_peers, ..directory }, survey))
     }
 
-    /// Collects the reports of the seeds, the former peers, and the peers in a healing member's log.
+    /// Collects the reports of the seeds, the former peers, and the peers in a healing member's
+    /// log.
     async fn survey(&mut self, own_urls: &[PeerUrl]) -> Survey {
         let has_listened = self.listening_since.get_or_insert_with(Instant::now).elapsed() >= LISTEN_PERIOD;
         let mut urls = BTreeSet::from_iter(self.collect_former_peers());
