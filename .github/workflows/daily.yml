@@ -86,9 +86,7 @@ jobs:
       - uses: actions/setup-go@4a3601121dd01d1626a1e23e37211e3254c1c06c # v6.4.0
         with:
           go-version-file: tests/compatibility/robustness/go.mod
-          cache-dependency-path: |
-            scripts/clientv3/go.sum
-            tests/compatibility/*/go.sum
+          cache-dependency-path: tests/compatibility/*/go.sum
       # This includes Kubernetes' storage tests and etcd's robustness validator.
       - run: scripts/compatibility
       - if: failure()
