@@ -1,6 +1,6 @@
 """Tests members with a memory limit under generated loads. `scripts/overload` runs it.
 
-A seed selects hostile or ordinary clients:
+`main` parses the options and chooses the seeds. A seed selects hostile or ordinary clients:
 
 - `mix` turns it into groups of hostile clients. `requests`, `sessions` and `http2` produce their
   bytes, and `load` sends them.
