@@ -3,9 +3,11 @@
 //! If the environment variable `CI` is set, a missing requirement fails the test. Otherwise the
 //! test is skipped and says so. Tools are found through `PATH`, `PYTHONPATH` and `NODE_PATH`.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::net::TcpListener;
-use std::path::Path;
+use std::os::unix::process::parent_id;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, thread};
 
@@ -14,15 +16,27 @@ use crate::harness::{command, raise_open_files_limit};
 /// Returns `is_met`. If it is false, panics in CI, and elsewhere reports the test as skipped.
 #[must_use = "the test must not continue without its requirement"]
 pub fn require(what: &str, is_met: bool) -> bool {
-    let test = thread::current().name().unwrap_or("a test").to_owned();
-    raftkv_tests_skipped::record(&test, what, is_met).unwrap();
     if !is_met {
-        let message = format!("{test} needs {what}");
-        assert!(env::var_os("CI").is_none_or(|value| value.is_empty()), "{message}, and CI must not skip tests");
-        // libtest captures `eprintln!`, but not direct writes.
-        io::stderr().write_all(format!("skipped: {message}\n").as_bytes()).unwrap();
+        report_skipped(what);
     }
     is_met
+}
+
+fn report_skipped(requirement: &str) {
+    let message = format!("{} needs {requirement}", thread::current().name().unwrap_or("a test"));
+    assert!(env::var_os("CI").is_none_or(|value| value.is_empty()), "{message}, and CI must not skip tests");
+
+    // libtest captures `eprintln!`, but not direct writes.
+    io::stderr().write_all(format!("skipped: {message}\n").as_bytes()).unwrap();
+
+    let mut list = File::options().create(true).append(true).open(skipped_list_path()).unwrap();
+    list.write_all(format!("{message}\n").as_bytes()).unwrap();
+}
+
+/// Returns the file that lists the skipped tests, which `tests/skipped` prints. Its name contains
+/// cargo's process ID, so each run of `cargo test` has its own list.
+pub fn skipped_list_path() -> PathBuf {
+    env::current_exe().unwrap().with_file_name(format!("skipped-tests-{}.txt", parent_id()))
 }
 
 /// Returns whether a shell script exits with 0.
