@@ -139,8 +139,13 @@ story(async ({ page, see, click, check }) => {
   for (let n = 0; n < 30; n++) await request('PUT', '/v1/kv/visits', `visit ${n}`);
   await click('Changes');
   await see('visit 0');
+  const reads = [];
+  page.on('request', (sent) => reads.push(new URL(sent.url()).searchParams));
   await click('Older changes');
   await see('Show all 240 changes');
+  // The large revision needs a second request, which continues the first instead of repeating it.
+  const hasCursor = reads.filter((query) => query.has('at')).map((query) => query.has('cursor'));
+  assert.deepEqual(hasCursor, [false, true]);
   await check('older-changes');
   await click('Show all 240 changes');
   for (const key of ['shop/b/user/1020', 'shop/a/user/1040']) {

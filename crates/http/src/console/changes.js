@@ -93,14 +93,22 @@ function row(change, isFirst, undo) {
   );
 }
 
+const groupByRevision = (changes) => [...Map.groupBy(changes, ({ revision }) => revision)];
+
+/** Reads the changes up to revision `at`, and continues once if they span too few revisions for a page. */
+async function readChanges(prefix, at) {
+  const first = await read('v1/history', { prefix, at, limit: PAGE_CHANGES });
+  const hasMore = first.cursor && first.changes.length === PAGE_CHANGES;
+  if (!hasMore || groupByRevision(first.changes).length > PAGE_REVISIONS) return first;
+
+  const rest = await read('v1/history', { prefix, at, cursor: first.cursor, limit: CHANGES_MAX - PAGE_CHANGES });
+  return { ...rest, changes: [...first.changes, ...rest.changes] };
+}
+
 /** Returns the `rows` of the revisions up to `at`, and the parameters of the `older` page if there is one. */
 async function revisionsPage({ prefix, at }, undo) {
-  const group = ({ changes }) => [...Map.groupBy(changes, ({ revision }) => revision)];
-  let page = await read('v1/history', { prefix, at, limit: PAGE_CHANGES });
-  if (page.changes.length === PAGE_CHANGES && group(page).length <= PAGE_REVISIONS) {
-    page = await read('v1/history', { prefix, at, limit: CHANGES_MAX });
-  }
-  const revisions = group(page);
+  const page = await readChanges(prefix, at);
+  const revisions = groupByRevision(page.changes);
   const shown = revisions.slice(0, PAGE_REVISIONS);
   if (shown.length === 0) return { rows: [] };
 
