@@ -19,7 +19,7 @@ export const identify = (header) => (authorization = header);
 /** Sets the function to call after a 401. It resolves once the user has logged in. */
 export const onUnauthenticated = (ask) => (askForLogin = ask);
 
-/** A failed request. `status` is 0 without a response. `outcome` is that of a write. */
+/** A failed request. `status` is 0 without a response. `outcome` says whether a write was applied. */
 export class ApiError extends Error {
   constructor(status, { detail, outcome = 'unknown' }) {
     super(sentence(detail.replace(/^(not applied|outcome unknown): /, '')));
@@ -30,15 +30,16 @@ export class ApiError extends Error {
 const noResponse = () => new ApiError(0, { detail: 'the member did not respond' });
 
 /**
- * Returns the response if it is a success. A `signal` replaces the timeout. `login` marks an attempt
- * to log in, and has the headers for it.
+ * Returns the response if it is a success. A `signal` replaces the timeout. `login` holds the
+ * headers of an attempt to log in. Such a request neither waits for a login nor asks for one.
  */
 export async function send(method, path, { query = {}, json, timeoutMs = TIMEOUT_MS, signal, login } = {}) {
   if (!login) await pendingLogin;
+  const credentials = login ?? (authorization ? { authorization } : {});
   const response = await fetch(path + toQuery(query), {
     method,
     // With this header, a 401 does not make the browser show its own password prompt.
-    headers: { 'x-requested-with': 'fetch', ...(login ?? (authorization && { authorization })) },
+    headers: { 'x-requested-with': 'fetch', ...credentials },
     body: JSON.stringify(json),
     signal: signal === undefined ? AbortSignal.timeout(timeoutMs) : signal,
   }).catch(() => {

@@ -33,9 +33,13 @@ const VIEWS = new Map([
 ]);
 const TABS = { Cluster: '#/', Keys: '#/keys', Changes: '#/changes', Leases: '#/leases', Users: '#/users' };
 
-const [nav, account, main, banner, login, view] = ['header nav', '#account', 'main', '#banner', '#login', '#view'].map(
-  (selector) => document.querySelector(selector),
-);
+const nav = document.querySelector('header nav');
+const account = document.querySelector('#account');
+const main = document.querySelector('main');
+const banner = document.querySelector('#banner');
+const login = document.querySelector('#login');
+const view = document.querySelector('#view');
+/** Aborts when the user leaves the current view. */
 let leave = new AbortController();
 
 function route() {
@@ -54,15 +58,19 @@ function route() {
   fill(view, create(parameters, leave.signal));
 }
 
+function connectionLevel() {
+  if (!monitor.isConnected) return 'error';
+  return monitor.isStale ? 'warning' : 'ok';
+}
+
 function renderFrame() {
   const self = monitor.cluster?.self;
-  const state = !monitor.isConnected ? 'error' : monitor.isStale ? 'warning' : 'ok';
   patch(
     account,
-    h(`span.connection.${state}`, {}, self?.name),
+    h(`span.connection.${connectionLevel()}`, {}, self?.name),
     session.user && [h('span.muted', {}, session.user), button('Log out', logOut, 'small')],
   );
-  patch(banner, !monitor.isConnected ? disconnected() : monitor.cluster.spare < 0 && withoutQuorum());
+  patch(banner, !monitor.isConnected ? disconnected() : monitor.cluster.faultTolerance < 0 && withoutQuorum());
 }
 
 const disconnected = () => outage('does not respond.', 'What you see is stale. Reconnecting…');
@@ -102,13 +110,29 @@ async function logIn(reason) {
   const { user } = session;
   view.hidden = true;
   await askForLogin(login, reason);
-  // Another user must neither see this view, nor send the requests that wait.
+  // Another user must neither see this view, nor send the requests that wait. The promise never
+  // resolves, so nothing continues until the page has reloaded.
   if (monitor.cluster && session.user !== user) await new Promise(() => location.reload());
   fill(login);
   view.hidden = false;
   main.focus();
-  // The request waits until this login has ended.
+  // No `await`: every request waits until this function has returned.
   refreshPermissions();
+}
+
+async function onNavigation({ oldURL, newURL }) {
+  if (hasUnsavedEdit()) {
+    // The browser has already navigated, so the editor's URL returns until the user has decided.
+    // After Back, replacing the URL would overwrite the previous page in the history.
+    history.pushState(null, '', oldURL);
+    if (!(await confirm('Discard your changes?', 'This edit is not saved.', 'Discard'))) return;
+    history.replaceState(null, '', newURL);
+  }
+  if (!session.isAdmin) await refreshPermissions();
+  route();
+  // Keyboard users continue in the new view, unless they are moving through the tabs.
+  if (!nav.contains(document.activeElement)) main.focus({ preventScroll: true });
+  scrollTo(0, 0);
 }
 
 async function start() {
@@ -127,20 +151,7 @@ async function start() {
   await refreshPermissions();
   monitor.addEventListener('change', refreshPermissions);
   addEventListener('beforeunload', (event) => hasUnsavedEdit() && !view.hidden && event.preventDefault());
-  addEventListener('hashchange', async ({ oldURL, newURL }) => {
-    if (hasUnsavedEdit()) {
-      // The browser has already navigated, so the editor's URL returns until the user has decided.
-      // After Back, replacing the URL would overwrite the previous page in the history.
-      history.pushState(null, '', oldURL);
-      if (!(await confirm('Discard your changes?', 'This edit is not saved.', 'Discard'))) return;
-      history.replaceState(null, '', newURL);
-    }
-    if (!session.isAdmin) await refreshPermissions();
-    route();
-    // Keyboard users continue in the new view, unless they are moving through the tabs.
-    if (!nav.contains(document.activeElement)) main.focus({ preventScroll: true });
-    scrollTo(0, 0);
-  });
+  addEventListener('hashchange', onNavigation);
   route();
 }
 

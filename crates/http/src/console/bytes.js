@@ -6,6 +6,9 @@ const INVISIBLE = /[\p{C}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]|(?! )\p{Z
 // A UTF-8 lead byte with its continuation bytes, or any other byte that is not plain ASCII.
 const SPECIAL = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^ -[\]-~]/g;
 
+// A function call takes a limited number of arguments.
+const CHUNK_BYTES = 8192;
+
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 const hexOf = (byte) => byte.charCodeAt(0).toString(16).padStart(2, '0');
 const byteOf = (hex) => String.fromCharCode(parseInt(hex, 16));
@@ -19,7 +22,9 @@ export function toArray(bytes) {
 export function fromText(text) {
   const array = new TextEncoder().encode(text);
   let bytes = '';
-  for (let i = 0; i < array.length; i += 8192) bytes += String.fromCharCode(...array.subarray(i, i + 8192));
+  for (let i = 0; i < array.length; i += CHUNK_BYTES) {
+    bytes += String.fromCharCode(...array.subarray(i, i + CHUNK_BYTES));
+  }
   return bytes;
 }
 
@@ -46,6 +51,7 @@ export function toLabel(bytes) {
   });
 }
 
+/** Reverses `toLabel`. */
 export function fromLabel(label) {
   return fromText(label).replace(/\\(?:\\|x([0-9a-fA-F]{2}))/g, (_, hex) => (hex ? byteOf(hex) : '\\'));
 }

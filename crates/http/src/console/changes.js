@@ -44,7 +44,11 @@ class Feed {
         await this.#read(signal);
       } catch (error) {
         if (signal.aborted) return;
-        if (error.status === 403) return Object.assign(this, { state: 'stopped', problem: error.message });
+        if (error.status === 403) {
+          this.state = 'stopped';
+          this.problem = error.message;
+          return;
+        }
         if (error.status === 410) {
           this.#lastId = undefined;
           this.problem = `Some changes before ${clock(Date.now())} are not counted, because the history no longer had them.`;
@@ -64,22 +68,28 @@ class Feed {
     this.connections++;
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let rest = '';
-    for (let chunk; !(chunk = await reader.read()).done;) {
+    while (true) {
+      const chunk = await reader.read();
+      if (chunk.done) return;
       const events = (rest + chunk.value).split('\n\n');
       rest = events.pop();
-      this.#lastId = events.findLast((event) => /^id: /m.test(event))?.match(/^id: (.*)/m)[1] ?? this.#lastId;
-      this.total += events.filter((event) => /^event: (put|delete)/.test(event)).length;
+      for (const event of events) {
+        const id = event.match(/^id: (.*)/m);
+        if (id) this.#lastId = id[1];
+        if (/^event: (put|delete)/.test(event)) this.total++;
+      }
     }
   }
 }
 
-/** Only the first row of a revision shows what its changes share. */
+/** Draws one change. Only the first row of a revision has the time, the user and the Undo button. */
 function row(change, isFirst, undo) {
   // Cut before decoding: a value can have megabytes. Base64 needs a multiple of four characters.
   for (const name of ['value', 'value_base64'].filter((name) => name in change)) {
     change[name] = change[name].slice(0, 2 * PREVIEW_BYTES);
   }
-  const [key, value] = [fromField(change, 'key'), fromField(change, 'value')];
+  const key = fromField(change, 'key');
+  const value = fromField(change, 'value');
   return h(
     isFirst ? 'tr' : 'tr.continued',
     {},
@@ -138,12 +148,17 @@ async function singleRevision({ prefix, revision, cursor }, undo) {
 export function changesView(parameters, signal) {
   const { prefix = '', at, revision } = parameters;
   const isLive = !at && !revision;
-  const title = revision ? `Changes in revision ${revision}` : at ? `Changes up to revision ${at}` : 'Changes';
-  const [heading, filter] = [h('h1.grow', {}, title), prefixForm('changes', prefix, 'Watch')];
+  let title = 'Changes';
+  if (revision) title = `Changes in revision ${revision}`;
+  else if (at) title = `Changes up to revision ${at}`;
+  const heading = h('h1.grow', {}, title);
+  const filter = prefixForm('changes', prefix, 'Watch');
   if (!may('read', prefixRange(prefix))) return h('div.stack', {}, heading, h('div.row', {}, filter), readableKeys('changes'));
 
   const feed = new Feed(prefix);
-  const [state, problem, list] = [h('span.row'), h('div', { role: 'status' }), h('section.card.list')];
+  const state = h('span.row');
+  const problem = h('div', { role: 'status' });
+  const list = h('section.card.list');
   const toggle = button('Pause', () => (connection.signal.aborted ? resume() : pause()));
   const outcome = h('div', { role: 'status' });
   let connection;
@@ -180,10 +195,14 @@ export function changesView(parameters, signal) {
     const shown = monitor.isStale && feed.state === 'live' ? 'reconnecting' : feed.state;
     patch(state, h('span.muted', {}, count(feed.total, 'new change')), h(`span.badge.${shown}`, {}, shown));
     patch(problem, monitor.isStale ? staleNotice() : feed.problem && notice('warning', feed.problem));
+
+    // The list is out of date after each event, and after each new connection.
     const version = `${feed.connections} ${feed.total}`;
     // A link must not change its target while it has the focus.
     const isBusy = isLoading || list.contains(document.activeElement);
-    if ((feed.state === 'live' || shownVersion === undefined) && feed.state !== 'stopped' && version !== shownVersion && !isBusy) load(version);
+    const isFirstLoad = shownVersion === undefined && feed.state !== 'stopped';
+    const isOutdated = feed.state === 'live' && version !== shownVersion;
+    if ((isFirstLoad || isOutdated) && !isBusy) load(version);
   }
 
   async function load(version) {

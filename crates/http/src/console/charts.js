@@ -8,7 +8,8 @@ const SAMPLE_MS = 2000;
 const SPAN_MS = 180_000;
 // Slower buckets are too wide to interpolate in: a timeout after 5 s would read as 9.9 s.
 const SLOW_SECONDS = 1;
-const [WIDTH, HEIGHT] = [300, 64];
+const WIDTH = 300;
+const HEIGHT = 64;
 
 let samples = [];
 
@@ -16,7 +17,9 @@ let samples = [];
 export async function sample() {
   try {
     const now = summarize(await api.text('GET', 'metrics'));
-    samples = [...samples.filter(({ time }) => now.time - time <= SPAN_MS), { ...now, ...rates(samples.at(-1), now) }];
+    const recent = samples.filter(({ time }) => now.time - time <= SPAN_MS);
+    const newest = { ...now, ...rates(samples.at(-1), now) };
+    samples = [...recent, newest];
   } catch (error) {
     // The monitor reports a member that is down.
     if (!(error instanceof api.ApiError)) throw error;
@@ -69,7 +72,8 @@ function quantile(buckets, share) {
   const rank = share * (buckets.at(-1)?.[1] ?? 0);
   if (rank <= 0) return undefined;
   const index = buckets.findIndex(([, count]) => count >= rank);
-  const [[low, below], [high, count]] = [buckets[index - 1] ?? [0, 0], buckets[index]];
+  const [low, below] = buckets[index - 1] ?? [0, 0];
+  const [high, count] = buckets[index];
   return low >= SLOW_SECONDS ? low : low + ((high - low) * (rank - below)) / (count - below);
 }
 

@@ -14,14 +14,16 @@ import { settings } from './settings.js';
 
 export function clusterView(_parameters, signal) {
   const view = h('div.stack');
-  // The message about the last action in each card. `patch` takes elements apart, so it gets copies.
+  // The message about the last action in each card. `render` passes copies to `patch`, which moves
+  // the children out of the elements that it gets.
   const results = {};
   let version;
   const reporter = (name) => (result) => {
     results[name] = result;
     render();
   };
-  const [reportTransfer, reportBackup] = [reporter('transfer'), reporter('backup')];
+  const reportTransfer = reporter('transfer');
+  const reportBackup = reporter('backup');
 
   function render() {
     const { cluster } = monitor;
@@ -217,7 +219,8 @@ async function downloadBackup(clusterId, report) {
   report(notice('ok', 'Downloading…'));
   try {
     const response = await api.send('GET', 'v1/backup', { signal: null });
-    const [file, revision] = [await response.blob(), response.headers.get('x-raft-revision')];
+    const file = await response.blob();
+    const revision = response.headers.get('x-raft-revision');
     download(`raftkv-${clusterId}-r${revision}.backup`, file);
     report(notice('ok', `Downloaded ${size(file.size)} at revision ${revision}.`));
   } catch (error) {

@@ -3,13 +3,17 @@
 import { h } from './dom.js';
 import { duration } from './format.js';
 
-const [WIDTH, HEIGHT] = [420, 330];
+const WIDTH = 420;
+const HEIGHT = 330;
 // Leaves room for a member and its name.
 const MARGIN = 66;
 const NAME_CHARS_MAX = 18;
 
-export const roleOf = ({ isUp, position, votes }) =>
-  position?.role ?? (!isUp ? 'unreachable' : votes ? 'voter' : 'learner');
+export function roleOf({ isUp, position, votes }) {
+  if (position?.role) return position.role;
+  if (!isUp) return 'unreachable';
+  return votes ? 'voter' : 'learner';
+}
 
 /** Draws each member, and lines from the leader or from an isolated member to the others. */
 export function diagram({ members, leader, self, isIsolated }) {
@@ -24,7 +28,8 @@ export function diagram({ members, leader, self, isIsolated }) {
   };
   const center = isIsolated && members.includes(self) ? self : leader;
   const edge = (member) => {
-    const [from, to] = [place(center), place(member)];
+    const from = place(center);
+    const to = place(member);
     const seconds = member.position?.round_trip_seconds;
     return h(
       member.isUp ? 'g.edge' : 'g.edge.broken',

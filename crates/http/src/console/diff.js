@@ -16,13 +16,23 @@ export function diffLines(before, after) {
       common[i][j] = old[i] === next[j] ? common[i + 1][j + 1] + 1 : Math.max(common[i + 1][j], common[i][j + 1]);
     }
   }
+
   const lines = [];
-  for (let i = 0, j = 0; i < old.length || j < next.length;) {
+  let i = 0;
+  let j = 0;
+  while (i < old.length || j < next.length) {
     const isRemoved = j === next.length || (i < old.length && common[i + 1][j] >= common[i][j + 1]);
-    const sign = old[i] === next[j] ? ' ' : isRemoved ? '-' : '+';
-    lines.push([sign, sign === '+' ? next[j] : old[i]]);
-    if (sign !== '+') i++;
-    if (sign !== '-') j++;
+    if (old[i] === next[j]) {
+      lines.push([' ', old[i]]);
+      i++;
+      j++;
+    } else if (isRemoved) {
+      lines.push(['-', old[i]]);
+      i++;
+    } else {
+      lines.push(['+', next[j]]);
+      j++;
+    }
   }
   return lines;
 }

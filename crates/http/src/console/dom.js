@@ -37,10 +37,15 @@ export function patch(parent, ...children) {
     const old = parent.childNodes[index];
     if (!old) parent.append(node);
     else if (old.nodeName !== node.nodeName) old.replaceWith(node);
-    else if (node instanceof Text) old.data !== node.data && (old.data = node.data);
+    else if (node instanceof Text) patchText(old, node);
     else patchElement(old, node);
   });
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
+}
+
+function patchText(old, text) {
+  // Assigning even the same text would clear the user's selection.
+  if (old.data !== text.data) old.data = text.data;
 }
 
 function patchElement(old, element) {

@@ -57,7 +57,8 @@ function editor(key, entry) {
     autocapitalize: 'none',
   });
   const value = h('textarea.mono', { rows: 14, spellcheck: 'false' });
-  value.value = isBinary ? toHex(entry.value) : isCompact ? indented : text;
+  if (isBinary) value.value = toHex(entry.value);
+  else value.value = isCompact ? indented : text;
   const isHex = h('input', { type: 'checkbox', checked: isBinary, oninput: convert });
   const ttl = h('input', {
     placeholder: entry && entry.lease !== '0' ? 'unchanged' : 'none',
@@ -97,7 +98,10 @@ function editor(key, entry) {
 
   /** Converts the value when the checkbox changes, or reverts the checkbox if that would lose bytes. */
   function convert() {
-    if (isHex.checked) return (value.value = toHex(typedBytes()));
+    if (isHex.checked) {
+      value.value = toHex(typedBytes());
+      return;
+    }
     const bytes = fromHex(value.value);
     const converted = bytes === null ? null : toText(bytes);
     if (!isPlain(converted)) {
@@ -105,7 +109,8 @@ function editor(key, entry) {
       return fill(result, notice('error', 'These bytes are not plain text, so edit them as hex.'));
     }
     isCompact &&= compactJson(converted) === converted;
-    [value.value, hasCrlf] = [converted, usesCrlf(converted)];
+    value.value = converted;
+    hasCrlf = usesCrlf(converted);
     fill(result);
   }
 
@@ -127,12 +132,10 @@ function editor(key, entry) {
         value_base64: btoa(bytes),
         ...expiry,
       });
-      if (!succeeded)
-        return showOutcome(
-          result,
-          toLabel(target),
-          conflict(current, revision, bytes, () => save(target, current?.mod_revision ?? 0)),
-        );
+      if (!succeeded) {
+        const overwrite = () => save(target, current?.mod_revision ?? 0);
+        return showOutcome(result, toLabel(target), conflict(current, revision, bytes, overwrite));
+      }
       element.classList.remove('unsaved');
       // The user may have left while the write was waiting.
       if (result.isConnected) location.hash = link('key', { key: target });
@@ -173,12 +176,12 @@ function conflict(current, expectedRevision, ownValue, overwrite) {
   if (!current) return notice('error', 'Not applied. The key has been deleted. ', button('Create it again', overwrite));
   const { formats, best } = formatsOf(current.value);
   const revision = integer(current.mod_revision);
-  const message =
-    current.value === ownValue
-      ? `Not applied, but the key already has this value, since revision ${revision}.`
-      : expectedRevision === 0
-        ? 'Not applied. This key already exists, with this value.'
-        : `Not applied. Another client wrote this value at revision ${revision}.`;
+  let message = `Not applied. Another client wrote this value at revision ${revision}.`;
+  if (current.value === ownValue) {
+    message = `Not applied, but the key already has this value, since revision ${revision}.`;
+  } else if (expectedRevision === 0) {
+    message = 'Not applied. This key already exists, with this value.';
+  }
   return notice(
     'error',
     h('p', {}, message),

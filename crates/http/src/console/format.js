@@ -13,6 +13,7 @@ export const short = (number) => number.toLocaleString('en-US', { notation: 'com
 
 export const clock = (time) => new Date(time).toLocaleTimeString('en-GB');
 
+// The Swedish locale has the format `2026-01-31 14:05:00`.
 export const dateTime = (time) => new Date(time).toLocaleString('sv-SE');
 
 export function size(bytes) {
@@ -54,6 +55,7 @@ export function indentJson(text) {
   if (jsonError(text)) return null;
   let depth = 0;
   const newline = (level) => `\n${'  '.repeat(Math.min(level, INDENT_MAX))}`;
+  // Matches a string, an empty object or array, a punctuation character, or white space.
   const indented = text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
     if (token === '{' || token === '[') return token + newline(++depth);
     if (token === '}' || token === ']') return newline(--depth) + token;

@@ -16,11 +16,11 @@ export function describeFinding({ member, detail }, members) {
 }
 
 /** Returns `{level, summary, advice}` for the worst problem. `usage` is the used share of the quota. */
-export function assess({ status, members, voters, self, leader, spare, isIsolated }, usage) {
+export function assess({ status, members, voters, self, leader, faultTolerance, isIsolated }, usage) {
   const verdict = (level, summary, advice) => ({ level, summary, advice });
   const down = members.filter((member) => !member.isUp).map((member) => member.name);
   const names = list(down);
-  const tolerance = spare > 0 ? ` and tolerates ${count(spare, 'failure')}` : ', but has no fault tolerance';
+  const tolerance = faultTolerance > 0 ? ` and tolerates ${count(faultTolerance, 'failure')}` : ', but has no fault tolerance';
 
   if (isIsolated) {
     return verdict(
@@ -30,7 +30,7 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
         `repair the network of ${self.name}. Otherwise start the other members.`,
     );
   }
-  if (spare < 0) {
+  if (faultTolerance < 0) {
     const up = voters.filter((member) => member.isUp).length;
     return verdict(
       'error',
@@ -115,6 +115,6 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
   return verdict(
     'ok',
     `The cluster is healthy${tolerance}.`,
-    spare === 0 ? 'Run three members to survive the loss of a machine.' : null,
+    faultTolerance === 0 ? 'Run three members to survive the loss of a machine.' : null,
   );
 }

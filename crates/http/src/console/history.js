@@ -17,7 +17,8 @@ const LINE_TAGS = { '-': 'del', '+': 'ins', ' ': 'span' };
  * version to write, or null to delete the key. Without `revert`, the card has no buttons.
  */
 export function historyCard(key, revert) {
-  const [list, more] = [h('ol.history'), h('div.row')];
+  const list = h('ol.history');
+  const more = h('div.row');
   const element = h('section.card', { hidden: true }, h('h2', {}, 'History'), list, more);
   let newest = null;
 
@@ -50,7 +51,8 @@ export function historyCard(key, revert) {
 
 function item(change, isNewest, revert) {
   const version = (json) => (json?.version ? { value: fromField(json, 'value'), lease: json.lease } : null);
-  const [before, after] = [version(change.prev), version(change)];
+  const before = version(change.prev);
+  const after = version(change);
   // After a compaction, the oldest change lacks the value that it has replaced.
   const isBeforeKnown = before !== null || change.version === 1;
   const body = h('div');

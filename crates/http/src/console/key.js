@@ -18,12 +18,15 @@ const changedNotice = () => notice('error', 'Not applied. The key has changed si
 
 export function keyView({ key, format }, signal) {
   if (!key) return keysView({}, signal);
-  const [actions, result, body] = [h('div.actions'), h('div', { role: 'status' }), h('div.stack')];
+  const actions = h('div.actions');
+  const result = h('div', { role: 'status' });
+  const body = h('div.stack');
   const content = h('div');
   const mayWrite = may('write', keyRange(key));
   const history = historyCard(key, mayWrite && ((version) => revert(entry, version)));
   /** The entry that the page shows, and its revision, which is 0 for a missing key. */
-  let [entry, shownRevision] = [undefined, null];
+  let entry;
+  let shownRevision = null;
 
   async function update() {
     // The value may have megabytes, so it is read only after a change.
@@ -31,7 +34,8 @@ export function keyView({ key, format }, signal) {
     const isChanged = (kvs[0]?.mod_revision ?? 0) !== shownRevision;
     const found = isChanged ? toEntry((await read('v1/kv', { key })).kvs[0]) : entry;
     const summary = found && (await details(found, isStale));
-    [entry, shownRevision] = [found, found?.mod_revision ?? 0];
+    entry = found;
+    shownRevision = found?.mod_revision ?? 0;
     patch(
       actions,
       found && button('Download', () => download(fileName(key, found.value), toArray(found.value))),
@@ -82,15 +86,20 @@ export function keyView({ key, format }, signal) {
   return h('div.stack', {}, h('div.row', {}, breadcrumbs(key), actions), result, body, content, history.element);
 }
 
+async function describeTtl(lease, isStale) {
+  if (isStale) return 'unknown';
+  const status = await readLease(lease, { ttl_only: true });
+  return status ? timeLeft(status) : 'expired';
+}
+
 async function details({ value, mod_revision, create_revision, version, lease }, isStale) {
   const hasLease = lease !== '0';
-  const status = hasLease && !isStale && (await readLease(lease, { ttl_only: true }));
   return facts({
     'Last changed': `revision ${integer(mod_revision)}`,
     Created: `revision ${integer(create_revision)}`,
     Version: integer(version),
     Size: size(value.length),
-    TTL: !hasLease ? 'none' : isStale ? 'unknown' : status ? timeLeft(status) : 'expired',
+    TTL: hasLease ? await describeTtl(lease, isStale) : 'none',
     Lease: hasLease && leaseLink(lease),
   });
 }

@@ -12,7 +12,8 @@ import { deletedNotice } from './undo.js';
 
 export function keysView(parameters, signal) {
   const { prefix = '', search } = parameters;
-  const [result, page] = [h('div', { role: 'status' }), h('div.stack')];
+  const result = h('div', { role: 'status' });
+  const page = h('div.stack');
   const mayRead = may('read', prefixRange(prefix));
   const load = follow(
     page,
@@ -57,13 +58,15 @@ async function deletePrefix(prefix, onUndone) {
   const text = ['This deletes every key that starts with ', h('code', {}, toLabel(prefix)), '.'];
   const countKeys = async () => (await api.call('GET', 'v1/kv', { query: { prefix, count_only: true } })).count;
   try {
-    let [confirmed, found] = [-1, await countKeys()];
-    // Ask again if the prefix has grown by more than a tenth meanwhile.
-    while (found > confirmed * 1.1) {
+    let found = await countKeys();
+    let confirmed;
+    // Ask again if the number of keys has grown by more than a tenth meanwhile.
+    do {
       const action = `Delete ${count(found, 'key')}`;
       if (!(await confirm(`${action}?`, text, action))) return null;
-      [confirmed, found] = [found, await countKeys()];
-    }
+      confirmed = found;
+      found = await countKeys();
+    } while (found > confirmed * 1.1);
   } catch (error) {
     return notice('error', `Not applied. Cannot count the keys. ${error.message}`);
   }

@@ -14,7 +14,8 @@ const LOCKS_MAX = 50;
 const QUEUE_MAX = 1000;
 const DESCRIPTION_BYTES_MAX = 200;
 // The keys that a row of the list shows, and that the page of a lease shows.
-const [ROW_KEYS_MAX, KEYS_MAX] = [3, 500];
+const ROW_KEYS_MAX = 3;
+const KEYS_MAX = 500;
 
 export const leaseLink = (id) => h('a', { href: link('lease', { id }) }, id);
 const keyLink = (key) => h('div', {}, h('a.mono', { href: link('key', { key }) }, toLabel(key)));
@@ -32,10 +33,12 @@ export async function readLease(id, query) {
 }
 
 export function leasesView({ offset }, signal) {
-  const [body, first] = [h('div.stack'), Math.max(0, Number(offset) || 0)];
+  const body = h('div.stack');
+  const first = Math.max(0, Number(offset) || 0);
 
   async function load() {
-    // The IDs exceed the precision of a number. Their order by deadline changes with each renewal.
+    // The IDs stay strings, because they exceed the precision of a number. They are sorted, because
+    // the server's order, by deadline, changes with each renewal.
     const ids = ((await api.text('GET', 'v1/leases')).match(/\d+/g) ?? []).sort();
     const page = ids.slice(first, first + PAGE_LEASES);
     const leases = (await Promise.all(page.map((id) => readLease(id)))).filter(Boolean);
@@ -85,7 +88,9 @@ function keyLinks(keys, max) {
 
 export function leaseView({ id = '' }, signal) {
   if (!/^\d+$/.test(id)) return leasesView({}, signal);
-  const [actions, result, body] = [h('div.actions'), h('div', { role: 'status' }), h('div.stack')];
+  const actions = h('div.actions');
+  const result = h('div', { role: 'status' });
+  const body = h('div.stack');
 
   async function load() {
     const lease = await readLease(id);

@@ -8,7 +8,7 @@ import { read } from './monitor.js';
 import { delimitersAfter, link, parentOf, staleNotice } from './paths.js';
 
 const PAGE_ENTRIES = 50;
-// The server examines up to 16,000 keys per request. After this many requests, the user decides.
+// The server examines up to 16,000 keys per request. After this many requests, the user must click Continue.
 const REQUESTS_MAX = 8;
 
 /** Reads and draws the page that the URL's parameters name. */
@@ -26,7 +26,6 @@ export async function listing(parameters) {
   const hasAllFolders = folders && !folders.cursor && !folders_cursor;
   const directKeys = hasAllFolders && folders.entries.reduce((left, folder) => left - folder.count, folders.count);
   const name = (key) => toLabel(key.slice(parentOf(prefix).length) || key);
-  const empty = search ? 'No key name matches.' : prefix ? 'No keys have this prefix.' : 'The store is empty.';
   return [
     h('div', {}, keys.isStale && staleNotice()),
     h(
@@ -49,9 +48,15 @@ export async function listing(parameters) {
         heading(search ? 'Matches' : 'Keys', keys, parameters, '', flat ? keys.count : directKeys),
         keys.entries.length > 0
           ? table('table.keys', ['Name', 'Value', 'TTL', 'Size', 'Revision'], keys.entries.map((json) => row(json, name)))
-          : !keys.cursor && h('p.empty', {}, cursor ? 'There are no more keys.' : empty),
+          : !keys.cursor && h('p.empty', {}, emptyText(parameters)),
       ),
   ];
+}
+
+function emptyText({ cursor, search, prefix }) {
+  if (cursor) return 'There are no more keys.';
+  if (search) return 'No key name matches.';
+  return prefix ? 'No keys have this prefix.' : 'The store is empty.';
 }
 
 function layoutTabs(prefix, isFlat) {
@@ -75,9 +80,13 @@ async function scan(only, { cursor, ...query }) {
 // The URL of the page before each page that this tab has seen. The API only pages forward.
 const previous = new Map();
 
-/** Says what a list has covered, and links to its other pages. `stem` begins the names of its parameters. */
+/**
+ * Says which entries a list shows, and links to its other pages. `stem` is the prefix of the list's URL
+ * parameters: `folders_` selects `folders_cursor` and `folders_offset`.
+ */
 function heading(title, page, parameters, stem, total) {
-  const [cursor, offset] = [parameters[`${stem}cursor`], Number(parameters[`${stem}offset`]) || 0];
+  const cursor = parameters[`${stem}cursor`];
+  const offset = Number(parameters[`${stem}offset`]) || 0;
   const to = (cursor, offset) => link('keys', { ...parameters, [`${stem}cursor`]: cursor, [`${stem}offset`]: offset });
   const end = offset + page.entries.length;
   if (page.cursor) previous.set(to(page.cursor, end), to(cursor, offset));

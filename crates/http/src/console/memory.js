@@ -1,4 +1,4 @@
-// The card that shows how the memory of this page's member divides.
+// The card that shows what uses the memory of the member that serves this page.
 
 import { facts, h } from './dom.js';
 import { size } from './format.js';

@@ -1,4 +1,7 @@
 // Polls the member for the state of the cluster, and derives the timeline from its changes.
+//
+// A member's *position* is its entry in `/v1/positions`: its role, its term and its log indexes.
+// Views use `read` and `follow`, which adapt to a lost quorum or connection.
 
 import * as api from './api.js';
 import { fill, notice } from './dom.js';
@@ -9,7 +12,8 @@ import { termAt } from './log.js';
 const POLL_MS = 500;
 const TIMEOUT_MS = 4000;
 const TIMELINE_MAX = 100;
-const [FOLLOW_MS_MIN, FOLLOW_MS_MAX] = [1000, 20_000];
+const FOLLOW_MS_MIN = 1000;
+const FOLLOW_MS_MAX = 20_000;
 
 /** Dispatches `update` after each poll, and `change` when `isStale` or `isConnected` has changed. */
 export const monitor = Object.assign(new EventTarget(), {
@@ -63,7 +67,8 @@ export async function read(path, query) {
  * from `explainDenial` if there is one. Returns a function that loads again at once.
  */
 export function follow(parent, load, signal, explainDenial) {
-  let [wake, isDue] = [() => {}, false];
+  let wake = () => {};
+  let isDue = true;
   const reload = () => {
     isDue = true;
     wake();
@@ -73,13 +78,17 @@ export function follow(parent, load, signal, explainDenial) {
     const focused = parent.querySelector('a:focus');
     const target = focused?.href;
     await load();
-    const isUnmoved = [focused, document.body].includes(document.activeElement);
-    if (!focused || !isUnmoved || (focused.isConnected && focused.href === target)) return;
-    [...parent.querySelectorAll('a')].find(({ href }) => href === target)?.focus({ preventScroll: true });
+    if (!focused) return;
+    const hasUserMovedOn = ![focused, document.body].includes(document.activeElement);
+    const isLinkUnchanged = focused.isConnected && focused.href === target;
+    if (hasUserMovedOn || isLinkUnchanged) return;
+    const links = [...parent.querySelectorAll('a')];
+    links.find(({ href }) => href === target)?.focus({ preventScroll: true });
   }
   async function run() {
-    for (isDue = true; !signal.aborted; ) {
-      const [started, isWanted] = [performance.now(), isDue || (monitor.isConnected && !document.hidden)];
+    while (!signal.aborted) {
+      const started = performance.now();
+      const isWanted = isDue || (monitor.isConnected && !document.hidden);
       isDue = false;
       try {
         if (isWanted) await update();
@@ -90,7 +99,11 @@ export function follow(parent, load, signal, explainDenial) {
         if (error.status !== 0 || !parent.hasChildNodes()) fill(parent, notice('error', error.message));
       }
       const delay = Math.min(FOLLOW_MS_MAX, Math.max(FOLLOW_MS_MIN, 10 * (performance.now() - started)));
-      if (!isDue) await new Promise((resolve) => setTimeout((wake = resolve), delay));
+      if (isDue) continue;
+      await new Promise((resolve) => {
+        wake = resolve;
+        setTimeout(resolve, delay);
+      });
     }
   }
   monitor.addEventListener('change', () => monitor.isConnected && reload(), { signal });
@@ -104,9 +117,19 @@ const lastSeen = new Map();
 /** Combines the member's status with the positions that all members report. */
 function describe(status, positions) {
   // Behind a proxy, the positions may come from another member, which has not reached this one.
-  const own = (positions[status.id] ??= status.position);
+  positions[status.id] ??= status.position;
+  const own = positions[status.id];
   for (const [id, position] of Object.entries(positions)) lastSeen.set(id, { position, time: Date.now() });
   const followers = positions[own.leader]?.followers ?? [];
+
+  function isUp(id, connection) {
+    if (id === status.id) return true;
+    // `raftkv demo` also reports the positions beyond a partition.
+    if (id in positions) return !positions[id].is_cut_off;
+    // The leader may reach a member that this one does not. An older version reports no position.
+    return followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in));
+  }
+
   const members = status.members.map(({ id, name, votes, client_urls, connection }) => ({
     id,
     name: name || `member ${id}`,
@@ -114,15 +137,11 @@ function describe(status, positions) {
     clientUrl: client_urls?.[0],
     position: positions[id],
     lastSeen: lastSeen.get(String(id)),
-    // The leader may reach a member that this one does not. An older version reports no position.
-    // `raftkv demo` also reports the positions beyond a partition.
-    isUp:
-      id in positions
-        ? id === status.id || !positions[id].is_cut_off
-        : followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in)),
+    isUp: isUp(id, connection),
   }));
   const voters = members.filter((member) => member.votes);
-  const spare = voters.filter((member) => member.isUp).length - (Math.floor(voters.length / 2) + 1);
+  const quorum = Math.floor(voters.length / 2) + 1;
+  const faultTolerance = voters.filter((member) => member.isUp).length - quorum;
   return {
     status,
     members,
@@ -130,11 +149,11 @@ function describe(status, positions) {
     self: members.find((member) => member.id === status.id) ?? { name: `member ${status.id}` },
     term: own.term,
     /** The leader, if it is up and has a quorum. */
-    leader: spare >= 0 ? members.find((member) => member.id === own.leader && member.isUp) : undefined,
+    leader: faultTolerance >= 0 ? members.find((member) => member.id === own.leader && member.isUp) : undefined,
     /** How many more voters may fail. Negative without a quorum. */
-    spare,
+    faultTolerance,
     /** Whether this member lacks a quorum and reaches no other member. */
-    isIsolated: spare < 0 && members.every((member) => member.id === status.id || !member.isUp),
+    isIsolated: faultTolerance < 0 && members.every((member) => member.id === status.id || !member.isUp),
   };
 }
 
@@ -166,7 +185,8 @@ function recordChanges(before, now) {
   const isNewLeader = now.leader && now.term !== leaderTerm;
   if (isNewLeader) leaderTerm = now.term;
   if (!before) {
-    return now.leader && record('ok', `${now.leader.name} leads in term ${now.term}.`);
+    if (now.leader) record('ok', `${now.leader.name} leads in term ${now.term}.`);
+    return;
   }
   if (before.status.cluster_id && before.status.cluster_id !== now.status.cluster_id) {
     return record('warning', 'This member now belongs to a new or restored cluster.');
@@ -186,7 +206,7 @@ function recordChanges(before, now) {
       record('warning', `${name} replaced its uncommitted entries with the leader's.`);
     }
   }
-  if (before.spare >= 0 && now.spare < 0) record('error', 'The quorum is lost.');
+  if (before.faultTolerance >= 0 && now.faultTolerance < 0) record('error', 'The quorum is lost.');
   if (isNewLeader) {
     record('leader', `${now.leader.name} won the election for term ${now.term}.`);
   } else if (now.leader && !before.leader) {

@@ -2,7 +2,7 @@
 
 import { fromLabel, toLabel, toQuery } from './bytes.js';
 import { form, h, notice, table } from './dom.js';
-import { LAST, session } from './session.js';
+import { END_OF_KEYS, session } from './session.js';
 
 /**
  * Returns the characters that end a folder's name after `prefix`. Redis applications use the colon.
@@ -49,13 +49,11 @@ export const prefixForm = (view, prefix, action) => parameterForm(view, { prefix
 
 /** Links to the keys of a permission. */
 export function permissionLink({ key, prefix, start, end }, view) {
-  const [label, href] =
-    key !== null
-      ? [toLabel(key), link('key', { key })]
-      : prefix !== null
-        ? [prefix ? `${toLabel(prefix)}…` : 'all keys', link(view, { prefix })]
-        : [`${toLabel(start)} to ${end === LAST ? 'the end' : toLabel(end)}`, link(view, { prefix: start })];
-  return h('a.mono', { href }, label);
+  const anchor = (href, label) => h('a.mono', { href }, label);
+  if (key !== null) return anchor(link('key', { key }), toLabel(key));
+  if (prefix !== null) return anchor(link(view, { prefix }), prefix ? `${toLabel(prefix)}…` : 'all keys');
+  const endLabel = end === END_OF_KEYS ? 'the end' : toLabel(end);
+  return anchor(link(view, { prefix: start }), `${toLabel(start)} to ${endLabel}`);
 }
 
 /** Explains that the user may not read a whole prefix, and links to what the user may read. */

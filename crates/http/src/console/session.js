@@ -30,7 +30,7 @@ export async function logIn(user, password) {
     remember({ user, authorization: `Bearer ${token}` });
   } catch (error) {
     if (error.status !== 503 && error.status !== 504) throw error;
-    // A token needs a quorum, but a member can check a password alone. It is never stored.
+    // A token needs a quorum, but a member can check a password alone. The password stays in memory.
     const authorization = `Basic ${btoa(fromText(`${user}:${password}`))}`;
     await api.send('GET', 'v1/positions', { login: { authorization } });
     begin({ user, authorization });
@@ -89,24 +89,33 @@ export async function readOwnUser() {
 
 export function toPermission(json) {
   const read = (name) => (name in json || `${name}_base64` in json ? fromField(json, name) : null);
-  const [key, prefix] = [read('key'), read('prefix')];
-  const range = key !== null ? keyRange(key) : prefix !== null ? prefixRange(prefix) : null;
-  return { access: json.access, key, prefix, ...(range ?? { start: read('start') ?? '', end: read('end') ?? LAST }) };
+  const key = read('key');
+  const prefix = read('prefix');
+  const permission = { access: json.access, key, prefix };
+  if (key !== null) return { ...permission, ...keyRange(key) };
+  if (prefix !== null) return { ...permission, ...prefixRange(prefix) };
+  return { ...permission, start: read('start') ?? '', end: read('end') ?? END_OF_KEYS };
 }
 
 // Greater than every key, because bytes are below 0x100.
-export const LAST = '\u0100';
+export const END_OF_KEYS = '\u0100';
 
 export const keyRange = (key) => ({ start: key, end: `${key}\0` });
 
+/** Returns the range of the keys with a prefix. For `app/`, it ends before `app0`. */
 export function prefixRange(prefix) {
   const stem = prefix.replace(/\xff+$/, '');
-  return { start: prefix, end: stem ? stem.slice(0, -1) + String.fromCharCode(stem.at(-1).charCodeAt(0) + 1) : LAST };
+  if (stem === '') return { start: prefix, end: END_OF_KEYS };
+  const nextByte = String.fromCharCode(stem.at(-1).charCodeAt(0) + 1);
+  return { start: prefix, end: stem.slice(0, -1) + nextByte };
 }
 
 /** Returns whether the permissions for `access`, read or write, cover a whole range. */
 export function may(access, { start, end }) {
   if (session.permissions === null) return true;
-  const next = session.permissions.find((it) => it.access.includes(access) && it.start <= start && start < it.end);
-  return next !== undefined && (end <= next.end || may(access, { start: next.end, end }));
+  const granted = session.permissions.filter((permission) => permission.access.includes(access));
+  const first = granted.find((permission) => permission.start <= start && start < permission.end);
+  if (!first) return false;
+  // Other permissions may cover the rest of the range.
+  return end <= first.end || may(access, { start: first.end, end });
 }

@@ -18,7 +18,9 @@ export function deletedNotice(text, range, revision, onDone) {
   const element = notice('ok', content);
 
   async function undo() {
-    let [restored, leased, taken] = [0, 0, 0];
+    let restored = 0;
+    let leased = 0;
+    let recreated = 0;
     fill(content, 'Restoring…');
     try {
       let cursor;
@@ -28,16 +30,19 @@ export function deletedNotice(text, range, revision, onDone) {
         });
         const plain = page.kvs.filter(({ lease }) => lease === '0');
         const { results } = await api.call('POST', 'v1/txn', { json: { then: plain.map(putIfMissing) } });
-        results.forEach(({ txn }) => (txn.succeeded ? restored++ : taken++));
+        for (const { txn } of results) {
+          if (txn.succeeded) restored++;
+          else recreated++;
+        }
         leased += page.kvs.length - plain.length;
         cursor = page.cursor;
       } while (cursor);
-      element.className = `notice ${leased + taken > 0 ? 'warning' : 'ok'}`;
+      element.className = `notice ${leased + recreated > 0 ? 'warning' : 'ok'}`;
       fill(
         content,
         `Restored ${count(restored, 'key')}.`,
         leased > 0 && ` Skipped ${count(leased, 'key')} with a lease or a TTL.`,
-        taken > 0 && ` Skipped ${count(taken, 'key')} that another write has created since.`,
+        recreated > 0 && ` Skipped ${count(recreated, 'key')} that another write has created since.`,
       );
     } catch (error) {
       element.className = 'notice error';
@@ -85,7 +90,8 @@ export async function undoRevision(revision, prefix) {
 
 /** Returns one change for each key of a revision. `skipped` says why it cannot be undone. */
 async function readRevision(revision, prefix) {
-  const [newest, changes] = [new Map(), new Map()];
+  const newest = new Map();
+  const changes = new Map();
   let cursor;
   do {
     const page = await api.call('GET', 'v1/history', { query: { prefix, since: revision - 1, cursor, limit: 10_000 } });

@@ -24,7 +24,7 @@ export function fileName(key, value) {
   return name.includes('.') ? name : `${name || 'value'}.${extension}`;
 }
 
-/** Returns the formats that suit a value, the best one first. Each has a function that returns its text. */
+/** Returns a function that renders the value for each of its `formats`, and the name of the `best` one. */
 export function formatsOf(value) {
   const text = toText(value);
   const json = text !== null && value.length <= SHOWN_BYTES_MAX ? indentJson(text) : null;
@@ -34,7 +34,8 @@ export function formatsOf(value) {
     json: json !== null && (() => json),
     hex: () => toHexDump(start),
   };
-  return { formats, best: text === null ? 'hex' : json?.includes('\n') ? 'json' : 'text' };
+  if (text === null) return { formats, best: 'hex' };
+  return { formats, best: json?.includes('\n') ? 'json' : 'text' };
 }
 
 export function valueCard(key, value, wanted) {
