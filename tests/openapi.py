@@ -70,7 +70,9 @@ def validate(what, value, schema):
 
 
 def find_path(path):
-    matches = lambda template: re.fullmatch(re.sub(r"{\w+}", "[^/]+", template), path)
+    def matches(template):
+        return re.fullmatch(re.sub(r"{\w+}", "[^/]+", template), path)
+
     return next(filter(matches, API["paths"]))
 
 

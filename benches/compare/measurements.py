@@ -510,7 +510,9 @@ def overload(bench):
     clusters = [bench.start(system, 3) for system in bench.systems if system is not Etcd]
 
     def count_elections(cluster):
-        term = lambda: cluster.status(cluster.leader())["term"]
+        def term():
+            return cluster.status(cluster.leader())["term"]
+
         first_term, operations, end = term(), 0, time.monotonic() + OVERLOAD_SECONDS
         for clients, flags in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(loads)):
             timing = ["--warm-up", "0s", "--duration", "20s", "--timeout", "20s"]
@@ -585,7 +587,10 @@ def intervals(bench, cluster):
     without, during = [], []
     flags = ["--keys", str(bench.many_keys), "--value-bytes", str(SMALL_VALUE_BYTES)]
     flags += ["--warm-up", "0s", "--duration", "5s"]
-    snapshots = lambda: [cluster.snapshots(node) for node in cluster.nodes]
+
+    def snapshots():
+        return [cluster.snapshots(node) for node in cluster.nodes]
+
     for _ in range(12):
         before = snapshots()
         latency = bench.generator.run(cluster, *flags)["writes"]["latency"]

@@ -82,8 +82,13 @@ def latency_chart(name, title, systems):
     doublings = max(1, math.log2(rates[-1] / rates[0]))
     low = math.floor(math.log10(min(p50 for _, p50, _ in points)))
     high = math.floor(math.log10(max(p99 for _, _, p99 in points))) + 1
-    x = lambda rate: left + math.log2(rate / rates[0]) / doublings * (width - left - margin)
-    y = lambda millis: top + (height - top - bottom) * (high - math.log10(millis)) / (high - low)
+
+    def x(rate):
+        return left + math.log2(rate / rates[0]) / doublings * (width - left - margin)
+
+    def y(millis):
+        return top + (height - top - bottom) * (high - math.log10(millis)) / (high - low)
+
     out = [frame(width, height, title)]
     for exponent in range(low, high + 1):
         millis = 10.0**exponent

@@ -60,9 +60,9 @@ class Frames:
         repeated = INDEXED_HEADER * group.repeats if Quirk.HEADERS in group.quirks else b""
         self.first_block = b"".join(literals) + NEW_HEADER + repeated
         self.later_block = bytes(indexes) + repeated
+        self.start_all = functools.lru_cache(maxsize=8)(self._start_all)
 
-    @functools.lru_cache(maxsize=8)
-    def start_all(self, streams):
+    def _start_all(self, streams):
         return b"".join(self.start(stream) for stream in streams)
 
     def start(self, stream):

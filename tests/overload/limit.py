@@ -9,6 +9,7 @@ import re
 import subprocess
 import tempfile
 import time
+from functools import partial
 from pathlib import Path
 
 MIB = 1 << 20
@@ -23,14 +24,14 @@ def select_limit():
         if controllers == "memory":
             parent = CGROUPS / "memory" / path.lstrip("/")
             if os.access(parent, os.W_OK):
-                return CgroupV1.DESCRIPTION, lambda: CgroupV1(parent)
+                return CgroupV1.DESCRIPTION, partial(CgroupV1, parent)
         elif not controllers:
             # Only the root may have both processes and children with limits. Elsewhere, the members
             # become siblings of this process.
             parent = CGROUPS / Path(path.lstrip("/")).parent
             enabled = parent / "cgroup.subtree_control"
             if os.access(enabled, os.W_OK) and "memory" in enabled.read_text().split():
-                return CgroupV2.DESCRIPTION, lambda: CgroupV2(parent)
+                return CgroupV2.DESCRIPTION, partial(CgroupV2, parent)
     return NoCgroup.DESCRIPTION, NoCgroup
 
 

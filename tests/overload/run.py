@@ -75,7 +75,7 @@ class Run:
         goals = [client.rounds + count for client in self.clients]
         for client, goal in zip(self.clients, goals):
             problem = f"{client.name} finished fewer than {count} rounds {phase}"
-            self.wait_for(lambda: client.rounds >= goal, problem)
+            self.wait_for(lambda client=client, goal=goal: client.rounds >= goal, problem)
 
     def wait_for(self, condition, problem):
         deadline = time.monotonic() + PHASE_SECONDS_MAX

@@ -169,8 +169,12 @@ def _():
 def _():
     storage = limits.storage.storage_from_string(URL)
     fixed = limits.strategies.FixedWindowRateLimiter(storage)
-    for limiter in fixed, limits.strategies.SlidingWindowCounterRateLimiter(storage):
+
+    def check_limit(limiter):
         equal(in_threads(60, lambda: limiter.hit(limits.parse("25/hour"), type(limiter).__name__)).count(True), 25)
+
+    check_limit(fixed)
+    check_limit(limits.strategies.SlidingWindowCounterRateLimiter(storage))
     short = limits.parse("1/second")
     expires(lambda: fixed.hit(short), lambda: fixed.test(short))
 
