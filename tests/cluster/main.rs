@@ -18,12 +18,11 @@ mod integrity;
 mod machines;
 mod membership;
 mod operations;
-mod permissions;
 mod redis;
 mod replication;
 mod security;
+mod shell;
 mod temporary;
-mod tls;
 mod undo;
 
 use raftkv_history as history;

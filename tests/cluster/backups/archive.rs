@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{files, text, wait_archived, wait_status};
 use crate::harness::{Cluster, Node, command, copy_dir, stdout_of, wait_for};
 use crate::requirements::require_program;
-use crate::security::{PASSWORD, Shell};
+use crate::shell::{PASSWORD, Shell};
 
 /// Restarts the only member with backups to the directory `backups`, and waits for the first.
 pub fn schedule(cluster: &mut Cluster, flags: &[&str]) -> PathBuf {

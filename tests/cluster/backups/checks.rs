@@ -9,7 +9,7 @@ use super::archive::{put_archived, schedule};
 use super::{files, metric, text, wait_backup, wait_status};
 use crate::harness::{Cluster, Node, wait_for};
 use crate::requirements::require_mount_namespace;
-use crate::security::Shell;
+use crate::shell::Shell;
 
 pub const RECIPIENTS: &str = "--backup-recipients=age1rur0up89qzxnw6mr8vpncgdf2wjsnlq5fsa8u46af7xcxnaaaqrq5uz8hm";
 

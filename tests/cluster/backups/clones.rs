@@ -9,7 +9,7 @@ use super::archive::{put_archived, schedule};
 use super::checks::wait_check;
 use super::{files, metric, text, wait_backup, wait_status};
 use crate::harness::{Cluster, Node, copy_dir, wait_for};
-use crate::security::Shell;
+use crate::shell::Shell;
 
 /// Returns a running original, its target, and a copy of its data directory that is not started.
 /// Both have the same token.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{files, text, wait_archived, wait_backup};
 use crate::harness::Cluster;
-use crate::security::Shell;
+use crate::shell::Shell;
 
 /// Fills the directory `backups`, in which the key `k` has its revision as its value. Returns the
 /// times of revisions 3 to 7.

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use self::Needs::{Member, Nothing, OwnServer, Quorum};
 use crate::harness::{Cluster, KillOnDrop, must_run, raftkv, wait_for, wait_ready};
-use crate::security::Shell;
+use crate::shell::Shell;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Needs {

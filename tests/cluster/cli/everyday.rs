@@ -8,7 +8,7 @@ use serde_json::json;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::harness::{Cluster, KillOnDrop, block_on, must_run, raftkv, wait_for};
-use crate::security::Shell;
+use crate::shell::Shell;
 
 #[test]
 fn commands_neither_mislead_nor_destroy() {

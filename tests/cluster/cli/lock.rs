@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, raftkv, request, stdout_of, wait_for};
 use crate::machines::{shell_on, three_machines};
 use crate::requirements::require_program;
-use crate::security::Shell;
+use crate::shell::Shell;
 
 /// `raftkv lock job`, whose command prints its key and its token, and then exits with the code that
 /// it reads from stdin.

@@ -10,8 +10,8 @@ use raftkv_tls::{ClientConfig, ClientSettings};
 
 use crate::harness::{KillOnDrop, command, free_port, must_run, raftkv, request, run, stdout_of, wait_for, wait_ready};
 use crate::requirements::require_program;
-use crate::tls::certificates::Pki;
-use crate::tls::client::Https;
+use crate::security::tls::certificates::Pki;
+use crate::security::tls::client::Https;
 
 /// Starts the binary under the name `etcd`, in `dir`.
 fn start(dir: &Path, name: &str, flags: &str) -> KillOnDrop {

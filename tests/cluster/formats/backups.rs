@@ -14,7 +14,7 @@ use super::versions;
 use crate::backups::{wait_archived, wait_status};
 use crate::disk::data_directory::Directory;
 use crate::harness::{Cluster, Node, block_on, command, stdout_of, wait_for, write_private};
-use crate::security::{PASSWORD, Shell};
+use crate::shell::{PASSWORD, Shell};
 
 const PEER_URL: &str = "https://127.0.1.1:7021";
 const PARTS: [&str; 2] = ["full", "archived"];

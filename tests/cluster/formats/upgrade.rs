@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::backups::wait_archived;
 use crate::harness::{Cluster, Node, StopOnDrop, block_on, wait_for};
-use crate::security::Shell;
+use crate::shell::Shell;
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_raftkv");
 

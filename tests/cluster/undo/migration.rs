@@ -10,7 +10,7 @@ use super::keys;
 use crate::harness::{Cluster, KillOnDrop, command, free_port, raftkv, request, stdout_of, wait_for};
 use crate::pages::root;
 use crate::requirements::require_program;
-use crate::security::Shell;
+use crate::shell::Shell;
 
 #[test]
 fn etcd_snapshot_has_the_keys_of_the_running_etcd() {

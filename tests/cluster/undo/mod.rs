@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, request, wait_for};
 use crate::requirements::require_terminal;
-use crate::security::{PASSWORD, Shell};
+use crate::shell::{PASSWORD, Shell};
 
 /// Returns all keys with their values.
 pub fn keys(exported: &str) -> BTreeMap<String, String> {

@@ -8,7 +8,7 @@ use raftkv_tls::{Secret, Secrets};
 use serde_json::{Value, json};
 
 use super::client::Https;
-use super::{Secured, give_secret, peer_urls, root, secret_file};
+use super::{TlsCluster, give_secret, peer_urls, root, secret_file};
 use crate::harness::{Cluster, Node, command, free_port, raftkv, request, run, stdout_of, wait_for};
 use crate::requirements::require_program;
 
@@ -16,7 +16,8 @@ use crate::requirements::require_program;
 /// the client port, and a snapshot.
 #[test]
 fn secured_cluster_replicates_and_grows() {
-    let Secured { mut cluster, secret, root } = Secured::start(3, &["--snapshot-log-bytes=8KiB", "--snapshot-count=2"]);
+    let TlsCluster { mut cluster, secret, root } =
+        TlsCluster::start(3, &["--snapshot-log-bytes=8KiB", "--snapshot-count=2"]);
     let large = "0123456789".repeat(150_000);
     for node in &cluster.nodes {
         root.put(node, &format!("key-{}", node.id), &large);
@@ -50,7 +51,7 @@ fn curl_etcdctl_and_redis_cli_connect() {
         return;
     }
     let redis = free_port();
-    let Secured { cluster, secret, .. } = Secured::start(1, &[&format!("--listen-redis=127.0.0.1:{redis}")]);
+    let TlsCluster { cluster, secret, .. } = TlsCluster::start(1, &[&format!("--listen-redis=127.0.0.1:{redis}")]);
     let (secrets, dir, port) = (Secrets::from(secret), cluster.root.path(), cluster.nodes[0].port);
     let user = secrets.user_certificate("root").unwrap();
     for (name, pem) in [("ca", secrets.client_ca_pem().unwrap()), ("crt", user.certificate_pem), ("key", user.key_pem)]
@@ -79,7 +80,7 @@ fn curl_etcdctl_and_redis_cli_connect() {
 
 #[test]
 fn waiting_member_answers_probes_over_tls() {
-    let mut secured = Secured::new(3, &["--request-timeout=100ms"]);
+    let mut secured = TlsCluster::new(3, &["--request-timeout=100ms"]);
     let node = &mut secured.cluster.nodes[0];
     node.start();
     secured.root.get(node, "livez");
@@ -92,7 +93,7 @@ fn waiting_member_answers_probes_over_tls() {
 
 #[test]
 fn certificate_names_the_extra_hosts() {
-    let Secured { cluster, root, .. } = Secured::start(1, &["--tls-name=lb.example,10.1.2.3"]);
+    let TlsCluster { cluster, root, .. } = TlsCluster::start(1, &["--tls-name=lb.example,10.1.2.3"]);
     let get = |host| Https { host, ..root.clone() }.request(cluster.nodes[0].port, "GET /livez", "");
     for host in ["lb.example", "10.1.2.3", "localhost", "::1"] {
         assert_eq!(get(host).unwrap().0, 200);
@@ -103,7 +104,7 @@ fn certificate_names_the_extra_hosts() {
 
 #[test]
 fn member_with_wrong_secret_says_so_and_waits() {
-    let mut secured = Secured::new(3, &[]);
+    let mut secured = TlsCluster::new(3, &[]);
     let nodes = &mut secured.cluster.nodes;
     nodes.iter_mut().for_each(Node::start);
     nodes.iter().for_each(|node| secured.root.wait_ready(node));
@@ -161,7 +162,7 @@ fn running_cluster_is_secured_in_two_rounds() {
 
 #[test]
 fn secured_directory_refuses_plain_start() {
-    let mut secured = Secured::start(1, &[]);
+    let mut secured = TlsCluster::start(1, &[]);
     let node = &mut secured.cluster.nodes[0];
     node.stop();
     assert_eq!(fs::read_to_string(node.dir.join("secured")).unwrap(), "peer-tls\nclient-tls\nclient-ca\n");
@@ -180,7 +181,7 @@ fn secured_directory_refuses_plain_start() {
 
 #[test]
 fn survivor_recovers_with_a_new_secret() {
-    let Secured { mut cluster, root: old, .. } = Secured::start(2, &[]);
+    let TlsCluster { mut cluster, root: old, .. } = TlsCluster::start(2, &[]);
     old.put(&cluster.nodes[0], "key", "kept");
     cluster.nodes[0].kill();
     let dir = cluster.nodes[0].dir.display().to_string();
@@ -197,7 +198,7 @@ fn survivor_recovers_with_a_new_secret() {
 
 #[test]
 fn recover_with_secret_checks_the_quorum() {
-    let Secured { mut cluster, root, .. } = Secured::start(3, &[]);
+    let TlsCluster { mut cluster, root, .. } = TlsCluster::start(3, &[]);
     root.put(&cluster.nodes[0], "key", "kept");
     cluster.nodes[0].kill();
     assert_recovery_is_refused(&cluster.nodes[0]);
@@ -211,7 +212,7 @@ fn recover_with_secret_checks_the_quorum() {
 #[test]
 fn recover_notices_callers_with_tls() {
     const MARK: &str = "before the joins";
-    let Secured { mut cluster, secret, root } = Secured::start(1, &[]);
+    let TlsCluster { mut cluster, secret, root } = TlsCluster::start(1, &[]);
     root.put(&cluster.nodes[0], "key", MARK);
     for _ in 0..2 {
         let (new, urls) = (cluster.new_machine(0), peer_urls(&cluster));
@@ -253,7 +254,7 @@ fn assert_recovery_is_refused(node: &Node) {
 
 #[test]
 fn join_with_wrong_secret_gets_no_other_hint() {
-    let mut cluster = Secured::start(1, &[]).cluster;
+    let mut cluster = TlsCluster::start(1, &[]).cluster;
     let (new, urls) = (cluster.new_machine(0), peer_urls(&cluster));
     let flags = [format!("--join={}", urls[0]), format!("--advertise-peer={}", urls[new])];
     give_secret(&mut cluster.nodes[new], &Secret::generate().unwrap(), &[&flags[0], &flags[1]]);
@@ -264,7 +265,7 @@ fn join_with_wrong_secret_gets_no_other_hint() {
 
 #[test]
 fn secret_may_come_from_the_environment() {
-    let Secured { mut cluster, secret, root } = Secured::new(1, &[]);
+    let TlsCluster { mut cluster, secret, root } = TlsCluster::new(1, &[]);
     let node = &mut cluster.nodes[0];
     node.set_flags(&[]);
     node.launcher = vec!["env".into(), format!("RAFTKV_SECRET={secret}")];
@@ -276,7 +277,7 @@ fn secret_may_come_from_the_environment() {
 
 #[test]
 fn risky_setup_is_logged() {
-    let mut secured = Secured::new(1, &[]);
+    let mut secured = TlsCluster::new(1, &[]);
     let node = &mut secured.cluster.nodes[0];
     fs::set_permissions(secret_file(node), Permissions::from_mode(0o644)).unwrap();
     node.start();

@@ -7,9 +7,9 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use super::{PASSWORD, Shell};
 use crate::harness::{Cluster, KillOnDrop, command, wait_for};
 use crate::requirements::require_terminal;
+use crate::shell::{PASSWORD, Shell};
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()

@@ -6,8 +6,8 @@ use raftkv_client::{ClientSettings, Credentials, KeyFiles};
 use rustix::process::Signal;
 
 use super::load::{Access, Load, PREFIX};
-use super::{PASSWORD, Shell};
 use crate::harness::{Cluster, Node, wait_for};
+use crate::shell::{PASSWORD, Shell};
 
 /// Stops a member, changes its configuration, and starts it.
 fn restart(node: &mut Node, load: &Load, change: impl FnOnce(&mut Node)) {

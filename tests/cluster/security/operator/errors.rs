@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 
-use super::Shell;
 use crate::harness::{Cluster, wait_for};
+use crate::shell::Shell;
 
 #[test]
 fn wrong_scheme_is_explained() {

@@ -6,7 +6,7 @@ use raftkv_tls::Secret;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{Secured, lines, root, secret_file, write_private};
+use super::{TlsCluster, lines, root, secret_file, write_private};
 use crate::harness::{Cluster, Node, wait_for};
 
 fn set_secrets(node: &Node, secrets: &[&Secret]) {
@@ -18,7 +18,7 @@ fn set_secrets(node: &Node, secrets: &[&Secret]) {
 
 #[test]
 fn new_secret_shuts_out_holders_of_the_old() {
-    let Secured { cluster, secret: old, root: old_root } = Secured::start(3, &[]);
+    let TlsCluster { cluster, secret: old, root: old_root } = TlsCluster::start(3, &[]);
     let (new, [one, two, left_behind]) = (Secret::generate().unwrap(), &cluster.nodes[..]) else { unreachable!() };
     let (new_root, mut old_session) = (root(&[&new, &old]), old_root.connect(one.port).unwrap());
     assert_eq!(old_session.request("GET /v1/members", "").unwrap().0, 200);
@@ -44,7 +44,7 @@ fn new_secret_shuts_out_holders_of_the_old() {
 
 #[test]
 fn bad_file_keeps_old_secret_and_logs_once() {
-    let Secured { cluster, secret, root } = Secured::start(1, &[]);
+    let TlsCluster { cluster, secret, root } = TlsCluster::start(1, &[]);
     let node = &cluster.nodes[0];
     write_private(&secret_file(node), "half a secr");
     node.wait_logged("the previous content stays in use", 1);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raftkv_tls::ClientConfig;
 
 use super::client::Https;
-use super::{Secured, root};
+use super::{TlsCluster, root};
 use crate::harness::{Cluster, DEADLINE, Node, request};
 use crate::requirements::require_open_files;
 
@@ -29,7 +29,7 @@ fn wait_closed(stream: &mut TcpStream) {
 
 #[test]
 fn peer_port_serves_neither_root_nor_plain_text() {
-    let Secured { cluster, root, .. } = Secured::start(1, &[]);
+    let TlsCluster { cluster, root, .. } = TlsCluster::start(1, &[]);
     let node = &cluster.nodes[0];
     let response = request("GET", node.peer_port, "/v1/discovery", b"").unwrap();
     assert_eq!((response.status, &*response.text()), (400, "this peer port requires TLS and a member's certificate\n"));
@@ -54,7 +54,7 @@ fn stalled_handshakes_lock_out_no_client_or_peer() {
     if !require_open_files() {
         return;
     }
-    let Secured { mut cluster, root, .. } = Secured::new(2, &[]);
+    let TlsCluster { mut cluster, root, .. } = TlsCluster::new(2, &[]);
     // This leaves 1000 connections for clients.
     cluster.nodes[0].launcher = ["sh", "-c", "ulimit -n 1512 && exec \"$@\"", "sh"].map(String::from).into();
     cluster.nodes.iter_mut().for_each(Node::start);
@@ -73,7 +73,7 @@ fn stalled_handshakes_lock_out_no_client_or_peer() {
 
 #[test]
 fn handshakes_count_toward_the_memory_budget() {
-    let Secured { cluster, root, .. } = Secured::start(1, &["--client-memory-bytes=16MiB"]);
+    let TlsCluster { cluster, root, .. } = TlsCluster::start(1, &["--client-memory-bytes=16MiB"]);
     let node = &cluster.nodes[0];
     let _stalled = Vec::from_iter((0..500).map(|_| stall(node.port)));
     node.wait_logged("clients use too much memory", 1);
@@ -82,7 +82,7 @@ fn handshakes_count_toward_the_memory_budget() {
 
 #[test]
 fn endless_handshake_is_cut_off() {
-    let mut secured = Secured::new(1, &[]);
+    let mut secured = TlsCluster::new(1, &[]);
     let node = &mut secured.cluster.nodes[0];
     node.launcher = vec!["env".into(), "RUST_LOG=raftkv_net=debug".into()];
     node.start();

@@ -14,13 +14,13 @@ use self::client::Https;
 use crate::harness::{Cluster, Node, write_private};
 
 /// Members that share a secret, each with a file of its own.
-struct Secured {
+struct TlsCluster {
     cluster: Cluster,
     secret: Secret,
     root: Https,
 }
 
-impl Secured {
+impl TlsCluster {
     /// Returns members that are not started. Their `--cluster` has `https://` URLs.
     fn new(count: usize, flags: &[&str]) -> Self {
         let (mut cluster, secret) = (Cluster::new(count), Secret::generate().unwrap());
@@ -29,11 +29,11 @@ impl Secured {
             node.set_cluster(&urls);
             give_secret(node, &secret, flags);
         }
-        Secured { cluster, root: root(&[&secret]), secret }
+        TlsCluster { cluster, root: root(&[&secret]), secret }
     }
 
     fn start(count: usize, flags: &[&str]) -> Self {
-        let mut secured = Secured::new(count, flags);
+        let mut secured = TlsCluster::new(count, flags);
         secured.cluster.nodes.iter_mut().for_each(Node::start);
         secured.cluster.nodes.iter().for_each(|node| secured.root.wait_ready(node));
         secured
