@@ -206,3 +206,26 @@ const client = new (require("etcd3").Etcd3)({
         assert_eq!(stdout_of(Server::start().command("node").args(["-e", PROGRAM])), "v EtcdPermissionDeniedError\n");
     }
 }
+
+#[test]
+fn curl_etcdctl_and_redis_cli_connect() {
+    if !["curl", "etcdctl", "redis-cli"].into_iter().all(require_program) {
+        return;
+    }
+    let script = r#"
+        tls="--cacert ca.crt --cert root.crt --key root.key"
+        head -c 1000000 /dev/zero | tr '\0' x > large
+        etcdctl $tls --endpoints https://localhost:$PORT put greeting hello
+        curl -sS $tls https://localhost:$PORT/greeting -w ' %{http_version}\n'
+        curl -sS $tls https://127.0.0.1:$PORT/greeting -w ' %{http_version}\n' --tls-max 1.2 --http1.1
+        curl -sS --cacert ca.crt https://localhost:$PORT/livez
+        curl -sS $tls https://localhost:$PORT/large -T large
+        curl -sS $tls https://localhost:$PORT/large | wc -c | tr -d ' '
+        redis-cli --tls $tls -p $REDIS_PORT get large | wc -c | tr -d ' '
+        redis-cli -p $REDIS_PORT ping | head -1
+        curl -sS http://localhost:$PORT/greeting -w '%{http_code}\n'"#;
+    let expected = "OK\nhello 2\nhello 1.1\nok\n1000000\n1000001\n\
+                    ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\n\
+                    this port requires TLS; use https:// instead of http://\n400\n";
+    assert_eq!(Server::start().must_run(script), expected);
+}

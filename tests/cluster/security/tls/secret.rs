@@ -4,12 +4,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use raftkv_tls::{Secret, Secrets};
+use raftkv_tls::Secret;
 use serde_json::{Value, json};
 
 use super::client::Https;
 use super::{TlsCluster, give_secret, peer_urls, root, secret_file};
-use crate::harness::{Cluster, Node, command, free_port, raftkv, request, run, stdout_of, wait_for};
+use crate::harness::{Cluster, Node, command, raftkv, request, run, stdout_of, wait_for};
 use crate::requirements::require_program;
 
 /// Covers every exchange between members: discovery, streams, forwarding, probes, a join through
@@ -43,39 +43,6 @@ fn secured_cluster_replicates_and_grows() {
     let mut grep = command("grep");
     grep.args(["-rqiE", &format!("{secret}|PRIVATE KEY")]).args([first.dir.clone(), first.dir.with_extension("log")]);
     assert_eq!(grep.status().unwrap().code(), Some(1), "neither the data directory nor the log has a key");
-}
-
-#[test]
-fn curl_etcdctl_and_redis_cli_connect() {
-    if !["curl", "etcdctl", "redis-cli"].into_iter().all(require_program) {
-        return;
-    }
-    let redis = free_port();
-    let TlsCluster { cluster, secret, .. } = TlsCluster::start(1, &[&format!("--listen-redis=127.0.0.1:{redis}")]);
-    let (secrets, dir, port) = (Secrets::from(secret), cluster.root.path(), cluster.nodes[0].port);
-    let user = secrets.user_certificate("root").unwrap();
-    for (name, pem) in [("ca", secrets.client_ca_pem().unwrap()), ("crt", user.certificate_pem), ("key", user.key_pem)]
-    {
-        fs::write(dir.join(name), pem).unwrap();
-    }
-    let script = format!(
-        r#"set -e
-        tls="--cacert ca --cert crt --key key"
-        head -c 1000000 /dev/zero | tr '\0' x > large
-        etcdctl $tls --endpoints https://localhost:{port} put greeting hello
-        curl -sS $tls https://localhost:{port}/greeting -w ' %{{http_version}}\n'
-        curl -sS $tls https://127.0.0.1:{port}/greeting -w ' %{{http_version}}\n' --tls-max 1.2 --http1.1
-        curl -sS --cacert ca https://localhost:{port}/livez
-        curl -sS $tls https://localhost:{port}/large -T large
-        curl -sS $tls https://localhost:{port}/large | wc -c | tr -d ' '
-        redis-cli --tls $tls -p {redis} get large | wc -c | tr -d ' '
-        redis-cli -p {redis} ping | head -1
-        curl -sS http://localhost:{port}/greeting -w '%{{http_code}}\n'"#
-    );
-    let expected = "OK\nhello 2\nhello 1.1\nok\n1000000\n1000001\n\
-                    ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\n\
-                    this port requires TLS; use https:// instead of http://\n400\n";
-    assert_eq!(stdout_of(command("sh").args(["-c", &script]).current_dir(dir)), expected);
 }
 
 #[test]
