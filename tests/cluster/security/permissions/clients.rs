@@ -227,7 +227,12 @@ impl Stream {
     /// Reads until the connection ends or fails.
     pub fn rest(mut self) -> Vec<u8> {
         let mut rest = Vec::new();
-        self.socket.read_to_end(&mut rest).ok();
+        let mut buffer = vec![0; 64 << 10];
+        let began = Instant::now();
+        while let Ok(count @ 1..) = self.socket.read(&mut buffer) {
+            assert!(began.elapsed() < DEADLINE, "the stream has not ended after {} bytes", rest.len());
+            rest.extend_from_slice(&buffer[..count]);
+        }
         rest
     }
 }
