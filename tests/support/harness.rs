@@ -19,20 +19,33 @@ use tempfile::TempDir;
 /// Far longer than any step takes, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
+/// The pause between two polls of one member.
+const POLL_PAUSE: Duration = Duration::from_millis(10);
+
 /// Polls until `condition` returns a value. Panics with `what` at the deadline.
 pub fn wait_for<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
     wait_for_or(|| what.to_owned(), condition)
 }
 
 /// Like [`wait_for`], but builds the message only at the deadline.
-pub fn wait_for_or<T>(what: impl Fn() -> String, mut condition: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for_or<T>(what: impl Fn() -> String, condition: impl FnMut() -> Option<T>) -> T {
+    poll(POLL_PAUSE, what, condition)
+}
+
+/// Like [`wait_for`], for a condition that asks `members` members for their status. The pause grows
+/// with their number, or the polls would take most of a single core from the members.
+fn wait_for_members<T>(members: usize, what: &str, condition: impl FnMut() -> Option<T>) -> T {
+    poll(POLL_PAUSE * members as u32, || what.to_owned(), condition)
+}
+
+fn poll<T>(pause: Duration, what: impl Fn() -> String, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + DEADLINE;
     loop {
         if let Some(found) = condition() {
             return found;
         }
         assert!(Instant::now() < deadline, "timed out: {}", what());
-        std::thread::sleep(Duration::from_millis(10));
+        std::thread::sleep(pause);
     }
 }
 
@@ -675,7 +688,7 @@ impl Cluster {
 
     /// Waits until every running member lists `id` as a voter.
     pub fn wait_voter(&mut self, id: u64) {
-        wait_for(&format!("{id} votes"), || {
+        wait_for_members(self.nodes.len(), &format!("{id} votes"), || {
             let votes = |status: serde_json::Value| {
                 let members = status["members"].as_array().unwrap().clone();
                 members.iter().any(|member| member["id"] == id && member["votes"] == true)
@@ -732,7 +745,7 @@ impl Cluster {
 
     /// Waits until every running member has the same state.
     pub fn must_agree(&mut self) {
-        wait_for("equal state on all members", || {
+        wait_for_members(self.nodes.len(), "equal state on all members", || {
             let mut seen = Vec::new();
             for node in &mut self.nodes {
                 if node.is_running() {

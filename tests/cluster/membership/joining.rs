@@ -139,9 +139,13 @@ fn machine_joins_while_leaders_die() {
 /// Each machine starts without waiting for the previous one to become a voter.
 #[test]
 fn ten_machines_join_one_after_another() {
-    let mut cluster = Cluster::start(1);
+    // With the default tick, eleven idle members take about half a core from the other tests.
+    const SLOW_TICK: &str = "--tick=250ms";
+    let mut cluster = Cluster::with_flags(1, &[SLOW_TICK]);
+    cluster.start_all();
     let machines: Vec<usize> = (0..10).map(|through| cluster.new_machine(through)).collect();
     for at in &machines {
+        cluster.nodes[*at].add_flag(SLOW_TICK);
         cluster.nodes[*at].start();
         cluster.nodes[*at].wait_started();
     }
