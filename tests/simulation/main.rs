@@ -50,6 +50,7 @@ use std::time::{Duration, Instant};
 use raftkv_history as history;
 use reached::Counts;
 use run::{Batch, RunResult, run, run_batch};
+use startup::coverage::{integrity_rows, table_rows};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -168,8 +169,7 @@ fn run_mixed(seed: u64, fault_millis: u64, keep_events: bool) -> RunResult {
         return backups::run(seed, fault_millis, keep_events);
     }
     if seed % 10 == 2 {
-        // So few runs do not reach all rows of the startup.
-        return RunResult { counts: Counts::new(), ..startup::run(seed, fault_millis, keep_events) };
+        return startup::run(seed, fault_millis, keep_events);
     }
     let run = if seed.is_multiple_of(5) { startup::integrity::run } else { run };
     run(seed, fault_millis, keep_events)
@@ -205,10 +205,18 @@ fn simulate() {
         assert!(outcome.failure.is_none(), "{}", outcome.report(seed, fault_millis));
         return;
     }
+    let required = match number("SIMULATE_INTEGRITY") {
+        _ if is_startup => table_rows(),
+        _ if is_backups => Counts::new(),
+        Some(0) => reached::counted_branches(),
+        Some(_) => integrity_rows(),
+        // A mixed batch has too few startup scenarios to reach all of their rows.
+        None => reached::counted_branches().into_iter().chain(integrity_rows()).collect(),
+    };
     let minutes = number("SIMULATE_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     run_batch(&Batch {
         run,
-        required: if is_supervised || is_backups { Counts::new() } else { reached::counted_branches() },
+        required,
         required_millis_min: if is_supervised { 100 * 300_000 } else { 300 * 20_000 },
         first_seed: number("SIMULATE_FIRST").unwrap_or(0),
         seeds_max: number("SIMULATE_SEEDS").unwrap_or(u64::MAX),

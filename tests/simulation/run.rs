@@ -82,7 +82,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
 pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, keep_events: bool) -> RunResult {
     set_threshold_seed(parameters.threshold_seed);
     users::HAS_USERS.set(parameters.users > 0);
-    let result = run_scenario(rng.u64(..), parameters.settings.clone(), keep_events, async |world| {
+    run_scenario(rng.u64(..), parameters.settings.clone(), keep_events, async |world| {
         bootstrap_cluster(&mut lock(world), parameters);
         blocking::slow_down(rng, parameters.blocking_millis);
         faults::inject_until(&mut lock(world), parameters.clone(), fault_millis);
@@ -115,8 +115,7 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
         expiry::check_latest(world, parameters).await;
         progress::check_leadership_settles(world, parameters).await;
         check_recovery(world, parameters.client_load.keys).await;
-    });
-    RunResult { counts: take_reached(), ..result }
+    })
 }
 
 /// Runs a scenario in a new world on this thread, and then checks the client history.
@@ -327,7 +326,7 @@ fn outcome(world: &Shared) -> RunResult {
         operations: world.history.len(),
         commits: world.oracle.commits(),
         terms: world.oracle.elections(),
-        counts: std::mem::take(&mut world.deployment.counts),
+        counts: take_reached(),
         worst_millis: std::mem::take(&mut world.deployment.worst_millis),
     };
     drop(hosts);
@@ -338,7 +337,7 @@ fn outcome(world: &Shared) -> RunResult {
 pub struct Batch {
     /// The simulation, with the parameters of [`run`].
     pub run: fn(u64, Millis, bool) -> RunResult,
-    /// The situations that the batch must reach, besides those that its runs report with a 0.
+    /// The situations that the batch must reach, each with a count of 0.
     pub required: Counts,
     /// A batch with less time with faults may miss some of them.
     pub required_millis_min: Millis,

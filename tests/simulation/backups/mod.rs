@@ -20,7 +20,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftkv_backup::testing::{MemoryTarget, Outage};
 use raftkv_backup::{Name, Policy};
-use raftkv_base::rare_paths::{set_threshold_seed, take_reached};
+use raftkv_base::rare_paths::set_threshold_seed;
 
 use self::faults::Fault;
 use self::files::Coverage;
@@ -99,7 +99,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
         }
     });
     timeline::stop();
-    RunResult { command: "scripts/simulate --backups", counts: take_reached(), ..result }
+    RunResult { command: "scripts/simulate --backups", ..result }
 }
 
 /// Returns a small cluster with a light load. The other runs cover the faults of the log.

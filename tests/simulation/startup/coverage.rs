@@ -3,13 +3,18 @@
 //! The names come from the tables in `docs/design/startup.md`, so a new row fails the tests until a
 //! fault leads to it.
 
+use raftkv_base::rare_paths::count_reached;
 use raftkv_log::internal::replica::startup::decision::WaitsFor;
 
 use crate::reached::Counts;
-use crate::world::World;
 
 /// The rows that only the integrity scenarios reach.
-pub const INTEGRITY_ROWS: [&str; 2] = ["Diverged", "Corrupt state"];
+const INTEGRITY_ROWS: [&str; 2] = ["Diverged", "Corrupt state"];
+
+/// Returns a count of 0 for each of the [`INTEGRITY_ROWS`].
+pub fn integrity_rows() -> Counts {
+    INTEGRITY_ROWS.map(|row| (row, 0)).into()
+}
 
 /// Returns a count of 0 for each other bold table cell.
 pub fn table_rows() -> Counts {
@@ -19,14 +24,10 @@ pub fn table_rows() -> Counts {
     names.filter(|name| !INTEGRITY_ROWS.contains(name)).map(|name| (name, 0)).collect()
 }
 
-impl World {
-    /// Counts that a row was reached.
-    pub fn count(&mut self, row: &'static str) {
-        let counts = &mut self.deployment.counts;
-        let is_known = counts.contains_key(row) || INTEGRITY_ROWS.contains(&row) || table_rows().contains_key(row);
-        assert!(is_known, "no table has the row {row}");
-        *counts.entry(row).or_default() += 1;
-    }
+/// Calls [`count_reached`] for a row, which must be in one of the tables.
+pub fn count_row(row: &'static str) {
+    assert!(INTEGRITY_ROWS.contains(&row) || table_rows().contains_key(row), "no table has the row {row}");
+    count_reached(row);
 }
 
 pub fn row_of_wait(what: WaitsFor) -> &'static str {

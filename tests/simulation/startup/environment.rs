@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::coverage::row_of_wait;
+use super::coverage::{count_row, row_of_wait};
 use super::flags::Style;
 use super::{Defect, VISITOR, client};
 use crate::checkers::deletions;
@@ -137,10 +137,10 @@ impl World {
         let defect = directory.defect.map_or(String::new(), |defect| format!(" ({defect:?})"));
         self.note(format_args!("host {host} runs as member {id}{defect}"));
         if has_healed {
-            self.count("Set aside");
+            count_row("Set aside");
             deletions::check_healing(self, host)?;
         }
-        self.count(match cluster_id {
+        count_row(match cluster_id {
             _ if !opened.replay.is_fresh() || opened.is_restored() => "Resume",
             Some(_) => "Start",
             None => "Bootstrap",
@@ -200,7 +200,7 @@ impl Environment for SimulatedEnvironment {
     fn record_wait(&self, what: WaitsFor) {
         let (mut world, host) = (lock(&self.world), self.host);
         if world.host(host).starting.as_mut().expect("the startup runs").waits_for.replace(what) != Some(what) {
-            world.count(row_of_wait(what));
+            count_row(row_of_wait(what));
         }
         if what == WaitsFor::Operator && world.rng.u32(0..20) == 0 {
             world.note(format_args!("the operator deletes what host {host} has set aside"));
@@ -255,7 +255,7 @@ async fn handle_join(world: &Shared, host: u64, request: JoinRequest) -> Option<
         Err(conflict) => return Some(Err(conflict.into())),
     };
     if matches!(change, Change::Join(_)) {
-        lock(world).count("Join");
+        count_row("Join");
     }
     ask(world, host, |reply| Event::Join { change, reply }).await
 }

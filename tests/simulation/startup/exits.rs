@@ -10,6 +10,7 @@ use raftkv_log::internal::wal;
 use raftkv_log::internal::wal::mark::Marked;
 
 use super::Defect;
+use super::coverage::count_row;
 use crate::world::World;
 
 /// What the simulation must have done to cause an exit.
@@ -78,7 +79,10 @@ impl World {
     }
 
     fn on_exit(&mut self, host: u64, row: &'static str, cause: Cause, message: &str) {
-        self.count(row);
+        count_row(row);
+        if row == "Preempted" {
+            self.deployment.preemptions += 1;
+        }
         self.note_because(format_args!("host {host} exits ({row}): "), message);
         self.restart(host);
         // A host can lose the race to bootstrap without any fault.

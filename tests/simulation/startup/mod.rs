@@ -6,7 +6,7 @@
 //! [`exits`] checks how the processes react.
 
 mod client;
-mod coverage;
+pub mod coverage;
 mod directory;
 mod environment;
 mod exits;
@@ -30,7 +30,7 @@ pub use self::flags::Mistake;
 use self::flags::Style;
 pub use self::volumes::Volume;
 use crate::checkers::deletions;
-use crate::reached::{Counts, add_counts, unreached};
+use crate::reached::{add_counts, unreached};
 use crate::run::{RECOVERY_MILLIS_MAX, RunResult, run_scenario};
 use crate::world::faults::pick;
 use crate::world::host::{Host, State};
@@ -56,7 +56,8 @@ pub struct Deployment {
     client_pause_millis_max: Option<Millis>,
     /// In an integrity scenario, the only hosts whose processes may exit.
     may_exit: Option<BTreeSet<u64>>,
-    pub counts: Counts,
+    /// How often a host has lost the race to bootstrap.
+    preemptions: u64,
     pub worst_millis: BTreeMap<String, Millis>,
 }
 
@@ -91,7 +92,7 @@ impl World {
     fn deploy(&mut self, size: u64, style: Style) {
         self.note(format_args!("{size} hosts, {style:?}"));
         self.is_supervised = true;
-        self.deployment = Deployment { style, interrupts_starts: true, counts: table_rows(), ..Deployment::default() };
+        self.deployment = Deployment { style, interrupts_starts: true, ..Deployment::default() };
         self.deployment.client_pause_millis_max = Some(3000);
         self.net.jitter = 3;
         for host in 1..=size {

@@ -281,9 +281,9 @@ async fn bootstrap_too_late(world: &Shared, restored: u64, late: u64) {
     }
     start_all(world);
     wait_for(world, "the late host bootstraps", |world| world.hosts[&late].process.is_some()).await;
-    let preempted = lock(world).deployment.counts["Preempted"];
+    let preempted = lock(world).deployment.preemptions;
     lock(world).net.cut.clear();
-    wait_for(world, "the late host gives up", |world| world.deployment.counts["Preempted"] > preempted).await;
+    wait_for(world, "the late host gives up", |world| world.deployment.preemptions > preempted).await;
 }
 
 pub async fn back_up(world: &Shared, host: u64) -> Option<Vec<u8>> {

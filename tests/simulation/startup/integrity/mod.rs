@@ -14,7 +14,6 @@ use fastrand::Rng;
 use raftkv_log::status::FindingKind;
 use tokio::time::sleep;
 
-use super::coverage::INTEGRITY_ROWS;
 use super::flags::Style;
 use super::{check_membership, run_to_end, wait_for, wait_until_all_serve};
 use crate::run::{RunResult, run_scenario};
@@ -170,7 +169,6 @@ impl Scenario {
         world.deploy(self.hosts.len() as u64, Style::List);
         world.deployment.interrupts_starts = false;
         world.deployment.may_exit = Some(BTreeSet::new());
-        world.deployment.counts = INTEGRITY_ROWS.map(|row| (row, 0)).into();
         world.hosts.values_mut().for_each(|host| host.sync_millis = SYNC_MILLIS);
     }
 
