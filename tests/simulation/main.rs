@@ -18,6 +18,7 @@
 //!
 //! | Module | Content |
 //! |---|---|
+//! | [`batch`] | Many seeds in parallel |
 //! | [`startup`] | Seeds that also run the shipped startup and the integrity repairs |
 //! | [`backups`] | Seeds that also run the shipped backups |
 //! | [`script_runner`] | Runs the written scenarios in `scripts/` and `lab/` |
@@ -29,6 +30,7 @@
 
 #[cfg(feature = "backups")]
 mod backups;
+mod batch;
 mod checkers;
 #[cfg(test)]
 mod lab;
@@ -47,9 +49,10 @@ mod world;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use batch::{Batch, run_batch};
 use raftkv_history as history;
 use reached::Counts;
-use run::{Batch, RunResult, run, run_batch};
+use run::{RunResult, run};
 use startup::coverage::{integrity_rows, table_rows};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;

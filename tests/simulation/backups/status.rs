@@ -7,7 +7,7 @@ use raftkv_kv::moment::Time;
 
 use super::files::Coverage;
 use super::{Checked, Scenario};
-use crate::run::check_recovery;
+use crate::checkers::recovery::check_recovery;
 
 /// Finds a status that results from a full check: the leader has read all files, and listed them
 /// afterwards.

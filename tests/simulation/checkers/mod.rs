@@ -8,6 +8,7 @@
 //! | [`oracle`] | Raft's safety rules, and the responses to clients |
 //! | [`expected_state`] | The committed log, applied to the [model](crate::models::store) of the store |
 //! | [`progress`] | Liveness: a healthy majority accepts writes |
+//! | [`recovery`] | After the faults, all members serve requests and agree |
 //! | [`expiry`] | Leases and keys expire neither early nor late |
 //! | [`deletions`] | No member deletes the only copy of a write |
 //! | [`automation`] | Each step that the cluster takes by itself is justified |
@@ -22,3 +23,4 @@ pub mod expiry;
 pub mod findings;
 pub mod oracle;
 pub mod progress;
+pub mod recovery;

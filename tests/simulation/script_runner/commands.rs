@@ -57,7 +57,7 @@ use raftkv_log::status::Role;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::run;
+use crate::checkers::recovery;
 use crate::script_runner::event_log::EventLog;
 use crate::script_runner::log_table::{self, Row, Volatile};
 use crate::workloads::clients;
@@ -555,7 +555,7 @@ impl Cluster {
         for task in std::mem::take(&mut self.background) {
             self.wait(task).await?;
         }
-        run::check_recovery(&self.world, 1).await;
+        recovery::check_recovery(&self.world, 1).await;
         self.check_oracle()?;
         // Omit the recovery events. A script can show them with `heal` and `run`.
         self.event_log.take();

@@ -1,0 +1,161 @@
+//! Checks that the cluster recovers after the faults: all members serve requests, agree with each
+//! other, and have no work left.
+
+use std::time::Duration;
+
+use raftkv_base::rare_paths::count_reached;
+use raftkv_kv::Consistency;
+use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
+use raftkv_log::internal::cluster::{Member, Profile};
+use raftkv_log::status::Queues;
+
+use crate::checkers::costs;
+use crate::workloads::clients::{read, write};
+use crate::world::host::{Host, State};
+use crate::world::{Millis, Shared, World, faults, lock, run_until, run_while};
+
+/// After the faults end, the cluster must work again within this time.
+pub const RECOVERY_MILLIS_MAX: Millis = 60_000;
+
+/// Checks that the cluster works again after the faults have ended: every member serves reads and
+/// writes, and all members have the same log. Tries several times until [`RECOVERY_MILLIS_MAX`].
+pub async fn check_recovery(world: &Shared, keys: u64) {
+    let began = lock(world).now();
+    let mut last_error = String::new();
+    loop {
+        let now = lock(world).now();
+        if lock(world).oracle.has_failed() {
+            return;
+        }
+        if now >= began + RECOVERY_MILLIS_MAX {
+            lock(world).oracle.fail(format!("the cluster does not recover after the faults: {last_error}"));
+            return;
+        }
+        run_until(world, now + 500).await;
+        let now = lock(world).now();
+        let is_late = now - began > RECOVERY_MILLIS_MAX / 2;
+        let task = tokio::spawn(try_all_members(world.clone(), keys, is_late));
+        run_while(world, 50, |world| !task.is_finished() && world.now() < now + 2 * RECOVERY_MILLIS_MAX).await;
+        if !task.is_finished() {
+            lock(world).oracle.fail("a request after the faults gets no response".to_owned());
+            return;
+        }
+        match task.await {
+            Ok(Ok(())) => return,
+            Ok(Err(why)) => last_error = why,
+            Err(error) => last_error = error.to_string(),
+        }
+    }
+}
+
+/// Writes and reads at every member. Then checks that all have applied the same entries, emptied
+/// their queues, and deleted obsolete files.
+async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), String> {
+    let expected: Vec<u64> = faults::expected(&lock(&world)).into_iter().collect();
+    // A member whose removal has failed may be down, and still holds back the new format.
+    let voters = lock(&world).oracle.voters().clone();
+    let may_run = |host: &Host| host.process.is_some() || host.state == State::Healthy && voters.contains(&host.id);
+    let old = lock(&world).hosts.values().find(|host| host.is_old && may_run(host)).map(|host| host.id);
+    // The old version must bootstrap the cluster first, and restarts would keep it from doing so.
+    let is_bootstrapped = lock(&world).oracle.cluster_id.is_some();
+    if let Some(id) = old.filter(|_| is_bootstrapped) {
+        let mut world = lock(&world);
+        world.kill(id);
+        world.start(id);
+        return Err(format!("host {id} was upgraded"));
+    }
+    let down: Vec<u64> = expected.iter().copied().filter(|id| lock(&world).hosts[id].process.is_none()).collect();
+    down.iter().for_each(|id| lock(&world).start(*id));
+    if !down.is_empty() {
+        return Err(format!("hosts {down:?} are down"));
+    }
+    if old.is_some() {
+        return Err("the old version has not bootstrapped the cluster".to_owned());
+    }
+    for id in &expected {
+        let value = format!("last.{id}.{}", lock(&world).now());
+        write(&world, 1_000_000 + id, *id, b"key0".to_vec(), value.into())
+            .await
+            .map_err(|error| format!("host {id} rejects a write: {error}"))?;
+    }
+    faults::check_members(&lock(&world))?;
+    for id in &expected {
+        for key in 0..keys {
+            let key = format!("key{key}").into_bytes();
+            read(&world, 1_000_000 + id, *id, key, Consistency::Linearizable)
+                .await
+                .map_err(|error| format!("host {id} rejects a read: {error}"))?;
+        }
+    }
+    // The leader writes a tick 5 s after the last write. If the reads take just as long, every
+    // attempt finds that tick in flight. So late attempts look at another moment.
+    if is_late {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+    let mut members: Option<Vec<(Member, bool, Profile)>> = None;
+    for id in &expected {
+        let service = lock(&world).service(*id).ok_or_else(|| format!("host {id} is down"))?;
+        let status = service.status().await.map_err(|error| error.to_string())?;
+        let Queues { proposals, proposed_bytes, reads, unapplied_bytes } = status.node.queues;
+        if proposals + proposed_bytes + reads + unapplied_bytes > 0 {
+            return Err(format!("host {id} has requests in its queues: {:?}", status.node.queues));
+        }
+        if status.node.wal.full || status.node.wal.queued_bytes > 0 {
+            return Err(format!("the log of host {id} does not accept appends: {:?}", status.node.wal));
+        }
+        let listed = status.node.members.into_iter();
+        let listed: Vec<_> =
+            listed.map(|member| (Member { id: member.id, urls: member.urls }, member.votes, member.profile)).collect();
+        if let Some((member, _, profile)) = listed.iter().find(|(member, _, profile)| {
+            let host = &lock(&world).hosts[&member.id];
+            // The list leaves out the settings.
+            let announced = host.process.as_ref().map(|process| process.process.profile.clone());
+            announced.is_some_and(|announced| Profile { settings: Default::default(), ..announced } != *profile)
+        }) {
+            return Err(format!("host {id} lists member {} with {profile:?}", member.id));
+        }
+        if members.get_or_insert_with(|| Vec::clone(&listed)) != &listed {
+            return Err(format!("host {id} lists {listed:?}, another one {members:?}"));
+        }
+        let addresses = listed.iter().map(|(member, ..)| (member.id, member.urls.clone()));
+        let addresses = addresses.filter(|(peer, _)| peer != id).collect();
+        if let Some(process) =
+            lock(&world).hosts[id].process.as_ref().filter(|process| process.peer_table.peers != addresses)
+        {
+            let known = &process.peer_table.peers;
+            return Err(format!("host {id} connects to {known:?} instead of {addresses:?}"));
+        }
+        let last = lock(&world).oracle.last();
+        if status.applied != last {
+            return Err(format!("host {id} has applied {} of {last} entries", status.applied));
+        }
+    }
+    let members: Vec<Member> = members.into_iter().flatten().map(|(member, ..)| member).collect();
+    if faults::close_old_addresses(&mut lock(&world), &members)? {
+        return Err("members that have moved were restarted at their new addresses".to_owned());
+    }
+    check_limits(&lock(&world))?;
+    costs::check_disks(&lock(&world))
+}
+
+/// Checks that each member applies the voters' largest limits, unless the memory of one caps them.
+fn check_limits(world: &World) -> Result<(), String> {
+    let running = faults::expected(world);
+    // The last flags or the version of another member may be unknown.
+    if !world.oracle.members().is_subset(&running) {
+        return Ok(());
+    }
+    let limit = |name: &str| {
+        let settings = world.oracle.voters().iter().filter_map(|id| world.hosts[id].settings.shared.get(name));
+        let largest = settings.clone().map(|setting| setting.value).max()?;
+        Some(settings.filter_map(|setting| setting.cap).fold(largest, u64::min))
+    };
+    let (Some(quota), Some(history)) = (limit(QUOTA_BYTES), limit(HISTORY_BYTES)) else { return Ok(()) };
+    count_reached("probe: the limits in effect");
+    for process in running.iter().filter_map(|id| world.hosts[id].process.as_ref()) {
+        if process.service.quota_bytes() != quota || process.view.state().lacks_history_limit(history) {
+            return Err(format!("host {} lacks the quota {quota} or the history limit {history}", process.member));
+        }
+    }
+    Ok(())
+}
