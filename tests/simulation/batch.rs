@@ -1,6 +1,7 @@
 //! Runs many seeds in parallel for `scripts/simulate`, and prints their totals.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -29,80 +30,121 @@ pub struct Batch {
     pub print_digests: bool,
 }
 
+impl Batch {
+    /// Returns whether no further seed may start, after `started` seeds of which `failed` failed.
+    fn is_over(&self, started: u64, failed: u64) -> bool {
+        let is_late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        (is_late && started >= self.seeds_min) || started >= self.seeds_max || failed >= self.failures_max
+    }
+}
+
 /// Runs a batch of seeds and prints the progress. Finally reruns the first failed seed and panics
 /// with its report. A large batch also fails if one of its counts is 0.
 pub fn run_batch(batch: &Batch) {
-    let Batch { run, first_seed, threads, fault_millis, .. } = *batch;
-    let (next, done, simulated, operations) =
-        (AtomicU64::new(first_seed), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let began = Instant::now();
-    let (failures, counts) = (std::sync::Mutex::new(Vec::new()), std::sync::Mutex::new(batch.required.clone()));
-    // The first seed that has reached each situation.
-    let examples = std::sync::Mutex::new(Counts::new());
-    let worst_times = std::sync::Mutex::new(BTreeMap::new());
+    let next_seed = AtomicU64::new(batch.first_seed);
+    let totals = Mutex::new(Totals { counts: batch.required.clone(), ..Totals::default() });
     std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let late = batch.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-                    let failed = failures.lock().expect("no panic").len() as u64;
-                    let nth = seed - first_seed;
-                    if (late && nth >= batch.seeds_min) || nth >= batch.seeds_max || failed >= batch.failures_max {
-                        return;
-                    }
-                    let outcome = run(seed, fault_millis, false);
-                    simulated.fetch_add(outcome.simulated_millis, Ordering::Relaxed);
-                    operations.fetch_add(outcome.operations as u64, Ordering::Relaxed);
-                    add_counts(&mut counts.lock().expect("no panic"), &outcome.counts);
-                    for (name, _) in outcome.counts.iter().filter(|(_, count)| **count > 0) {
-                        examples.lock().expect("no panic").entry(name).or_insert(seed);
-                    }
-                    for (step, millis) in outcome.worst_millis {
-                        let mut worst_times = worst_times.lock().expect("no panic");
-                        let worst = worst_times.entry(step).or_default();
-                        *worst = (millis, seed).max(*worst);
-                    }
-                    if batch.print_digests {
-                        println!("seed {seed} digest {:016x}", outcome.digest);
-                    }
-                    if let Some(failure) = &outcome.failure {
-                        println!("seed {seed} FAILED: {failure}");
-                        failures.lock().expect("no panic").push(seed);
-                    }
-                    let count = done.fetch_add(1, Ordering::Relaxed) + 1;
-                    if count.is_multiple_of(1000) {
-                        println!("{count} seeds after {:.0} s", began.elapsed().as_secs_f64());
-                    }
-                }
-            });
+        for _ in 0..batch.threads {
+            scope.spawn(|| run_seeds(batch, &next_seed, &totals, began));
         }
     });
-    let (failures, counts) = (failures.into_inner().expect("no panic"), counts.into_inner().expect("no panic"));
-    for (name, count) in &counts {
-        let example = examples.lock().expect("no panic").get(name).map(|seed| format!(" (seed {seed})"));
-        println!("{count:>8} {name}{}", example.unwrap_or_default());
+    let totals = totals.into_inner().expect("no panic");
+    totals.print(batch, began);
+
+    if let Some(&seed) = totals.failed_seeds.first() {
+        let outcome = (batch.run)(seed, batch.fault_millis, true);
+        panic!("\n{}", outcome.report(seed, batch.fault_millis));
     }
-    for (step, (millis, seed)) in worst_times.into_inner().expect("no panic") {
-        println!("{millis:>8} ms at most until {step} (seed {seed})");
+    if totals.seeds * batch.fault_millis >= batch.required_millis_min {
+        let unreached = unreached(&totals.counts);
+        assert!(unreached.is_empty(), "no seed has reached {unreached:?}");
     }
-    let done = done.into_inner();
-    let (seconds, elapsed) = (simulated.into_inner() as f64 / 1000.0, began.elapsed().as_secs_f64());
-    println!(
-        "{done} seeds from {first_seed}: {:.1} simulated hours, {} operations, in {elapsed:.1} s on {threads} \
-         threads, each {:.0} times as fast as real time; {} failed",
-        seconds / 3600.0,
-        operations.into_inner(),
-        seconds / elapsed / threads as f64,
-        failures.len()
-    );
-    if let Some(seed) = failures.first() {
-        let outcome = run(*seed, fault_millis, true);
-        panic!("\n{}", outcome.report(*seed, fault_millis));
+}
+
+/// Runs seeds on this thread until the batch is over.
+fn run_seeds(batch: &Batch, next_seed: &AtomicU64, totals: &Mutex<Totals>, began: Instant) {
+    loop {
+        let seed = next_seed.fetch_add(1, Ordering::Relaxed);
+        let failed = totals.lock().expect("no panic").failed_seeds.len() as u64;
+        if batch.is_over(seed - batch.first_seed, failed) {
+            return;
+        }
+
+        let outcome = (batch.run)(seed, batch.fault_millis, false);
+        if batch.print_digests {
+            println!("seed {seed} digest {:016x}", outcome.digest);
+        }
+        if let Some(failure) = &outcome.failure {
+            println!("seed {seed} FAILED: {failure}");
+        }
+
+        let mut totals = totals.lock().expect("no panic");
+        totals.add(seed, outcome);
+        if totals.seeds.is_multiple_of(1000) {
+            println!("{} seeds after {:.0} s", totals.seeds, began.elapsed().as_secs_f64());
+        }
     }
-    let unreached = unreached(&counts);
-    assert!(
-        done * fault_millis < batch.required_millis_min || unreached.is_empty(),
-        "no seed has reached {unreached:?}"
-    );
+}
+
+/// The sum of the finished runs.
+#[derive(Default)]
+struct Totals {
+    seeds: u64,
+    failed_seeds: Vec<u64>,
+    simulated_millis: Millis,
+    operations: usize,
+    counts: Counts,
+    /// The first seed that has reached each situation.
+    examples: BTreeMap<&'static str, u64>,
+    /// The longest time from a fault to each step of its repair.
+    worst_times: BTreeMap<String, WorstTime>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct WorstTime {
+    millis: Millis,
+    seed: u64,
+}
+
+impl Totals {
+    fn add(&mut self, seed: u64, outcome: RunResult) {
+        self.seeds += 1;
+        if outcome.failure.is_some() {
+            self.failed_seeds.push(seed);
+        }
+        self.simulated_millis += outcome.simulated_millis;
+        self.operations += outcome.operations;
+
+        add_counts(&mut self.counts, &outcome.counts);
+        for name in outcome.counts.keys() {
+            self.examples.entry(name).or_insert(seed);
+        }
+        for (step, millis) in outcome.worst_millis {
+            let worst = self.worst_times.entry(step).or_default();
+            *worst = WorstTime { millis, seed }.max(*worst);
+        }
+    }
+
+    fn print(&self, batch: &Batch, began: Instant) {
+        for (name, count) in &self.counts {
+            let example = self.examples.get(name).map(|seed| format!(" (seed {seed})"));
+            println!("{count:>8} {name}{}", example.unwrap_or_default());
+        }
+        for (step, WorstTime { millis, seed }) in &self.worst_times {
+            println!("{millis:>8} ms at most until {step} (seed {seed})");
+        }
+
+        let Batch { first_seed, threads, .. } = *batch;
+        let Totals { seeds, operations, .. } = *self;
+        let elapsed = began.elapsed().as_secs_f64();
+        let simulated_seconds = self.simulated_millis as f64 / 1000.0;
+        let hours = simulated_seconds / 3600.0;
+        let speed = simulated_seconds / elapsed / threads as f64;
+        let failed = self.failed_seeds.len();
+        println!(
+            "{seeds} seeds from {first_seed}: {hours:.1} simulated hours, {operations} operations, in {elapsed:.1} s \
+             on {threads} threads, each {speed:.0} times as fast as real time; {failed} failed"
+        );
+    }
 }

@@ -77,6 +77,8 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
         bootstrap_cluster(&mut lock(world), parameters);
         blocking::slow_down(rng, parameters.blocking_millis);
         faults::inject_until(&mut lock(world), parameters.clone(), fault_millis);
+
+        // The clients and the checkers run during the faults.
         clients::start(world, parameters.client_load, fault_millis);
         operations::start(world, parameters.operations, fault_millis);
         if parameters.operations > 0 {
@@ -95,6 +97,8 @@ pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, kee
         deletions::watch(&mut lock(world));
         progress::watch(&mut lock(world), fault_millis);
         run_until(world, fault_millis).await;
+
+        // After the faults, the cluster must work as if it had never seen one.
         raftkv_base::blocking::in_place();
         faults::repair(&mut lock(world), parameters);
         check_recovery(world, parameters.client_load.keys).await;

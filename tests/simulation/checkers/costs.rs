@@ -156,19 +156,23 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         let Some(process) = host.process.as_ref().filter(|_| !host.disk_fault) else { continue };
         count_reached("probe: the files of a member");
         let list = |dir: &str| host.disk.list(Path::new(dir)).map_err(|error| error.to_string());
-        let (log, snapshots) = (list("/data/wal")?, list("/data/snap")?);
+        let log = list("/data/wal")?;
+        let snapshots = list("/data/snap")?;
+
         // Only the shipped startup deletes an interrupted copy of the identity.
         let has_unfinished = log.iter().chain(&snapshots).any(|name| name.ends_with(".new") && name != "identity.new");
         let has_old = snapshots.len() > host.settings.snapshot_keep;
         let size = |dir: &str, names: &[String]| -> u64 {
             names.iter().filter_map(|name| host.disk.size(&Path::new(dir).join(name)).ok()?).sum()
         };
+
         // A leader keeps the log that slow members need until its next snapshot. A large state
         // waits until the log has four times its size, and the last member twice as long.
         let log_bytes_max = 8 * (host.settings.snapshot_log_bytes + host.settings.segment_bytes);
         // Headers take up to a third of such small segments, and are no growth of the log.
         let log_bytes = size("/data/wal", &log).saturating_sub((log.len() * FIRST_FRAME) as u64);
         let is_long = log_bytes > log_bytes_max + 8 * size("/data/snap", &snapshots);
+
         let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.rsplit('-').next()?, 16).ok();
         let newest = snapshots.iter().filter_map(index).max().unwrap_or(0);
         let is_small = size("/data/snap", &snapshots) <= SMALL_STATE_BYTES.get();
@@ -176,6 +180,7 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         if is_small && writes >= host.settings.snapshot_count {
             return Err(format!("host {id} has stored no snapshot for {writes} writes, with {:?}", host.settings));
         }
+
         // The files that a power loss, other settings or a full disk have left stay until the next
         // snapshot is stored. One that is only sent to another member replaces none.
         let has_stored_one = process.snapshots_taken > 0 && newest > process.applied_at_start;

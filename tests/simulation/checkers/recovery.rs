@@ -7,7 +7,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::Consistency;
 use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::internal::cluster::{Member, Profile};
-use raftkv_log::status::Queues;
+use raftkv_log::status::{NodeStatus, Queues};
 
 use crate::checkers::costs;
 use crate::workloads::clients::{read, write};
@@ -52,90 +52,138 @@ pub async fn check_recovery(world: &Shared, keys: u64) {
 /// their queues, and deleted obsolete files.
 async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), String> {
     let expected: Vec<u64> = faults::expected(&lock(&world)).into_iter().collect();
+    start_members(&mut lock(&world), &expected)?;
+    write_and_read(&world, &expected, keys).await?;
+
+    // The leader writes a tick 5 s after the last write. If the reads take just as long, every
+    // attempt finds that tick in flight. So late attempts look at another moment.
+    if is_late {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+    }
+
+    let mut first_list = None;
+    for id in &expected {
+        let service = lock(&world).service(*id).ok_or_else(|| format!("host {id} is down"))?;
+        let status = service.status().await.map_err(|error| error.to_string())?;
+        check_idle(*id, &status.node)?;
+
+        let listed = listed_members(&status.node);
+        check_profiles(&lock(&world), *id, &listed)?;
+        let first = first_list.get_or_insert_with(|| listed.clone());
+        if *first != listed {
+            return Err(format!("host {id} lists {listed:?}, another one {first:?}"));
+        }
+        check_peers(&lock(&world), *id, &listed)?;
+
+        let last = lock(&world).oracle.last();
+        if status.applied != last {
+            return Err(format!("host {id} has applied {} of {last} entries", status.applied));
+        }
+    }
+
+    let members: Vec<Member> = first_list.into_iter().flatten().map(|listed| listed.member).collect();
+    if faults::close_old_addresses(&mut lock(&world), &members)? {
+        return Err("members that have moved were restarted at their new addresses".to_owned());
+    }
+    check_limits(&lock(&world))?;
+    costs::check_disks(&lock(&world))
+}
+
+/// Upgrades one old member, or starts those that are down. Succeeds only if nothing was left to do.
+fn start_members(world: &mut World, expected: &[u64]) -> Result<(), String> {
     // A member whose removal has failed may be down, and still holds back the new format.
-    let voters = lock(&world).oracle.voters().clone();
+    let voters = world.oracle.voters().clone();
     let may_run = |host: &Host| host.process.is_some() || host.state == State::Healthy && voters.contains(&host.id);
-    let old = lock(&world).hosts.values().find(|host| host.is_old && may_run(host)).map(|host| host.id);
+    let old = world.hosts.values().find(|host| host.is_old && may_run(host)).map(|host| host.id);
     // The old version must bootstrap the cluster first, and restarts would keep it from doing so.
-    let is_bootstrapped = lock(&world).oracle.cluster_id.is_some();
-    if let Some(id) = old.filter(|_| is_bootstrapped) {
-        let mut world = lock(&world);
+    let is_bootstrapped = world.oracle.cluster_id.is_some();
+    if is_bootstrapped && let Some(id) = old {
         world.kill(id);
         world.start(id);
         return Err(format!("host {id} was upgraded"));
     }
-    let down: Vec<u64> = expected.iter().copied().filter(|id| lock(&world).hosts[id].process.is_none()).collect();
-    down.iter().for_each(|id| lock(&world).start(*id));
+
+    let down: Vec<u64> = expected.iter().copied().filter(|id| world.hosts[id].process.is_none()).collect();
+    down.iter().for_each(|id| world.start(*id));
     if !down.is_empty() {
         return Err(format!("hosts {down:?} are down"));
     }
     if old.is_some() {
         return Err("the old version has not bootstrapped the cluster".to_owned());
     }
-    for id in &expected {
-        let value = format!("last.{id}.{}", lock(&world).now());
-        write(&world, 1_000_000 + id, *id, b"key0".to_vec(), value.into())
+    Ok(())
+}
+
+async fn write_and_read(world: &Shared, expected: &[u64], keys: u64) -> Result<(), String> {
+    for id in expected {
+        let value = format!("last.{id}.{}", lock(world).now());
+        write(world, 1_000_000 + id, *id, b"key0".to_vec(), value.into())
             .await
             .map_err(|error| format!("host {id} rejects a write: {error}"))?;
     }
-    faults::check_members(&lock(&world))?;
-    for id in &expected {
+    faults::check_members(&lock(world))?;
+    for id in expected {
         for key in 0..keys {
             let key = format!("key{key}").into_bytes();
-            read(&world, 1_000_000 + id, *id, key, Consistency::Linearizable)
+            read(world, 1_000_000 + id, *id, key, Consistency::Linearizable)
                 .await
                 .map_err(|error| format!("host {id} rejects a read: {error}"))?;
         }
     }
-    // The leader writes a tick 5 s after the last write. If the reads take just as long, every
-    // attempt finds that tick in flight. So late attempts look at another moment.
-    if is_late {
-        tokio::time::sleep(Duration::from_secs(2)).await;
+    Ok(())
+}
+
+fn check_idle(id: u64, node: &NodeStatus) -> Result<(), String> {
+    let Queues { proposals, proposed_bytes, reads, unapplied_bytes } = node.queues;
+    if proposals + proposed_bytes + reads + unapplied_bytes > 0 {
+        return Err(format!("host {id} has requests in its queues: {:?}", node.queues));
     }
-    let mut members: Option<Vec<(Member, bool, Profile)>> = None;
-    for id in &expected {
-        let service = lock(&world).service(*id).ok_or_else(|| format!("host {id} is down"))?;
-        let status = service.status().await.map_err(|error| error.to_string())?;
-        let Queues { proposals, proposed_bytes, reads, unapplied_bytes } = status.node.queues;
-        if proposals + proposed_bytes + reads + unapplied_bytes > 0 {
-            return Err(format!("host {id} has requests in its queues: {:?}", status.node.queues));
-        }
-        if status.node.wal.full || status.node.wal.queued_bytes > 0 {
-            return Err(format!("the log of host {id} does not accept appends: {:?}", status.node.wal));
-        }
-        let listed = status.node.members.into_iter();
-        let listed: Vec<_> =
-            listed.map(|member| (Member { id: member.id, urls: member.urls }, member.votes, member.profile)).collect();
-        if let Some((member, _, profile)) = listed.iter().find(|(member, _, profile)| {
-            let host = &lock(&world).hosts[&member.id];
-            // The list leaves out the settings.
-            let announced = host.process.as_ref().map(|process| process.process.profile.clone());
-            announced.is_some_and(|announced| Profile { settings: Default::default(), ..announced } != *profile)
-        }) {
+    if node.wal.full || node.wal.queued_bytes > 0 {
+        return Err(format!("the log of host {id} does not accept appends: {:?}", node.wal));
+    }
+    Ok(())
+}
+
+/// One entry of the member list in a status.
+#[derive(Debug, Clone, PartialEq)]
+struct ListedMember {
+    member: Member,
+    votes: bool,
+    profile: Profile,
+}
+
+fn listed_members(node: &NodeStatus) -> Vec<ListedMember> {
+    let mut listed = Vec::new();
+    for status in &node.members {
+        let member = Member { id: status.id, urls: status.urls.clone() };
+        listed.push(ListedMember { member, votes: status.votes, profile: status.profile.clone() });
+    }
+    listed
+}
+
+/// Checks that host `id` lists each running member with the profile that the member has announced.
+fn check_profiles(world: &World, id: u64, listed: &[ListedMember]) -> Result<(), String> {
+    for ListedMember { member, profile, .. } in listed {
+        let Some(process) = &world.hosts[&member.id].process else { continue };
+        // The list leaves out the settings.
+        let announced = Profile { settings: Default::default(), ..process.process.profile.clone() };
+        if announced != *profile {
             return Err(format!("host {id} lists member {} with {profile:?}", member.id));
         }
-        if members.get_or_insert_with(|| Vec::clone(&listed)) != &listed {
-            return Err(format!("host {id} lists {listed:?}, another one {members:?}"));
-        }
-        let addresses = listed.iter().map(|(member, ..)| (member.id, member.urls.clone()));
-        let addresses = addresses.filter(|(peer, _)| peer != id).collect();
-        if let Some(process) =
-            lock(&world).hosts[id].process.as_ref().filter(|process| process.peer_table.peers != addresses)
-        {
-            let known = &process.peer_table.peers;
-            return Err(format!("host {id} connects to {known:?} instead of {addresses:?}"));
-        }
-        let last = lock(&world).oracle.last();
-        if status.applied != last {
-            return Err(format!("host {id} has applied {} of {last} entries", status.applied));
-        }
     }
-    let members: Vec<Member> = members.into_iter().flatten().map(|(member, ..)| member).collect();
-    if faults::close_old_addresses(&mut lock(&world), &members)? {
-        return Err("members that have moved were restarted at their new addresses".to_owned());
+    Ok(())
+}
+
+/// Checks that host `id` connects to exactly the other members that it lists.
+fn check_peers(world: &World, id: u64, listed: &[ListedMember]) -> Result<(), String> {
+    let Some(process) = &world.hosts[&id].process else { return Ok(()) };
+    let others = listed.iter().map(|listed| &listed.member).filter(|member| member.id != id);
+    let addresses = others.map(|member| (member.id, member.urls.clone())).collect();
+    let known = &process.peer_table.peers;
+    if *known != addresses {
+        return Err(format!("host {id} connects to {known:?} instead of {addresses:?}"));
     }
-    check_limits(&lock(&world))?;
-    costs::check_disks(&lock(&world))
+    Ok(())
 }
 
 /// Checks that each member applies the voters' largest limits, unless the memory of one caps them.
