@@ -8,6 +8,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::Consistency;
 use raftkv_log::internal::node::SMALL_STATE_BYTES;
 use raftkv_log::internal::wal::disk::Disk as _;
+use raftkv_log::status::SnapshotStatus;
 use tokio::task::JoinHandle;
 
 use crate::reached::count_exempt;
@@ -191,6 +192,30 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         if has_unfinished || keeps_old {
             return Err(format!("host {id} keeps the files {log:?} and {snapshots:?}, with {:?}", host.settings));
         }
+    }
+    Ok(())
+}
+
+/// Checks that a follower has compacted its log behind its newest snapshot.
+///
+/// Of the entries that the snapshot covers, a follower keeps only the tail that it holds in memory:
+/// an eighth of `snapshot_log_bytes`. A leader keeps more for slow followers, so only the much wider
+/// limit of [`check_disks`] applies to it.
+pub fn check_compaction(world: &World, id: u64, snapshot: &SnapshotStatus) -> Result<(), String> {
+    let host = &world.hosts[&id];
+    let Some(process) = &host.process else { return Ok(()) };
+    // An earlier process may have had other settings, or may have died before its compaction.
+    let is_from_earlier_process = snapshot.index <= process.applied_at_start;
+    if is_from_earlier_process || world.oracle.has_led_since(process.member, snapshot.index) {
+        return Ok(());
+    }
+
+    count_reached("probe: the log behind a follower's snapshot");
+    let log_bytes = world.oracle.bytes_after(snapshot.log_from - 1);
+    let covered_bytes = log_bytes - world.oracle.bytes_after(snapshot.index);
+    let bytes_max = host.settings.snapshot_log_bytes / 8;
+    if covered_bytes > bytes_max {
+        return Err(format!("host {id} keeps {covered_bytes} bytes behind {snapshot:?}, more than {bytes_max}"));
     }
     Ok(())
 }

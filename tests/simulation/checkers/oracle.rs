@@ -98,6 +98,8 @@ struct Committed {
     hash: u64,
     revision: u64,
     writes: u64,
+    /// The total size of the commands.
+    bytes: u64,
 }
 
 /// What is known about the writes of one value. A client may write the same value again.
@@ -166,6 +168,17 @@ impl Oracle {
     /// Returns the number of writes that are committed after an entry.
     pub fn writes_after(&self, index: u64) -> u64 {
         self.committed.iter().skip(index.saturating_sub(self.base) as usize).map(|entry| entry.writes).sum()
+    }
+
+    /// Returns the size of the commands that were committed after this index.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        self.committed.iter().skip(index.saturating_sub(self.base) as usize).map(|entry| entry.bytes).sum()
+    }
+
+    /// Returns whether a member has led in the term of this committed entry, or in a later term.
+    pub fn has_led_since(&self, member: u64, index: u64) -> bool {
+        let term = self.committed[(index - self.base - 1) as usize].term;
+        self.leaders.range(term..).any(|(_, leader)| *leader == member)
     }
 
     pub fn elections(&self) -> usize {
@@ -349,7 +362,9 @@ impl Oracle {
             }
             let revision = self.expected.model.revision;
             let writes = what.map_or(0, |writes| writes.count() as u64);
-            self.committed.push(Committed { term: entry_term, known_in: term.max(entry_term), hash, revision, writes });
+            let bytes = what.map_or(0, |writes| writes.iter().map(|(_, command)| command.len() as u64).sum());
+            let known_in = term.max(entry_term);
+            self.committed.push(Committed { term: entry_term, known_in, hash, revision, writes, bytes });
             self.change(index, entry_term);
             return;
         }

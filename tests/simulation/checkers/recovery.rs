@@ -66,6 +66,7 @@ async fn try_all_members(world: Shared, keys: u64, is_late: bool) -> Result<(), 
         let service = lock(&world).service(*id).ok_or_else(|| format!("host {id} is down"))?;
         let status = service.status().await.map_err(|error| error.to_string())?;
         check_idle(*id, &status.node)?;
+        costs::check_compaction(&lock(&world), *id, &status.node.snapshot)?;
 
         let listed = listed_members(&status.node);
         check_profiles(&lock(&world), *id, &listed)?;
