@@ -46,6 +46,8 @@ const QUIET_MILLIS: Millis = 12_000;
 /// Elections before it settles: one for a faulty link, and one transfer for each higher priority.
 const SETTLING_ELECTIONS_MAX: usize = 3;
 
+const FAILED_TRANSFER: &str = "exempt: a slow write may have waited for a failed transfer";
+
 /// Healthy, connected processes that are a majority of the voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Majority {
@@ -126,6 +128,9 @@ fn demand_write(world: &mut World, majority: Majority) {
         if is_healthy && has_stable_leader && !needed_snapshot(world, &majority, id, began) {
             count_reached("probe: a write under a stable leader");
             limit = WRITE_MILLIS_MAX + store_lag + failed_transfer;
+            if failed_transfer > 0 && took > WRITE_MILLIS_MAX + store_lag {
+                count_exempt(FAILED_TRANSFER);
+            }
         } else if is_healthy && has_stable_leader && took > WRITE_MILLIS_MAX + store_lag {
             count_exempt("exempt: a slow write has needed a snapshot");
         }
@@ -287,4 +292,97 @@ fn is_healthy(world: &World, id: u64, generation: u64) -> bool {
     let is_fast = host.sync_millis <= SYNC_MILLIS_MAX && host.syncs_until <= world.now() + SYNC_MILLIS_MAX;
     let is_fast = is_fast && !world.net.slow.contains_key(&id);
     runs && disk_works && is_fast && host.state == State::Healthy && !host.wiped
+}
+
+/// The cases at the limits of the check. A listed seed would not keep its case, because each new
+/// kind of fault changes all runs.
+#[cfg(test)]
+mod tests {
+    use fastrand::Rng;
+
+    use super::*;
+    use crate::run::{bootstrap_cluster, run_scenario};
+    use crate::workloads::clients::{self, ClientLoad};
+    use crate::world::run_until;
+
+    /// Returns three members without faults, whose links have this latency.
+    fn healthy_cluster(latency: Millis) -> Parameters {
+        Parameters {
+            settings_vary: false,
+            store_lag_millis: 0,
+            latency,
+            jitter: 0,
+            loss: 0,
+            duplicates: 0,
+            sync_millis: 1,
+            skew: 0,
+            ..Parameters::for_races(&mut Rng::with_seed(0))
+        }
+    }
+
+    /// Starts a cluster, and restarts a follower with a higher priority. Returns that follower.
+    async fn prefer_a_follower(world: &Shared, parameters: &Parameters) -> u64 {
+        bootstrap_cluster(&mut lock(world), parameters);
+        run_for(world, SETTLE_MILLIS).await;
+
+        let mut world = lock(world);
+        let follower = if world.leads(1) { 2 } else { 1 };
+        world.host(follower).settings.leader_priority += 1;
+        world.kill(follower);
+        world.start(follower);
+        follower
+    }
+
+    #[test]
+    fn failed_transfer_delays_a_write_by_one_timeout() {
+        const LATENCY: Millis = 20;
+        let mut parameters = healthy_cluster(LATENCY);
+        parameters.settings.election_ticks = 15;
+
+        // The first run finds out when the preferred voter wins its election.
+        let undisturbed = run_scenario(0, parameters.settings.clone(), false, async |world| {
+            let preferred = prefer_a_follower(world, &parameters).await;
+            run_while(world, 1, |world| !world.leads(preferred) && world.now() < 60_000).await;
+            assert!(lock(world).leads(preferred));
+        });
+        assert_eq!(undisturbed.failure, None);
+
+        // The votes took one round trip. Half a latency before that, MsgTimeoutNow was in flight.
+        let during_transfer = undisturbed.simulated_millis - 2 * LATENCY - LATENCY / 2;
+        let disturbed = run_scenario(0, parameters.settings.clone(), false, async |world| {
+            let preferred = prefer_a_follower(world, &parameters).await;
+            run_until(world, during_transfer).await;
+            lock(world).freeze(preferred);
+            update_majority(&mut lock(world));
+            let majority = lock(world).majority.clone().expect("two members are healthy");
+            demand_write(&mut lock(world), majority);
+            run_for(world, ELECTION_MILLIS_MAX).await;
+        });
+        assert_eq!(disturbed.failure, None);
+        assert!(disturbed.counts.contains_key(FAILED_TRANSFER), "{:#?}", disturbed.counts);
+    }
+
+    /// These are the largest bursts that a random seed sends over such links.
+    #[test]
+    fn bursts_over_long_reordering_links_delay_no_write() {
+        const LOAD_MILLIS: Millis = 20_000;
+        let parameters = Parameters { jitter: JITTER_MILLIS_MAX, ..healthy_cluster(60) };
+        let load = ClientLoad {
+            clients: 4,
+            pause_millis: 200,
+            reads: 20,
+            value_bytes: 20,
+            concurrency: 1,
+            burst: 20,
+            ..parameters.client_load
+        };
+        let outcome = run_scenario(0, parameters.settings.clone(), false, async |world| {
+            bootstrap_cluster(&mut lock(world), &parameters);
+            clients::start(world, load, LOAD_MILLIS);
+            watch(&mut lock(world), LOAD_MILLIS);
+            run_until(world, LOAD_MILLIS + ELECTION_MILLIS_MAX).await;
+        });
+        assert_eq!(outcome.failure, None);
+        assert!(outcome.counts.contains_key("probe: a write under a stable leader"));
+    }
 }

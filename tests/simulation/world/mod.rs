@@ -74,7 +74,7 @@ pub struct World {
     /// simulation opens their directories itself, and each host is the member with its ID.
     pub is_supervised: bool,
     pub deployment: Deployment,
-    /// The settings of the next process of every host.
+    /// The settings with which a new host begins.
     pub settings: Settings,
     /// Each restart uses new random settings.
     pub settings_vary: bool,
