@@ -112,3 +112,16 @@ fn vote_request_reveals_a_transfer() {
         assert_eq!(raft_rs::is_transfer_vote_request(&request), is_transfer);
     }
 }
+
+#[test]
+fn replacement_enters_no_joint_consensus() {
+    let mut core = leader();
+    let single = |change_type, node_id| ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
+    let changes = vec![single(ConfChangeType::RemoveNode, 3), single(ConfChangeType::AddLearnerNode, 4)];
+    core.propose_change(ConfChangeV2 { changes: changes.into(), ..ConfChangeV2::default() }).unwrap();
+    let index = core.last_index();
+    settle(&mut core, &[2]);
+
+    assert!(core.is_member(4) && !core.is_member(3));
+    assert_eq!(core.last_index(), index, "leaving joint consensus would take another entry");
+}
