@@ -44,6 +44,32 @@ impl<T: Copy + TryInto<u64>> Threshold<T> {
     }
 }
 
+/// A threshold that decides what a log entry does, so all members must have the same value.
+///
+/// Unlike a [`Threshold`], it cannot be tuned. During a rolling upgrade, members with different
+/// values would apply the same entry differently. A change therefore needs a new command format.
+#[derive(Debug, Clone, Copy)]
+pub struct ReplicatedThreshold<T = usize> {
+    /// The value that the server uses.
+    pub normal: T,
+    /// The value for half of the seeds of a test. All simulated members make the same choice.
+    pub tiny: T,
+}
+
+impl<T: Copy + TryInto<u64>> ReplicatedThreshold<T> {
+    /// Returns the value in effect.
+    #[inline]
+    pub fn get(self) -> T {
+        if self.is_tiny() { self.tiny } else { self.normal }
+    }
+
+    /// Returns whether a test has chosen the tiny value. See [`Threshold::is_tiny`].
+    #[inline]
+    pub fn is_tiny(self) -> bool {
+        Threshold { normal: self.normal, tiny: self.tiny }.is_tiny()
+    }
+}
+
 /// Counts a rare branch. The simulation finds the names in the source, and fails if a run of many
 /// seeds never reaches one of them.
 #[inline]

@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
-use raftkv_base::rare_paths::Threshold;
+use raftkv_base::rare_paths::ReplicatedThreshold;
 
 use super::result::ApplyError;
 use crate::command::Envelope;
@@ -16,7 +16,7 @@ use crate::command::Envelope;
 const SCANNED_BYTES_PER_KEY: usize = 256;
 
 /// The keys that any ordinary command may visit, besides those that it names.
-const ORDINARY_KEYS: Threshold = Threshold { normal: 128, tiny: 0 };
+const ORDINARY_KEYS: ReplicatedThreshold = ReplicatedThreshold { normal: 128, tiny: 0 };
 
 /// An amount of work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -10,14 +10,14 @@
 
 use std::cmp::Reverse;
 
-use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 
 use super::defragment::Defragment;
 use super::key::Key;
 use super::tree::Tree;
 use crate::command::KeyRange;
 
-const BYTES_MAX: Threshold = Threshold { normal: 512 << 10, tiny: 300 };
+const BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 512 << 10, tiny: 300 };
 /// Memory for a span besides its two keys.
 const SPAN_BYTES: usize = 64;
 

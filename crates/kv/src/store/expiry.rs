@@ -9,7 +9,7 @@
 //! entry 9, at 105.001 s   a tick, because no client writes: the first key expires
 //! ```
 
-use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 use raftkv_log::{Entry, Timestamp};
 
 use super::history::Author;
@@ -19,7 +19,7 @@ use crate::command::{Block, Command, Envelope, LeaseOption, Op};
 
 /// An entry stops expiring leases after this many keys or empty leases, because its commands wait
 /// meanwhile. The same limit applies to stored results, and to tokens.
-pub const EXPIRED_MAX: Threshold = Threshold { normal: 1000, tiny: 1 };
+pub const EXPIRED_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1000, tiny: 1 };
 
 /// While a deadline exists, the leader writes an entry at least this often.
 const TICK_INTERVAL_MILLIS_MAX: u64 = 5000;

@@ -1,5 +1,9 @@
 //! The store: the replicated state, and the commands that change it.
 //!
+//! All members must get the same result from an entry. So a constant that affects a result, the
+//! counted work or the size of the history is part of the command format, and cannot be tuned. If
+//! the simulation varies such a constant, its type is `ReplicatedThreshold` instead of `Threshold`.
+//!
 //! ```text
 //! apply.rs         applies commands      state.rs   the data      leases.rs          leases
 //! txn.rs           transactions          tree/      the key map   deadlines.rs       expiry order

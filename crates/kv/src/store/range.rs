@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 
 use super::cost::{Cost, WorkLimit};
 use super::history::Version;
@@ -20,7 +20,7 @@ const NEWEST: u64 = u64::MAX;
 const SEARCH_KEYS: usize = 4;
 
 /// After this many versions of a key, a read also searches forward from its revision.
-const BACKWARD_STEPS: Threshold = Threshold { normal: 16, tiny: 1 };
+const BACKWARD_STEPS: ReplicatedThreshold = ReplicatedThreshold { normal: 16, tiny: 1 };
 
 /// A key and one of its versions.
 type Found<'s> = (&'s [u8], Version<'s>);

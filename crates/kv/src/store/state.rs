@@ -6,7 +6,7 @@
 use std::mem;
 use std::sync::Arc;
 
-use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 use raftkv_log::Timestamp;
 
 use super::auth::Auth;
@@ -26,7 +26,7 @@ use super::value::{KeyValue, Revisions, Value, hash};
 use crate::command::{self, Command, Identity, LeaseOption, Op};
 
 /// The history keeps at least this much, whatever its limit is.
-pub const HISTORY_BYTES_MIN: Threshold<u64> = Threshold { normal: 32 << 20, tiny: 1 << 10 };
+pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { normal: 32 << 20, tiny: 1 << 10 };
 /// It also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
 

@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use raftkv_base::rare_paths::Threshold;
+use raftkv_base::rare_paths::ReplicatedThreshold;
 use raftkv_log::Timestamp;
 
 use super::cost::WorkLimit;
@@ -22,7 +22,7 @@ const PLAIN_RESULT_BYTES_MAX: u64 = 20;
 
 /// A revision that replaces more keys starts a chunk of the history. A compaction rewrites the chunk
 /// in which it ends, and each of the earlier revisions in that chunk could trigger one.
-const SHARED_CHUNK_CHANGES_MAX: Threshold = Threshold { normal: 10_000, tiny: 1 };
+const SHARED_CHUNK_CHANGES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 10_000, tiny: 1 };
 
 impl State {
     /// Runs a read-only transaction that [`command::is_valid_txn`] accepts.

@@ -10,14 +10,14 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
-use raftkv_base::rare_paths::Threshold;
+use raftkv_base::rare_paths::ReplicatedThreshold;
 
 use crate::channel::RequestId;
 use crate::window::{Seen, Window};
 
 /// The number of recent writes that are remembered per member. A write is skipped if this many
 /// later ones have overtaken it. All members must use the same value.
-pub const WINDOW_SIZE: Threshold = Threshold { normal: 1 << 16, tiny: 64 };
+pub const WINDOW_SIZE: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 16, tiny: 64 };
 
 /// The applied writes of each member. This is replicated state, so snapshots include it.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::sync::OnceLock;
 
 use integer_encoding::VarIntWriter;
-use raftkv_base::rare_paths::Threshold;
+use raftkv_base::rare_paths::ReplicatedThreshold;
 
 use super::{Change, Side, Version};
 use crate::store::steps::count_step;
@@ -12,9 +12,9 @@ use crate::store::value::{Value, take_number, try_unpack};
 
 /// A chunk copies values up to this size. It shares larger ones with the tree and with the key's
 /// next change, which halves their memory.
-const COPIED_VALUE_BYTES_MAX: Threshold = Threshold { normal: 256, tiny: 8 };
+const COPIED_VALUE_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 256, tiny: 8 };
 /// Beyond this size of a chunk, small values are shared, too.
-const COPIED_BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 60 };
+const COPIED_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 20, tiny: 60 };
 
 /// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
 /// the history, so they must not depend on the platform.

@@ -21,7 +21,7 @@ mod origin;
 
 use std::sync::Arc;
 
-use raftkv_base::rare_paths::Threshold;
+use raftkv_base::rare_paths::ReplicatedThreshold;
 
 pub(super) use self::chunk::Start;
 pub use self::chunk::{Author, Chunk, Origin};
@@ -33,10 +33,10 @@ use super::value::{KeyValue, Revisions, Value, unpack};
 use crate::command::KeyRange;
 
 /// A chunk ends with the revision that brings it to this size.
-const CHUNK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 128 };
+const CHUNK_BYTES: ReplicatedThreshold = ReplicatedThreshold { normal: 64 << 10, tiny: 128 };
 
 /// A chunk with more changes takes long to free, so that must not happen under the store's lock.
-pub(crate) const DROPPED_CHANGES_MAX: Threshold = Threshold { normal: 10_000, tiny: 3 };
+pub(crate) const DROPPED_CHANGES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 10_000, tiny: 3 };
 
 #[derive(Debug, Clone, Default)]
 pub struct History {
