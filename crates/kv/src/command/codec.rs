@@ -1,5 +1,7 @@
-//! The encoding of commands, and of the parts of the state that are stored like them. No other file
-//! uses bincode, so another codec can replace it here.
+//! The binary encoding of commands, stored results, journal records and parts of a snapshot.
+//!
+//! No other file of this crate uses bincode, so another codec can replace it here. bincode writes
+//! fields and variants by position, so their order is part of the format, and their names are not.
 
 use bincode::Options;
 use bytes::Bytes;
@@ -12,10 +14,12 @@ fn options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
 }
 
+/// Encodes a value with fixed-width integers.
 pub fn to_bytes(value: &impl Serialize) -> Bytes {
     options().serialize(value).expect(INFALLIBLE).into()
 }
 
+/// Decodes the output of [`to_bytes`]. Returns `None` unless `bytes` are exactly one valid value.
 #[inline]
 pub fn from_bytes<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     options().deserialize(bytes).ok()
@@ -41,7 +45,9 @@ pub fn append_compact(out: &mut Vec<u8>, value: &impl Serialize) {
 /// Removes the first value that [`append_compact`] has written from `bytes`, and returns it.
 pub fn take_compact<'a, T: Serialize + Deserialize<'a>>(bytes: &mut &'a [u8]) -> Option<T> {
     let value = compact_options().deserialize(bytes).ok()?;
-    *bytes = bytes.get(compact_options().serialized_size(&value).ok()? as usize..)?;
+    // bincode does not report how many bytes it has read.
+    let value_bytes = compact_options().serialized_size(&value).ok()?;
+    *bytes = bytes.get(value_bytes as usize..)?;
     Some(value)
 }
 
