@@ -29,7 +29,7 @@ pub use self::journal::{JournalChange, JournalPosition};
 pub(crate) use self::range::quote_key;
 pub use self::range::{KeyRange, Order, OrderBy, Query};
 
-/// Largest key, in bytes. It is the same on all nodes.
+/// Largest key, in bytes. It is the same on all members.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
 
 /// Largest value, in bytes. `--max-value-bytes` can only lower it.
@@ -63,7 +63,8 @@ pub enum Command<'a> {
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
     },
-    /// Runs the first block. The others run where an operation refers to them.
+    /// Runs a transaction, starting with its first [`Block`]. The other blocks are nested
+    /// transactions.
     #[serde(borrow)]
     Txn(Vec<Block<'a>>),
     /// Discards the history before a revision.
@@ -107,7 +108,7 @@ pub struct Script<'a> {
     /// Its writes, on the condition that the keys that it has read are unchanged.
     #[serde(borrow)]
     pub block: Block<'a>,
-    /// What the members do if a condition fails.
+    /// The keys that the members reserve for the script's next attempt if a condition fails.
     pub claim: Claim,
 }
 
@@ -117,7 +118,7 @@ pub struct Script<'a> {
 pub struct Claim {
     /// Identifies the queue of the scripts. Its next successful commit releases the claim.
     pub id: u64,
-    /// The claim covers the keys of the script's first conditions, up to this many.
+    /// The claim covers the keys of this many conditions, from the start of the script's block.
     pub conditions: u32,
     /// The claim ends after this time, because its member may fail.
     pub timeout_millis: u32,
@@ -247,15 +248,23 @@ impl Op<'_> {
 
     /// Returns whether this operation may change a key.
     pub fn is_write(&self) -> bool {
-        !matches!(self, Op::Get(_) | Op::Txn(_) | Op::Step(_))
+        match self {
+            Op::Put { .. } | Op::Delete { .. } | Op::Add { .. } | Op::Append { .. } => true,
+            Op::Get(_) | Op::Txn(_) | Op::Step(_) => false,
+        }
     }
 
-    /// Returns the block that this operation runs.
+    /// Returns the index of the nested block that this operation runs, if any.
     pub fn block(&self) -> Option<usize> {
         match self {
             Op::Txn(later) | Op::Step(later) => Some(*later as usize),
-            _ => None,
+            Op::Put { .. } | Op::Delete { .. } | Op::Get(_) | Op::Add { .. } | Op::Append { .. } => None,
         }
+    }
+
+    /// Returns the ID of the existing lease to which this operation attaches a key, if any.
+    pub(crate) fn attached_lease(&self) -> Option<u64> {
+        if let Op::Put { lease: LeaseOption::Lease(lease), .. } = self { Some(*lease) } else { None }
     }
 }
 
@@ -290,26 +299,40 @@ impl<'a> Block<'a> {
 /// Returns whether these blocks are a valid transaction: it is within the limits, and each block
 /// except the first is referenced exactly once, by an earlier one. So each runs at most once.
 pub fn is_valid_txn(blocks: &[Block<'_>]) -> bool {
-    let compares: usize = blocks.iter().map(|block| block.when.len()).sum();
-    let ops = blocks.iter().flat_map(Block::ops).filter(|op| op.block().is_none());
-    let ranges =
-        blocks.iter().flat_map(|block| &block.when).filter(|compare| !matches!(compare.keys, KeyRange::One(_)));
-    if ranges.count() > RANGE_COMPARES_MAX {
-        return false;
+    is_within_limits(blocks) && is_well_nested(blocks)
+}
+
+fn is_within_limits(blocks: &[Block<'_>]) -> bool {
+    let mut compares = 0;
+    let mut range_compares = 0;
+    let mut ops = 0;
+    for block in blocks {
+        compares += block.when.len();
+        range_compares += block.when.iter().filter(|compare| !matches!(compare.keys, KeyRange::One(_))).count();
+        ops += block.ops().filter(|op| op.block().is_none()).count();
     }
-    // Each operation may have a block of its own, beside the first one.
-    if !(1..=OPS_MAX + 1).contains(&blocks.len()) || compares > COMPARES_MAX || ops.count() > OPS_MAX {
-        return false;
-    }
+    // Each operation may have a block of its own, in addition to the first block.
+    (1..=OPS_MAX + 1).contains(&blocks.len())
+        && compares <= COMPARES_MAX
+        && range_compares <= RANGE_COMPARES_MAX
+        && ops <= OPS_MAX
+}
+
+/// Returns whether the blocks form a tree of limited depth. There must be at least one block.
+fn is_well_nested(blocks: &[Block<'_>]) -> bool {
     // How deep each block is nested. 0 if no operation refers to it.
     let mut depths = vec![0; blocks.len()];
     depths[0] = 1;
-    for (nth, block) in blocks.iter().enumerate() {
-        for later in block.ops().filter_map(Op::block) {
-            if later <= nth || later >= blocks.len() || depths[later] > 0 || depths[nth] > DEPTH_MAX {
+    for (parent, block) in blocks.iter().enumerate() {
+        for child in block.ops().filter_map(Op::block) {
+            if child <= parent || child >= blocks.len() {
                 return false;
             }
-            depths[later] = depths[nth] + 1;
+            let has_other_parent = depths[child] > 0;
+            if has_other_parent || depths[parent] > DEPTH_MAX {
+                return false;
+            }
+            depths[child] = depths[parent] + 1;
         }
     }
     !depths.contains(&0)
@@ -321,11 +344,24 @@ impl<'a> Command<'a> {
         match self {
             Command::Txn(blocks) => blocks,
             Command::Script(script) => std::slice::from_ref(&script.block),
-            _ => &[],
+            Command::Put { .. }
+            | Command::Compact { .. }
+            | Command::Grant { .. }
+            | Command::Revoke { .. }
+            | Command::Renew { .. }
+            | Command::Settings { .. }
+            | Command::Bump { .. }
+            | Command::Alarm { .. }
+            | Command::Auth(_)
+            | Command::IssueToken(_)
+            | Command::RenewTokens(_)
+            | Command::RecordBackup { .. }
+            | Command::RevokeToken(_) => &[],
         }
     }
 
-    /// Returns the keys that the command may write by name, and not through a lease.
+    /// Returns the keys and ranges that the command may write. The keys that a `Revoke` deletes are
+    /// not included.
     pub fn written_keys(&self) -> impl Iterator<Item = KeyRange<'_>> {
         let put = if let Command::Put { key, .. } = *self { Some(KeyRange::One(key.into())) } else { None };
         let writes = self.blocks().iter().flat_map(Block::ops).filter(|op| op.is_write());
@@ -337,7 +373,18 @@ impl<'a> Command<'a> {
         match self {
             Command::Txn(_) | Command::Script(_) => is_valid_txn(self.blocks()),
             Command::Bump { revision } => *revision <= BUMPED_REVISION_MAX,
-            _ => true,
+            Command::Put { .. }
+            | Command::Compact { .. }
+            | Command::Grant { .. }
+            | Command::Revoke { .. }
+            | Command::Renew { .. }
+            | Command::Settings { .. }
+            | Command::Alarm { .. }
+            | Command::Auth(_)
+            | Command::IssueToken(_)
+            | Command::RenewTokens(_)
+            | Command::RecordBackup { .. }
+            | Command::RevokeToken(_) => true,
         }
     }
 
@@ -359,7 +406,8 @@ impl<'a> Command<'a> {
             Command::Renew { .. } | Command::Settings { .. } | Command::Alarm { .. } | Command::RecordBackup { .. } => {
                 Space::Keeps
             }
-            // An operator must be able to log in to free space, and to lock out the user that has taken it.
+            // An operator must be able to log in to free space, and to lock out the user that has
+            // taken it.
             Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
                 Space::Frees
             }
@@ -374,7 +422,17 @@ impl<'a> Command<'a> {
             }
             Command::Renew { leases } => leases.len(),
             Command::RenewTokens(tokens) => tokens.len(),
-            _ => 1,
+            Command::Put { .. }
+            | Command::Compact { .. }
+            | Command::Grant { .. }
+            | Command::Revoke { .. }
+            | Command::Settings { .. }
+            | Command::Bump { .. }
+            | Command::Alarm { .. }
+            | Command::Auth(_)
+            | Command::IssueToken(_)
+            | Command::RecordBackup { .. }
+            | Command::RevokeToken(_) => 1,
         }
     }
 }

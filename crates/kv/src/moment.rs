@@ -1,4 +1,5 @@
-//! Parses and prints the moments in flags and requests.
+//! Parses and prints *moments*: points in the store's past, which a flag or a request gives as a
+//! revision or as a time.
 
 use std::fmt;
 use std::time::{Duration, UNIX_EPOCH};
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::store::Moment;
 
-/// Completes an error message.
+/// The forms that [`parse`] accepts, for use in an error message.
 pub const FORMS: &str = "a revision, a time like 2026-03-06T17:00:00Z, or a duration ago like 10m";
 
 /// The last time that RFC 3339 can express.
@@ -17,13 +18,16 @@ const MILLIS_MAX: u64 = 253_402_300_799_999;
 /// Parses a revision, an RFC 3339 time, or a duration before `now`.
 pub fn parse(text: &str, now: Time) -> Option<Moment> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return text.parse::<i64>().ok().map(|revision| Moment::Revision(revision.unsigned_abs()));
+        // As in etcd, a revision fits into an `i64`.
+        let revision: i64 = text.parse().ok()?;
+        return Some(Moment::Revision(revision.unsigned_abs()));
     }
-    let ago = || {
-        let millis = crate::duration::parse(text.strip_suffix(" ago").unwrap_or(text))?.as_millis();
-        Some(now.0.saturating_sub(millis.try_into().ok()?))
-    };
-    Time::try_from(text.to_owned()).ok().map(|time| time.0).or_else(ago).map(Moment::UnixMillis)
+    if let Ok(time) = Time::try_from(text.to_owned()) {
+        return Some(Moment::UnixMillis(time.0));
+    }
+    let ago = crate::duration::parse(text.strip_suffix(" ago").unwrap_or(text))?;
+    let ago_millis = u64::try_from(ago.as_millis()).ok()?;
+    Some(Moment::UnixMillis(now.0.saturating_sub(ago_millis)))
 }
 
 /// Returns a moment for use in a sentence.

@@ -21,7 +21,8 @@ pub const BACKUP_INTERVAL: &str = "backup-interval";
 pub const BACKUP_RETENTION: &str = "backup-retention";
 /// The maximum number of full backups.
 pub const BACKUP_KEEP: &str = "backup-keep";
-/// 0 if the encryption of backups may end, or else 1, because the larger value is the cautious one.
+/// 0 if the member allows unencrypted backups, or else 1. The flag is inverted because the largest
+/// value among the voters takes effect, and that must be the safe choice.
 pub const BACKUP_ALLOW_PLAINTEXT: &str = "backup-allow-plaintext";
 
 /// A setting's name, and the function that formats its values.
@@ -44,13 +45,14 @@ pub struct SettingStatus {
     pub name: String,
     /// The value in effect.
     pub value: String,
-    /// The voter whose memory keeps the setting at that value.
+    /// The voter that has too little memory for a higher value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capped_by: Option<u64>,
     /// The value of each voter by ID, if they disagree.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub disagreement: BTreeMap<u64, String>,
-    /// The voters whose values are unknown. The cluster takes no final step without them.
+    /// The voters that have not announced their value. Until they have, the cluster postpones
+    /// irreversible steps, such as deleting old backups.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waits_for: Vec<u64>,
 }
@@ -64,11 +66,13 @@ impl SettingStatus {
 
     fn new(settings: &SharedSettings, (name, format): Definition) -> Option<Self> {
         let values = BTreeSet::from_iter(settings.by_voter(name).map(|(_, setting)| setting.value));
+        // Values that the members derive themselves, for example from their memory, may differ.
         let are_all_derived = settings.by_voter(name).all(|(_, setting)| setting.is_derived);
         let mut disagreement = BTreeMap::new();
         if values.len() > 1 && !are_all_derived {
             disagreement.extend(settings.by_voter(name).map(|(id, setting)| (id, format(setting.value))));
         }
+
         let unknown = settings.voters.iter().filter(|(_, announced)| !announced.contains_key(name));
         Some(SettingStatus {
             name: name.to_owned(),

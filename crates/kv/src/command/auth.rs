@@ -23,7 +23,8 @@ pub fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 
-/// What a member has found out about a client. The store decides what such a client may do.
+/// Who a client is, as verified by the member that received its request. The store decides what the
+/// client may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity<'a> {
     /// The name that the client claims, or empty.
@@ -56,11 +57,13 @@ pub enum Proof {
 
 /// What a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
 #[allow(missing_docs, reason = "the names describe the variants")]
 pub enum Access {
+    #[serde(rename = "read")]
     Read,
+    #[serde(rename = "write")]
     Write,
+    #[serde(rename = "readwrite")]
     ReadWrite,
 }
 
@@ -101,17 +104,18 @@ impl Bounds {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum AuthChange {
-    /// Creates `root` without a password and enables authentication, unless the store has ever changed.
+    /// Creates `root` without a password and enables authentication, unless the store has ever
+    /// changed.
     Bootstrap,
     /// Turns authentication on. The user `root` must exist and have the role `root`.
     Enable,
-    /// Also ends all logins.
+    /// Turns authentication off, and ends all logins.
     Disable,
     /// Creates a user. Without a password, it can log in only with a certificate.
     AddUser { user: String, password: Option<PasswordHash> },
     /// Deletes a user.
     DeleteUser { user: String },
-    /// Also ends the user's logins.
+    /// Sets or removes a user's password, and ends the user's logins.
     SetPassword { user: String, password: Option<PasswordHash> },
     /// Gives a role to a user.
     GrantRole { user: String, role: String },
@@ -119,9 +123,9 @@ pub enum AuthChange {
     RevokeRole { user: String, role: String },
     /// Creates a role without permissions.
     AddRole { role: String },
-    /// Also revokes the role from its users.
+    /// Deletes a role, and revokes it from its users.
     DeleteRole { role: String },
-    /// Replaces the role's permission for exactly these keys, if it has one.
+    /// Adds a permission to a role. It replaces an earlier permission for exactly these keys.
     GrantPermission { role: String, keys: Bounds, access: Access },
     /// Removes the permission for exactly these keys.
     RevokePermission { role: String, keys: Bounds },
@@ -135,7 +139,8 @@ pub struct PasswordHash(pub String);
 impl PasswordHash {
     /// Returns the cost of a bcrypt hash, or `None` for any other hash.
     pub fn bcrypt_cost(&self) -> Option<u32> {
-        self.0.parse().ok().map(|parts: bcrypt::HashParts| parts.get_cost())
+        let parts: bcrypt::HashParts = self.0.parse().ok()?;
+        Some(parts.get_cost())
     }
 }
 
@@ -159,7 +164,12 @@ impl fmt::Display for AuthChange {
             AuthChange::AddRole { role } => write!(f, "add role {role:?}"),
             AuthChange::DeleteRole { role } => write!(f, "delete role {role:?}"),
             AuthChange::GrantPermission { role, keys, access } => {
-                write!(f, "grant {} on {} to role {role:?}", format!("{access:?}").to_lowercase(), keys.to_range())
+                let access = match access {
+                    Access::Read => "read",
+                    Access::Write => "write",
+                    Access::ReadWrite => "readwrite",
+                };
+                write!(f, "grant {access} on {} to role {role:?}", keys.to_range())
             }
             AuthChange::RevokePermission { role, keys } => write!(f, "revoke {} from role {role:?}", keys.to_range()),
         }

@@ -1,4 +1,5 @@
-//! What a member proposes to the log: commands, with who sent them and how they run.
+//! The envelope is what a member proposes to the log: commands, with their user, idempotency key
+//! and work limit.
 
 use bytes::Bytes;
 use raftkv_log::{COMMAND_BYTES_MAX, Space};
@@ -21,8 +22,8 @@ pub struct Envelope<'a> {
     /// in the log.
     #[serde(borrow)]
     pub identity: Option<Identity<'a>>,
-    /// Makes the only command run once. For 60 seconds, a retry with the same key gets the original
-    /// result, and another command with that key is rejected.
+    /// Makes a retry safe. The envelope must then have exactly one command. For 60 seconds, a retry
+    /// with the same key gets the original result, and another command with that key is rejected.
     #[serde(with = "serde_bytes")]
     pub idempotency_key: Option<&'a [u8]>,
     /// Whether the commands share the largest work limit, `Cost::LONG`. A member proposes only one
@@ -54,14 +55,24 @@ impl<'a> Envelope<'a> {
     /// Encodes the envelope for the log. Returns `None` if it exceeds a limit, so every member can
     /// decode the result.
     pub fn encode(&self) -> Option<Bytes> {
-        self.is_valid().then(|| codec::to_bytes(&(FORMAT, self))).filter(|bytes| bytes.len() <= COMMAND_BYTES_MAX)
+        if !self.is_valid() {
+            return None;
+        }
+        let bytes = codec::to_bytes(&(FORMAT, self));
+        if bytes.len() > COMMAND_BYTES_MAX {
+            return None;
+        }
+        Some(bytes)
     }
 
     /// Decodes an envelope that this or another member encoded. Keys and values are not copied.
     #[inline]
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         match bytes {
-            [FORMAT, body @ ..] => codec::from_bytes(body).filter(Envelope::is_valid).ok_or(DecodeError::Unknown),
+            [FORMAT, body @ ..] => match codec::from_bytes::<Self>(body) {
+                Some(envelope) if envelope.is_valid() => Ok(envelope),
+                Some(_) | None => Err(DecodeError::Unknown),
+            },
             [format @ ..FORMAT, ..] => Err(DecodeError::OlderFormat(*format)),
             [format, ..] => Err(DecodeError::NewerFormat(*format)),
             [] => Err(DecodeError::Unknown),
@@ -69,13 +80,22 @@ impl<'a> Envelope<'a> {
     }
 
     fn is_valid(&self) -> bool {
-        (self.idempotency_key.is_none() || self.commands.len() == 1) && self.commands.iter().all(Command::is_valid)
+        if self.idempotency_key.is_some() && self.commands.len() != 1 {
+            return false;
+        }
+        self.commands.iter().all(Command::is_valid)
     }
 
     /// Returns what the commands do to the size of the store.
     pub fn space(&self) -> Space {
         let has = |space| self.commands.iter().any(|command| command.space() == space);
-        [Space::Takes, Space::Frees].into_iter().find(|space| has(*space)).unwrap_or(Space::Keeps)
+        if has(Space::Takes) {
+            Space::Takes
+        } else if has(Space::Frees) {
+            Space::Frees
+        } else {
+            Space::Keeps
+        }
     }
 
     /// Returns the number of conditions and operations that may run.

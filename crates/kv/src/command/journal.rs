@@ -1,4 +1,7 @@
-//! How the leader controls the journal, which holds the changes that it has not archived yet.
+//! The commands with which the leader controls the journal.
+//!
+//! The [journal](crate::store::Journal) is the replicated queue of changes that the leader has not
+//! yet uploaded to the backup archive.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +18,8 @@ pub enum JournalChange {
 }
 
 /// Identifies a state of the store between two records of the journal.
+///
+/// The header of an archive file contains it as JSON, so the names of the fields must not change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalPosition {
     /// The size of all earlier records, including released ones.
@@ -27,7 +32,8 @@ pub struct JournalPosition {
     pub unix_millis: u64,
     /// The time at which the revision was written.
     pub revision_millis: u64,
-    /// The index and the time of the last entry at which Unix time stepped back, or zeros.
+    /// The log index and the Unix time of the last entry at which the leader set the cluster's time
+    /// back, or zeros. A restore to a time needs it, because times only ascend from that entry on.
     pub step_back: (u64, u64),
     /// The hash of the log through the entry. It differs between any two histories.
     pub log_hash: u64,

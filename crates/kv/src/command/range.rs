@@ -64,7 +64,8 @@ impl KeyRange<'_> {
         }
     }
 
-    /// Returns whether a key that is not before the start is in the range.
+    /// Returns whether the range extends as far as `key`, which must not be before
+    /// [`KeyRange::start`]. An ascending scan stops at the first key that the range does not reach.
     pub fn reaches(&self, key: &[u8]) -> bool {
         match self {
             KeyRange::One(one) => key == &**one,
@@ -163,7 +164,8 @@ impl<'a> Query<'a> {
 
     /// Returns whether the query filters by revision.
     pub fn has_filter(&self) -> bool {
-        (&self.created, &self.modified) != (&(0..=u64::MAX), &(0..=u64::MAX))
+        let any_revision = 0..=u64::MAX;
+        self.created != any_revision || self.modified != any_revision
     }
 }
 

@@ -1,7 +1,8 @@
 //! Changes that have left the history, but that a watcher of this member has not read yet.
 //!
-//! One large deletion can push everything out of the history, and the next write drops the deletion
-//! itself. The backlog keeps these chunks until the watchers have caught up. It is local to a member:
+//! The history has a size limit, and drops its oldest changes one [`Chunk`] at a time. One large
+//! deletion can push everything out of the history, and the next write drops the deletion itself.
+//! The backlog keeps the dropped chunks until the watchers have caught up. It is local to a member:
 //! no command reads the backlog or waits for it.
 
 use std::collections::VecDeque;
@@ -22,7 +23,8 @@ struct Kept {
     bytes_max: u64,
     bytes: u64,
     chunks: VecDeque<Arc<Chunk>>,
-    /// Large chunks that did not fit. The next release returns them.
+    /// Large chunks that are no longer kept. [`Backlog::release_before`] hands them to its caller,
+    /// which frees them outside the apply path.
     to_free: Vec<Arc<Chunk>>,
 }
 
@@ -35,8 +37,8 @@ impl Backlog {
         kept.bytes_max = bytes_max;
     }
 
-    /// Keeps only the changes from `revision` on, or none. Returns the other chunks, which may take long
-    /// to free.
+    /// Keeps only the changes from `revision` on, or none. Returns the other chunks, which may take
+    /// long to free.
     pub fn release_before(&self, revision: Option<u64>) -> Vec<Arc<Chunk>> {
         let mut kept = self.0.lock();
         kept.from = revision;
@@ -62,7 +64,7 @@ impl Observer for Backlog {
         kept.bytes += chunks.iter().map(|chunk| chunk.size_bytes()).sum::<u64>();
         kept.chunks.extend(chunks.iter().cloned());
         let unneeded = kept.take_unneeded();
-        // Freeing a large one here would delay the command.
+        // Freeing a large chunk here would delay the command.
         if kept.from.is_some() {
             kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > DROPPED_CHANGES_MAX.get()));
         }
@@ -70,11 +72,14 @@ impl Observer for Backlog {
 }
 
 impl Kept {
+    /// Removes the oldest chunks while no watcher needs them, or the backlog exceeds its limit.
     fn take_unneeded(&mut self) -> Vec<Arc<Chunk>> {
         let mut unneeded = Vec::new();
-        while let Some(oldest) = self.chunks.front()
-            && (self.bytes > self.bytes_max || self.from.is_none_or(|from| oldest.last() < from))
-        {
+        while let Some(oldest) = self.chunks.front() {
+            let is_needed = self.from.is_some_and(|from| oldest.last() >= from);
+            if is_needed && self.bytes <= self.bytes_max {
+                break;
+            }
             self.bytes -= oldest.size_bytes();
             unneeded.extend(self.chunks.pop_front());
         }

@@ -1,4 +1,8 @@
-//! Gives scripts their turn on keys that other clients keep writing.
+//! Keeps Lua scripts from starving on keys that other clients keep writing.
+//!
+//! A script is an optimistic transaction: a member runs it on a copy of the state, and commits its
+//! writes on the condition that the keys that it has read are unchanged. A *claim* reserves those
+//! keys for the next attempt.
 //!
 //! Every member sees in the log when a script has failed its conditions. It then holds back its own
 //! writes to the keys that the script has read, until the script has run again. For example:
@@ -34,12 +38,14 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 pub struct Claims {
     /// Oldest first.
     claims: Mutex<Vec<ClaimedKeys>>,
-    /// Lets writes skip the lock.
+    /// Whether `claims` is not empty. It lets writes skip the lock.
     exist: AtomicBool,
 }
 
+/// An active claim.
 #[derive(Debug)]
 struct ClaimedKeys {
+    /// The [`Claim::id`] of the script queue that holds the claim.
     id: u64,
     keys: BTreeSet<Vec<u8>>,
     ranges: Vec<KeyRange<'static>>,
@@ -52,22 +58,29 @@ impl Claims {
         self.exist.load(Relaxed)
     }
 
-    /// Records the results of an envelope of `scripts`, which asks for `claim`.
+    /// Takes, renews or releases `claim` after the store has applied an envelope of `scripts`.
     pub(super) fn on_applied(&self, claim: Claim, scripts: &[Command<'_>], results: &[CommandResult]) {
         if results.is_empty() {
-            // The store has deferred the first script. Its long envelope follows.
+            // The first script has exceeded its work limit. Its member proposes it again in a long
+            // envelope.
             return;
         }
         let succeeded = results.iter().take_while(|result| result.has_succeeded()).count();
-        let is_claimed = results.get(succeeded).is_some_and(|failed| failed.result.is_ok());
+        // A failed condition is an `Ok` result. A script that was rejected claims nothing.
+        let has_conflict = results.get(succeeded).is_some_and(|failed| failed.result.is_ok());
+
         let mut claims = self.claims.lock();
         let now = Instant::now();
-        // A queue that has made progress has had its turn. Otherwise it keeps its place.
-        let keeps_place = is_claimed && succeeded == 0;
-        let has_ended = |known: &mut ClaimedKeys| known.until <= now || known.id == claim.id && !keeps_place;
-        claims.extract_if(.., has_ended).for_each(|ended| ended.released.cancel());
-        if is_claimed {
+        // A queue that has committed a script goes to the back. Otherwise it keeps its place.
+        let keeps_place = has_conflict && succeeded == 0;
+        let has_ended = |known: &mut ClaimedKeys| known.until <= now || (known.id == claim.id && !keeps_place);
+        for ended in claims.extract_if(.., has_ended) {
+            ended.released.cancel();
+        }
+
+        if has_conflict {
             let place = claims.iter().position(|known| known.id == claim.id).unwrap_or(claims.len());
+            // The timeout starts when the claims ahead of this claim have ended.
             let start = claims[..place].iter().map(|earlier| earlier.until).max().unwrap_or(now);
             let until = (start + Duration::from_millis(claim.timeout_millis.into())).min(now + WAIT_MAX);
             let released = if place < claims.len() { claims.remove(place).released } else { CancellationToken::new() };
@@ -77,8 +90,9 @@ impl Claims {
         self.exist.store(!claims.is_empty(), Relaxed);
     }
 
-    /// Waits for the claims on keys that `commands` write, up to the claim with the ID
-    /// `own`. Returns whether there were any.
+    /// Waits for the claims on the keys that `commands` write. Returns whether there were any.
+    ///
+    /// A script queue passes its claim ID as `own`, and waits only for the claims ahead of its own.
     pub async fn wait(&self, commands: &[Command<'_>], own: Option<u64>) -> bool {
         let ahead = {
             let mut claims = self.claims.lock();
@@ -111,12 +125,14 @@ impl ClaimedKeys {
 fn claimed_keys(scripts: &[Command<'_>]) -> (BTreeSet<Vec<u8>>, Vec<KeyRange<'static>>) {
     let mut keys = BTreeSet::new();
     let mut ranges = Vec::new();
-    let scripts =
-        scripts.iter().filter_map(|command| if let Command::Script(script) = command { Some(script) } else { None });
-    for compare in scripts.flat_map(|script| script.block.when.iter().take(script.claim.conditions as usize)) {
-        match &compare.keys {
-            KeyRange::One(key) => drop(keys.insert(key.to_vec())),
-            range => ranges.push(range.to_static()),
+    for command in scripts {
+        let Command::Script(script) = command else { continue };
+        for compare in script.block.when.iter().take(script.claim.conditions as usize) {
+            if let KeyRange::One(key) = &compare.keys {
+                keys.insert(key.to_vec());
+            } else {
+                ranges.push(compare.keys.to_static());
+            }
         }
     }
     (keys, ranges)

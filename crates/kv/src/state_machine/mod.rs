@@ -15,15 +15,17 @@ pub(crate) use self::claims::Claims;
 use crate::command::{Command, Envelope, FORMAT};
 use crate::store::{Defragmentation, Results, State, read_snapshot, write_snapshot};
 
-/// A member's store: the replicated [`State`], and what only this member keeps beside it. No
-/// command reads the latter.
+/// A member's store: the replicated [`State`], and local data that no command reads.
 #[derive(Debug, Clone)]
 pub struct Store {
     /// Equal on all members that have applied the same entries.
     pub state: State,
+    /// Changes that have left the history, but that a local watcher still needs.
     pub(crate) backlog: Arc<Backlog>,
+    /// Keys that are reserved for the next attempt of a script.
     pub(crate) claims: Arc<Claims>,
-    /// [`State::next_tick_millis`]. Receivers wake only when it becomes earlier.
+    /// When the leader must next write an entry to advance the clock: [`State::next_tick_millis`].
+    /// Receivers wake only when that time becomes earlier.
     pub(crate) next_tick: watch::Sender<Option<u64>>,
 }
 
@@ -59,7 +61,7 @@ impl StateMachine for Store {
     }
 
     fn format(bytes: &[u8]) -> Option<u32> {
-        (bytes.first() == Some(&FORMAT)).then_some(FORMAT.into())
+        if bytes.first() == Some(&FORMAT) { Some(FORMAT.into()) } else { None }
     }
 
     fn space(bytes: &[u8]) -> Space {
@@ -67,7 +69,8 @@ impl StateMachine for Store {
     }
 
     fn copy_for(&self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) -> Option<Self> {
-        self.state.is_slow(entry.time()?, envelopes).then(|| self.clone())
+        let log_time = entry.time()?;
+        if self.state.is_slow(log_time, envelopes) { Some(self.clone()) } else { None }
     }
 
     fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) {
