@@ -1,8 +1,11 @@
 //! Limits the work and the memory of a command or a read.
 //!
 //! A request of a few bytes can visit every key, or copy a large value a thousand times. So the
-//! store counts keys and bytes while it works, and stops at a limit. It never measures time, because
-//! all members must stop at the same step. See `docs/design/limits.md`.
+//! store counts keys and bytes while it works, and stops at a limit. It never measures time,
+//! because all members must stop at the same step. See `docs/design/limits.md`.
+//!
+//! A command first runs with a small, *ordinary* limit. If it exceeds that, the store rolls it
+//! back, and its member proposes it again in a *long* envelope, with the limit [`Cost::LONG`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -18,6 +21,13 @@ const SCANNED_BYTES_PER_KEY: usize = 256;
 /// The keys that any ordinary command may visit, besides those that it names.
 const ORDINARY_KEYS: ReplicatedThreshold = ReplicatedThreshold { normal: 128, tiny: 0 };
 
+/// The bytes that any ordinary command may copy.
+const ORDINARY_BYTES: usize = 64 << 10;
+
+/// What each condition or operation adds to the limit of an ordinary command.
+const KEYS_PER_OPERATION: usize = 4;
+const BYTES_PER_OPERATION: usize = 2 << 10;
+
 /// An amount of work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cost {
@@ -31,10 +41,12 @@ impl Cost {
     /// The limit of a [long envelope](Envelope::is_long).
     pub const LONG: Cost = Cost { keys: 100_000, bytes: 32 << 20 };
 
-    /// Returns the limit of any other command with this many conditions and operations.
+    /// Returns the limit of an ordinary command with this many conditions and operations.
     pub fn ordinary(operations: usize) -> Cost {
-        let bytes = Cost::LONG.bytes.min((64 << 10) + (2 << 10) * operations);
-        Cost { keys: ORDINARY_KEYS.get() + 4 * operations, bytes }
+        Cost {
+            keys: ORDINARY_KEYS.get() + KEYS_PER_OPERATION * operations,
+            bytes: Cost::LONG.bytes.min(ORDINARY_BYTES + BYTES_PER_OPERATION * operations),
+        }
     }
 
     /// Returns the limit that the commands of an envelope share.
@@ -48,7 +60,7 @@ impl Cost {
 #[derive(Debug)]
 pub struct WorkLimit {
     max: Cost,
-    /// Cells, because nested iterators count into them.
+    /// The work so far. These are cells, because nested iterators share one limit.
     keys: Cell<usize>,
     bytes: Cell<usize>,
     /// The IDs that [`WorkLimit::visit_once`] has counted.
@@ -78,14 +90,17 @@ impl WorkLimit {
     /// Counts visited keys. Once it has failed, all later calls fail.
     pub fn visit(&self, keys: usize) -> Result<(), ApplyError> {
         self.keys.set(self.keys.get() + keys);
-        let max = self.max.keys;
-        if self.keys.get() > max { Err(ApplyError::TooManyKeys { max: max as u64 }) } else { Ok(()) }
+        if self.keys.get() > self.max.keys {
+            return Err(ApplyError::TooManyKeys { max: self.max.keys as u64 });
+        }
+        Ok(())
     }
 
-    /// Counts work that only the first use of something needs. Later uses of the same `id` count as
-    /// one key.
+    /// Counts one key, plus `keys` for the first call with this `id`. For example, only the first
+    /// search in a chunk of the history has to build the chunk's index.
     pub(super) fn visit_once(&self, id: u64, keys: usize) -> Result<(), ApplyError> {
-        self.visit(1 + if self.visited.borrow_mut().insert(id) { keys } else { 0 })
+        let is_first = self.visited.borrow_mut().insert(id);
+        self.visit(if is_first { 1 + keys } else { 1 })
     }
 
     /// Counts bytes of a value that are examined in place.

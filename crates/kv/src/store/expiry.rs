@@ -56,9 +56,9 @@ impl State {
 
     /// Returns the store's time for a moment before the last entry, given in the cluster's time.
     ///
-    /// It counts back from that entry, so a TTL that starts at the moment has lost just the time that
-    /// has really passed since. [`State::time_at`] of an earlier state would be too early if the entries
-    /// in between had made more of a gap count.
+    /// It counts back from that entry, so a TTL that starts at the moment has lost just the time
+    /// that has really passed since. [`State::time_at`] of an earlier state would be too early if
+    /// the entries in between had made more of a gap count.
     pub(super) fn time_back_at(&self, log_time: Timestamp) -> Timestamp {
         let uncounted = self.log_time.clock_millis - self.clock_millis;
         Timestamp { clock_millis: log_time.clock_millis.saturating_sub(uncounted), ..log_time }
@@ -122,7 +122,7 @@ impl State {
         let read = blocks().flat_map(Block::ops).filter(|op| !op.is_write()).filter_map(Op::keys);
         let ranges =
             Vec::from_iter(envelope.commands.iter().flat_map(Command::written_keys).chain(compared).chain(read));
-        let of_keys = ranges.iter().flat_map(|keys| self.newest(keys)).map(|value| value.parts().0.lease);
+        let of_keys = ranges.iter().flat_map(|keys| self.current_values(keys)).map(|value| value.parts().0.lease);
         let keys_max = ranges.len() + EXPIRED_MAX.get();
         let mut leases = Vec::from_iter(of_keys.take(keys_max + 1));
         if leases.len() > keys_max {

@@ -1,5 +1,7 @@
-//! Detects slow writes. They are applied to a copy of the state, so that clients can still
-//! read the current one.
+//! Detects log entries that take long to apply.
+//!
+//! Readers wait while the applier changes the store. So the applier runs a slow entry on a copy of
+//! the state, and clients keep reading the current state until the copy replaces it.
 
 use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Timestamp;
@@ -16,21 +18,34 @@ impl State {
         let now = self.time_at(log_time).clock_millis;
         let has_overdue = self.leases.deadlines().has_overdue(now);
         let expired = if has_overdue { self.leases.overdue(now).take(KEYS_MAX.get() + 1).count() } else { 0 };
-        let keys = envelopes.iter().flat_map(|envelope| &envelope.commands).map(|command| self.affected(command));
-        envelopes.iter().any(|envelope| envelope.is_long)
-            || expired + keys.sum::<usize>() > KEYS_MAX.get()
-            || self.must_drop_changes()
+        let commands = envelopes.iter().flat_map(|envelope| &envelope.commands);
+        let affected: usize = commands.map(|command| self.affected(command)).sum();
+        let has_long_envelope = envelopes.iter().any(|envelope| envelope.is_long);
+        // If the history still exceeds its limit, the last entry has left a large chunk to free.
+        has_long_envelope || expired + affected > KEYS_MAX.get() || self.must_drop_changes()
     }
 
-    /// Estimates the keys and leases that a command changes. An ordinary command cannot do much
-    /// more than it spells out, because of its work limit.
+    /// Estimates how many keys and leases a command changes. The work limit keeps an ordinary
+    /// command from changing many more keys than it has operations.
     fn affected(&self, command: &Command<'_>) -> usize {
         match *command {
-            // An entry has at most a few thousand, which take the fast path.
+            // Plain puts are fast, and an entry has at most a few thousand.
             Command::Put { .. } => 0,
             // One change may concern all users, or all their tokens.
             Command::Auth(_) => self.auth.users.len() + self.auth.tokens.len(),
-            _ => command.operations(),
+            Command::Txn(_)
+            | Command::Compact { .. }
+            | Command::Grant { .. }
+            | Command::Revoke { .. }
+            | Command::Renew { .. }
+            | Command::Script(_)
+            | Command::Settings { .. }
+            | Command::Bump { .. }
+            | Command::Alarm { .. }
+            | Command::IssueToken(_)
+            | Command::RenewTokens(_)
+            | Command::RecordBackup { .. }
+            | Command::RevokeToken(_) => command.operations(),
         }
     }
 }

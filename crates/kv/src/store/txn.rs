@@ -1,4 +1,8 @@
 //! Transactions: atomic groups of changes that share one revision.
+//!
+//! [`State::transact`] evaluates the conditions, and then runs the operations on a [`Draft`]. It
+//! commits the draft if all operations succeed, and rolls it back otherwise. A *long* transaction
+//! is one that runs with the largest [`WorkLimit`].
 
 use std::mem;
 
@@ -20,8 +24,10 @@ const STORED_RESULT_BYTES_MAX: u64 = 4 << 20;
 /// The encoded result of an operation that returns no values is at most this large.
 const PLAIN_RESULT_BYTES_MAX: u64 = 20;
 
-/// A revision that replaces more keys starts a chunk of the history. A compaction rewrites the chunk
-/// in which it ends, and each of the earlier revisions in that chunk could trigger one.
+/// A revision that overwrites or deletes more keys than this starts a new chunk of the history.
+///
+/// A compaction rewrites the chunk that contains its revision. If the large revision shared a chunk
+/// with earlier revisions, a compaction to each of those would copy it again.
 const SHARED_CHUNK_CHANGES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 10_000, tiny: 1 };
 
 impl State {
@@ -39,7 +45,9 @@ impl State {
         let results = blocks[nth].branch(succeeded).iter().map(|op| match op {
             Op::Get(query) => self.read(query, usize::MAX, work_limit).map(OpResult::Got),
             Op::Txn(later) | Op::Step(later) => self.read_block(blocks, *later as usize, work_limit).map(OpResult::Txn),
-            write => panic!("a read-only transaction contains {write:?}"),
+            Op::Put { .. } | Op::Delete { .. } | Op::Add { .. } | Op::Append { .. } => {
+                panic!("a read-only transaction contains {op:?}")
+            }
         });
         Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
     }
@@ -50,27 +58,30 @@ impl State {
         &mut self,
         now: Timestamp,
         blocks: &[Block<'_>],
-        once: Option<&[u8]>,
+        idempotency_key: Option<&[u8]>,
         work_limit: &WorkLimit,
     ) -> Result<Output, ApplyError> {
         let succeeded: Vec<_> =
             blocks.iter().map(|block| self.all_hold(&block.when, work_limit)).collect::<Result<_, _>>()?;
+
         let reads_past = |op: &Op<'_>| matches!(op, Op::Get(Query { revision: Some(_), .. }));
         // Operations change the state immediately, and a historical read must not see that. A long
         // transaction rolls back faster with the copy.
         let needs_copy = work_limit.is_long() || blocks.iter().flat_map(Block::ops).any(reads_past);
         let before = needs_copy.then(|| self.clone());
-        let has_free_deletions = work_limit.is_long() && self.cannot_fail(blocks, once);
-        let txn = EvaluatedTxn { blocks, succeeded, before, work_limit, has_free_deletions };
+        let has_unlimited_deletions = work_limit.is_long() && self.cannot_fail(blocks, idempotency_key);
+        let txn = EvaluatedTxn { blocks, succeeded, before, work_limit, has_unlimited_deletions };
+
         let mut draft = Draft::new(self, now);
         let results = draft.run_block(&txn, 0, txn.succeeded[0]).and_then(|results| {
-            let Some(id) = once else { return Ok(results) };
+            let Some(id) = idempotency_key else { return Ok(results) };
             match command::size_bytes(&results) {
                 bytes if bytes > STORED_RESULT_BYTES_MAX => Err(ApplyError::ResultTooLarge),
                 bytes if !draft.state.stored_results.may_keep(id, bytes) => Err(ApplyError::TooManyLargeResults),
                 _ => Ok(results),
             }
         });
+
         let EvaluatedTxn { succeeded, before, .. } = txn;
         match results {
             Ok(results) => {
@@ -85,23 +96,27 @@ impl State {
         }
     }
 
-    /// Returns whether a transaction commits once its conditions are evaluated.
-    fn cannot_fail(&self, blocks: &[Block<'_>], once: Option<&[u8]>) -> bool {
+    /// Returns whether a transaction is certain to commit once its conditions are evaluated. Any
+    /// operation that reads stored data might exceed the work limit.
+    fn cannot_fail(&self, blocks: &[Block<'_>], idempotency_key: Option<&[u8]>) -> bool {
         let ops = || blocks.iter().flat_map(Block::ops);
         let result_bytes = (ops().count() as u64 + 1) * PLAIN_RESULT_BYTES_MAX;
-        once.is_none_or(|id| self.stored_results.may_keep(id, result_bytes))
-            && ops().all(|op| match op {
-                Op::Put {
-                    value: Some(_),
-                    lease: LeaseOption::None | LeaseOption::TtlMillis(_) | LeaseOption::UnixMillis(_),
-                    prev: false,
-                    ..
-                }
-                | Op::Delete { prev: false, .. }
-                | Op::Txn(_) => true,
-                Op::Step(later) => blocks[*later as usize].when.is_empty(),
-                _ => false,
-            })
+        if idempotency_key.is_some_and(|id| !self.stored_results.may_keep(id, result_bytes)) {
+            return false;
+        }
+        ops().all(|op| match op {
+            Op::Put { value, lease, prev, .. } => {
+                let is_lease_infallible = match lease {
+                    LeaseOption::None | LeaseOption::TtlMillis(_) | LeaseOption::UnixMillis(_) => true,
+                    LeaseOption::Keep { .. } | LeaseOption::Lease(_) => false,
+                };
+                value.is_some() && is_lease_infallible && !prev
+            }
+            Op::Delete { prev, .. } => !prev,
+            Op::Txn(_) => true,
+            Op::Step(later) => blocks[*later as usize].when.is_empty(),
+            Op::Get(_) | Op::Add { .. } | Op::Append { .. } => false,
+        })
     }
 
     fn all_hold(&self, compares: &[Compare<'_>], work_limit: &WorkLimit) -> Result<bool, ApplyError> {
@@ -115,9 +130,10 @@ impl State {
 
     fn holds(&self, compare: &Compare<'_>, work_limit: &WorkLimit) -> Result<bool, ApplyError> {
         if let KeyRange::One(key) = &compare.keys {
-            return work_limit.visit(1).map(|()| holds(compare, self.keys.get(key)));
+            work_limit.visit(1)?;
+            return Ok(holds(compare, self.keys.get(key)));
         }
-        let mut found = self.newest(&compare.keys).peekable();
+        let mut found = self.current_values(&compare.keys).peekable();
         if found.peek().is_none() {
             return Ok(holds(compare, None));
         }
@@ -134,7 +150,7 @@ impl State {
     }
 
     /// Returns the current values of a range.
-    pub(super) fn newest<'s>(&'s self, keys: &'s KeyRange<'_>) -> impl Iterator<Item = &'s Value> {
+    pub(super) fn current_values<'s>(&'s self, keys: &'s KeyRange<'_>) -> impl Iterator<Item = &'s Value> {
         self.keys.range(keys.start()).take_while(|(key, _)| keys.reaches(key)).map(|(_, value)| value)
     }
 }
@@ -169,9 +185,10 @@ struct EvaluatedTxn<'t> {
     /// The state before the transaction, if it is long or reads an older revision.
     before: Option<State>,
     work_limit: &'t WorkLimit,
-    /// Whether it may delete any number of keys. A key is deleted only once, so its write has paid
-    /// for that. This does not hold for deletions that are rolled back.
-    has_free_deletions: bool,
+    /// Whether deletions are exempt from the work limit. The cost of a delete is amortized over the
+    /// key's write. That holds only if the transaction cannot fail, because a client could repeat a
+    /// deletion that is rolled back.
+    has_unlimited_deletions: bool,
 }
 
 /// Uncommitted key changes that will share one revision.
@@ -188,18 +205,35 @@ pub(super) struct Draft<'s> {
     state: &'s mut State,
     now: Timestamp,
     revision: u64,
-    /// Each change: the key, and its value before the transaction. Only the first change of a key
-    /// has it.
-    changes: Vec<(Key, Option<Value>)>,
+    /// In the order of the operations.
+    changes: Vec<DraftChange>,
     /// Leases that were created for single keys.
     granted: Vec<u64>,
-    chosen_leases: u64,
+    /// The number of generated lease IDs before the transaction. A rollback restores it.
+    generated_lease_ids: u64,
+}
+
+/// A write or a deletion of a key by one operation.
+struct DraftChange {
+    key: Key,
+    /// The key's value before the transaction. Only the first change of a key has it.
+    before: Option<Value>,
+}
+
+/// The combined effect of all operations on one key.
+struct NetChange {
+    key: Key,
+    before: Option<Value>,
+    after: Option<Value>,
+    /// The position of the key's last change in the draft.
+    position: u32,
 }
 
 impl<'s> Draft<'s> {
     pub fn new(state: &'s mut State, now: Timestamp) -> Self {
-        let (revision, chosen_leases) = (state.revision + 1, state.leases.chosen);
-        Draft { state, now, revision, changes: Vec::new(), granted: Vec::new(), chosen_leases }
+        let revision = state.revision + 1;
+        let generated_lease_ids = state.leases.chosen;
+        Draft { state, now, revision, changes: Vec::new(), granted: Vec::new(), generated_lease_ids }
     }
 
     /// Runs one branch of a block.
@@ -218,19 +252,23 @@ impl<'s> Draft<'s> {
                     (None, None) => return Err(ApplyError::KeyNotFound),
                 };
                 self.put(key, value, *lease)?;
-                Ok(OpResult::Put { prev: found.filter(|_| *prev) })
+                Ok(OpResult::Put { prev: if *prev { found } else { None } })
             }
             Op::Delete { keys, prev } => {
                 let mut page = Page::default();
                 if *prev {
                     page = self.state.read(&Query::new(keys.clone()), usize::MAX, txn.work_limit)?;
-                } else if !txn.has_free_deletions && !matches!(keys, KeyRange::One(_)) {
+                } else if !txn.has_unlimited_deletions && !matches!(keys, KeyRange::One(_)) {
                     txn.work_limit.visit(self.state.count(keys).keys)?;
                 }
                 Ok(OpResult::Deleted { count: self.delete(keys), prev: page.entries })
             }
             Op::Get(query) => {
-                let state = txn.before.as_ref().filter(|_| query.revision.is_some()).unwrap_or(self.state);
+                // A historical read must not see the changes of this transaction.
+                let state = match &txn.before {
+                    Some(before) if query.revision.is_some() => before,
+                    Some(_) | None => &*self.state,
+                };
                 state.read(query, usize::MAX, txn.work_limit).map(OpResult::Got)
             }
             Op::Add { key, by } => {
@@ -258,9 +296,10 @@ impl<'s> Draft<'s> {
             }
             Op::Txn(later) | Op::Step(later) => {
                 let nth = *later as usize;
-                let succeeded = match op {
-                    Op::Step(_) => self.state.all_hold(&txn.blocks[nth].when, txn.work_limit)?,
-                    _ => txn.succeeded[nth],
+                let succeeded = if let Op::Step(_) = op {
+                    self.state.all_hold(&txn.blocks[nth].when, txn.work_limit)?
+                } else {
+                    txn.succeeded[nth]
                 };
                 Ok(OpResult::Txn(TxnResult { succeeded, results: self.run_block(txn, nth, succeeded)? }))
             }
@@ -285,10 +324,12 @@ impl<'s> Draft<'s> {
                 return Ok(());
             }
         };
+
         let revisions = before.map_or(Revisions::first(self.revision), |before| before.next(self.revision));
         let value = Value::new(value, Revisions { lease, ..revisions });
-        let before = self.state.keys.replace(key, Some(value));
-        self.changes.push((key.into(), before.filter(|before| is_older(before, self.revision))));
+        let replaced = self.state.keys.replace(key, Some(value));
+        let before = replaced.filter(|replaced| is_older(replaced, self.revision));
+        self.changes.push(DraftChange { key: key.into(), before });
         Ok(())
     }
 
@@ -303,8 +344,10 @@ impl<'s> Draft<'s> {
     /// Deletes keys, and returns how many there were.
     pub fn delete(&mut self, keys: &KeyRange<'_>) -> u64 {
         let count_before = self.changes.len();
-        let mut removed =
-            |key, value| self.changes.push((key, Some(value).filter(|value| is_older(value, self.revision))));
+        let mut removed = |key, value| {
+            let before = if is_older(&value, self.revision) { Some(value) } else { None };
+            self.changes.push(DraftChange { key, before });
+        };
         self.state.keys.remove_range(keys.start(), |key| keys.reaches(key), &mut removed);
         (self.changes.len() - count_before) as u64
     }
@@ -312,22 +355,25 @@ impl<'s> Draft<'s> {
     /// Records the changes in the history, and increments the revision if there are any.
     pub fn commit(mut self) {
         let changes = mem::take(&mut self.changes);
-        if changes.iter().filter(|(_, before)| before.is_some()).nth(SHARED_CHUNK_CHANGES_MAX.get()).is_some() {
+        let replaced_keys = changes.iter().filter(|change| change.before.is_some()).count();
+        if replaced_keys > SHARED_CHUNK_CHANGES_MAX.get() {
             self.state.history.start_chunk(self.revision);
-            self.state.history.reserve(changes.len(), changes.iter().map(|(key, _)| key.len()).sum());
+            self.state.history.reserve(changes.len(), changes.iter().map(|change| change.key.len()).sum());
         }
+
         // A deletion of a million keys is in key order already, and needs no further memory.
-        if changes.is_sorted_by(|(one, _), (other, _)| one < other) {
+        if changes.is_sorted_by(|one, next| one.key < next.key) {
             let mut lookup = AscendingLookup::default();
-            for (key, before) in changes {
+            for DraftChange { key, before } in changes {
                 let after = lookup.find(&self.state.keys, &key);
                 self.record(&key, before.as_ref(), after.as_ref());
             }
         } else {
             self.record_unsorted(changes);
         }
+
         for id in self.granted {
-            // The key was written again by a later operation.
+            // A lease is left without its key if a later operation has written the key again.
             if self.state.leases.get(id).is_some() && self.state.leases.keys(id).next().is_none() {
                 self.state.leases.remove(id);
             }
@@ -341,34 +387,47 @@ impl<'s> Draft<'s> {
         }
     }
 
-    /// A key that was changed several times has one change in the history: from its first value, at
-    /// the position of its last operation.
-    fn record_unsorted(&mut self, changes: Vec<(Key, Option<Value>)>) {
-        let mut changes: Vec<_> =
-            changes.into_iter().zip(0_u32..).map(|(change, position)| (change, position, None)).collect();
-        changes
-            .sort_unstable_by(|((one, _), first, _), ((other, _), second, _)| one.cmp(other).then(first.cmp(second)));
-        changes.dedup_by(|((key, _), later, _), ((first, _), position, _)| {
-            let is_same = key == first;
-            if is_same {
-                *position = *later;
+    /// Records changes that are not in key order, or that repeat a key.
+    ///
+    /// A key that was changed several times gets one change in the history: from its first value to
+    /// its last, at the position of its last operation.
+    fn record_unsorted(&mut self, changes: Vec<DraftChange>) {
+        let by_key = self.net_changes(changes);
+        let mut ranks = Vec::from_iter(0..by_key.len());
+        ranks.sort_unstable_by_key(|rank| by_key[*rank].position);
+        for rank in &ranks {
+            let change = &by_key[*rank];
+            self.record(&change.key, change.before.as_ref(), change.after.as_ref());
+        }
+        if !ranks.is_empty() {
+            self.state.history.sort(&ranks);
+        }
+    }
+
+    /// Merges the changes of each key, and returns them in key order.
+    fn net_changes(&self, changes: Vec<DraftChange>) -> Vec<NetChange> {
+        let mut net = Vec::with_capacity(changes.len());
+        for (DraftChange { key, before }, position) in changes.into_iter().zip(0..) {
+            net.push(NetChange { key, before, after: None, position });
+        }
+        net.sort_unstable_by(|one, other| one.key.cmp(&other.key).then(one.position.cmp(&other.position)));
+
+        // The first change of a key stays, because it has the value from before the transaction.
+        net.dedup_by(|later, first| {
+            let is_same_key = later.key == first.key;
+            if is_same_key {
+                first.position = later.position;
             }
-            is_same
+            is_same_key
         });
+
         let mut lookup = AscendingLookup::default();
-        changes.retain_mut(|((key, before), _, after)| {
-            *after = lookup.find(&self.state.keys, key);
-            before.is_some() || after.is_some()
-        });
-        let mut order: Vec<usize> = (0..changes.len()).collect();
-        order.sort_unstable_by_key(|nth| changes[*nth].1);
-        for nth in &order {
-            let ((key, before), _, after) = &changes[*nth];
-            self.record(key, before.as_ref(), after.as_ref());
+        for change in &mut net {
+            change.after = lookup.find(&self.state.keys, &change.key);
         }
-        if !order.is_empty() {
-            self.state.history.sort(&order);
-        }
+        // A key that the transaction has created and deleted again has not changed.
+        net.retain(|change| change.before.is_some() || change.after.is_some());
+        net
     }
 
     /// Restores the state before the first operation, from a `copy` if there is one.
@@ -377,11 +436,13 @@ impl<'s> Draft<'s> {
             *self.state = copy;
             return;
         }
-        for (key, before) in self.changes.into_iter().rev() {
+        for DraftChange { key, before } in self.changes.into_iter().rev() {
             self.state.keys.replace(&key, before);
         }
-        self.granted.iter().for_each(|id| self.state.leases.remove(*id));
-        self.state.leases.chosen = self.chosen_leases;
+        for id in self.granted {
+            self.state.leases.remove(id);
+        }
+        self.state.leases.chosen = self.generated_lease_ids;
     }
 }
 
@@ -392,27 +453,43 @@ fn is_older(value: &Value, revision: u64) -> bool {
 
 /// Looks up keys in ascending order. The gap that a large deletion leaves needs only one search.
 #[derive(Default)]
-struct AscendingLookup {
-    /// The key that the last search found, or `Some(None)` if it reached the end.
-    next: Option<Option<Key>>,
+enum AscendingLookup {
+    #[default]
+    NotStarted,
+    /// The last search stopped at this key, so all wanted keys before it are missing.
+    At(Key),
+    /// The last search reached the end of the map.
+    AtEnd,
 }
 
 impl AscendingLookup {
     fn find(&mut self, keys: &Tree<Value, Count>, key: &Key) -> Option<Value> {
-        if self.next.as_ref().is_some_and(|next| next.as_ref().is_none_or(|next| key < next)) {
+        let is_in_gap = match &*self {
+            AscendingLookup::NotStarted => false,
+            AscendingLookup::At(next) => key < next,
+            AscendingLookup::AtEnd => true,
+        };
+        if is_in_gap {
             return None;
         }
-        let found = keys.range(key).next();
-        self.next = Some(found.map(|(found, _)| found.clone()));
-        found.filter(|(found, _)| found == key).map(|(_, value)| value.clone())
+
+        let Some((found, value)) = keys.range(key).next() else {
+            *self = AscendingLookup::AtEnd;
+            return None;
+        };
+        *self = AscendingLookup::At(found.clone());
+        if found == key { Some(value.clone()) } else { None }
     }
 }
 
 /// Reads a number as [`Op::Add`] writes it.
 fn parse_number(value: &[u8]) -> Option<i64> {
     let digits = value.strip_prefix(b"-").unwrap_or(value);
-    let is_number = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(value).ok().filter(|_| is_number)?.parse().ok()
+    // `parse` alone would also accept a plus sign.
+    if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 #[cfg(test)]
