@@ -1,4 +1,7 @@
-//! Builds a state from the contents of another store, and lists a state for another store.
+//! Converts between the state and the contents of another store, for migrations from and to etcd.
+//!
+//! [`StateBuilder`] imports a snapshot of etcd, and [`State::visit_versions`] lists the keys for an
+//! export.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,8 +49,12 @@ impl StateBuilder {
         state.revision = revision;
 
         // The history has one change for each key and revision, so the last one counts.
-        let positions = BTreeMap::from_iter(changes.iter().enumerate().map(|(position, (key, _))| (key, position)));
-        let positions = Vec::from_iter(positions.into_values());
+        let mut last_positions = BTreeMap::new();
+        for (position, (key, _)) in changes.iter().enumerate() {
+            last_positions.insert(key, position);
+        }
+        // `positions` is in key order. `order` has its indexes, in the order of the changes.
+        let positions = Vec::from_iter(last_positions.into_values());
         let mut order = Vec::from_iter(0..positions.len());
         order.sort_unstable_by_key(|rank| positions[*rank]);
         for rank in &order {
@@ -86,8 +93,9 @@ impl StateBuilder {
 
     /// Returns the state.
     pub fn finish(mut self) -> State {
-        // The compaction has removed the deletions of the last revision. A watcher that starts there
-        // must fail, and only an empty revision after it lets the history begin later.
+        // If the other store's last revision only deleted keys, its compaction has removed those
+        // changes. A watch from that revision must fail instead of missing them. So an empty
+        // revision follows, at which the history begins.
         if self.state.revision < self.compacted {
             self.add_revision(self.compacted + 1, &[]);
         }
@@ -109,7 +117,10 @@ impl State {
     /// Visits each readable version of each key with its revision, from the oldest to the newest.
     pub fn visit_versions<E>(&self, mut visit: impl FnMut(u64, &[u8], Version<'_>) -> Result<(), E>) -> Result<(), E> {
         let first = self.first_complete_revision();
-        let (all, work_limit) = (KeyRange::ALL, WorkLimit::new(Cost { keys: usize::MAX, ..Cost::LONG }));
+        let all = KeyRange::ALL;
+        let work_limit = WorkLimit::new(Cost { keys: usize::MAX, ..Cost::LONG });
+
+        // The versions that were written before the history begins come first.
         let mut older = Vec::new();
         for found in self.range_at(&all, self.compacted, &work_limit) {
             let (key, version) = found.expect("the work is unlimited");
@@ -119,7 +130,13 @@ impl State {
             }
         }
         older.sort_by_key(|(revision, ..)| *revision);
-        let newer = self.changes(first, 0).map(|change| (change.revision, change.key, change.after));
-        older.into_iter().chain(newer).try_for_each(|(revision, key, version)| visit(revision, key, version))
+        for (revision, key, version) in older {
+            visit(revision, key, version)?;
+        }
+
+        for change in self.changes(first, 0) {
+            visit(change.revision, change.key, change.after)?;
+        }
+        Ok(())
     }
 }

@@ -12,7 +12,7 @@ use super::tree::Tree;
 pub struct Deadlines {
     /// Keyed by deadline and item.
     items: Tree<()>,
-    /// The earliest deadline. Every entry asks for it.
+    /// The earliest deadline. It is cached, because every log entry checks it.
     first: Option<u64>,
 }
 
@@ -40,6 +40,7 @@ impl Deadlines {
         }
     }
 
+    /// Returns the tree for defragmentation.
     pub fn tree(&mut self) -> &mut dyn Defragment {
         &mut self.items
     }
@@ -61,6 +62,9 @@ impl Deadlines {
 
     /// Returns the earliest overdue item.
     pub fn first_overdue(&self, now: u64) -> Option<Key> {
-        self.has_overdue(now).then(|| self.overdue(now).next().map(Key::from))?
+        if !self.has_overdue(now) {
+            return None;
+        }
+        self.overdue(now).next().map(Key::from)
     }
 }

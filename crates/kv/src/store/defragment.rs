@@ -24,7 +24,7 @@ use super::state::State;
 use super::stored_results::StoredResult;
 use super::value::Value;
 
-/// A larger allocation has pages of its own.
+/// A larger allocation has pages of its own, so moving it would free nothing.
 const MOVED_BYTES_MAX: usize = 512 << 10;
 
 /// Visiting an entry takes as long as copying this many bytes, because it misses the CPU cache.
@@ -37,8 +37,9 @@ pub struct Defragmentation {
     trees: usize,
     /// The next key of the current tree.
     pub(super) key: Vec<u8>,
-    /// The first revision of the current chunk, and the number of its finished changes.
+    /// The first revision of the current chunk of the history.
     revision: u64,
+    /// The number of finished changes in that chunk.
     changes: usize,
     /// The revision at which the pass ends. Otherwise fast writers could keep it from ending.
     last_revision: Option<u64>,
@@ -89,8 +90,8 @@ impl State {
         Arc::strong_count(&self.copies) > 1
     }
 
-    /// Continues a pass for about as long as it takes to copy `step_bytes`. Returns whether the pass
-    /// is complete.
+    /// Continues a pass for about as long as it takes to copy `step_bytes`. Returns whether the
+    /// pass is complete.
     pub fn defragment(&mut self, pass: &mut Defragmentation, step_bytes: usize) -> bool {
         pass.left_bytes = step_bytes;
         self.defragment_trees(pass).is_continue() && self.defragment_changes(pass).is_continue()
@@ -111,22 +112,25 @@ impl State {
 
     /// Relocates the values that the history points to, and keeps them shared.
     ///
-    /// A value has up to two owners in this state: the change that wrote it, and either the key's next
-    /// change or the map of keys. Any further owner is a reader or a copy of the state.
+    /// A value has up to two owners in this state: the change that wrote it, and either the key's
+    /// next change or the map of keys. Any further owner is a reader or a copy of the state.
     fn defragment_changes(&mut self, pass: &mut Defragmentation) -> ControlFlow<()> {
         let last_revision = *pass.last_revision.get_or_insert(self.revision);
         while pass.revision <= last_revision {
             let Some(chunk) = self.history.chunks_from(pass.revision).next() else { break };
             pass.visit()?;
             if chunk.first != pass.revision {
-                (pass.revision, pass.changes) = (chunk.first, 0);
+                pass.revision = chunk.first;
+                pass.changes = 0;
             }
             if chunk.large.is_empty() || pass.changes >= chunk.len() {
-                (pass.revision, pass.changes) = (chunk.last() + 1, 0);
+                pass.revision = chunk.last() + 1;
+                pass.changes = 0;
                 continue;
             }
             let change = chunk.nth(pass.changes);
-            let (revision, key) = (change.revision, Key::from(change.key));
+            let revision = change.revision;
+            let key = Key::from(change.key);
             self.relocate_replaced(revision, &key, change.previous, pass);
             self.relocate_written(revision, &key, pass);
             pass.changes += 1;
@@ -170,12 +174,6 @@ impl Relocate for Key {
             pass.count(self.len());
             *self = Key::from(&self[..]);
         }
-    }
-}
-
-impl Relocate for (Key, u64) {
-    fn relocate(&mut self, pass: &mut Defragmentation) {
-        self.0.relocate(pass);
     }
 }
 

@@ -1,30 +1,32 @@
 //! A bounded summary of the deletions that the history no longer has.
 //!
 //! A live key shows when it was last written, but a deleted key leaves no trace. With this summary,
-//! the store can still prove that a range has not changed since an old revision.
+//! the store can still prove that a range has not changed since an old revision. A watcher of that
+//! range can then continue, although the history has dropped the revision.
 //!
-//! The summary is a set of disjoint key spans, each with the revision of its last deletion. When it is
-//! full, the neighbors with the longest common prefix are merged. A busy directory then becomes one
-//! span, and a quiet one beside it stays outside. The summary may report a deletion where there was
-//! none, but it never misses one.
+//! The summary is a set of disjoint key spans, each with the revision of its last deletion. When it
+//! is full, the neighbors with the longest common prefix are merged. A busy directory then becomes
+//! one span, and a quiet one beside it stays outside. The summary may report a deletion where there
+//! was none, but it never misses one.
 
 use std::cmp::Reverse;
 
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 
-use super::defragment::Defragment;
+use super::defragment::{Defragment, Defragmentation, Relocate};
 use super::key::Key;
 use super::tree::Tree;
 use crate::command::KeyRange;
 
+/// Above this size, spans are merged until the summary is at most three quarters as large.
 const BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 512 << 10, tiny: 300 };
 /// Memory for a span besides its two keys.
 const SPAN_BYTES: usize = 64;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Deletions {
-    /// By last key: the first key and the revision.
-    spans: Tree<(Key, u64)>,
+    /// The spans by their last key.
+    spans: Tree<StoredSpan>,
     bytes: usize,
 }
 
@@ -36,7 +38,21 @@ pub struct Span<'k> {
     pub revision: u64,
 }
 
+/// A [`Span`] without its last key, which is its key in the tree.
+#[derive(Debug, Clone, PartialEq)]
+struct StoredSpan {
+    first: Key,
+    revision: u64,
+}
+
+impl Relocate for StoredSpan {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        self.first.relocate(pass);
+    }
+}
+
 impl Deletions {
+    /// Returns the tree for defragmentation.
     pub fn tree(&mut self) -> &mut dyn Defragment {
         &mut self.spans
     }
@@ -45,7 +61,7 @@ impl Deletions {
     pub fn add(&mut self, key: &[u8], revision: u64) {
         let covering = self.range(key).next().filter(|span| span.first <= key).map(|span| Key::from(span.last));
         match covering {
-            Some(last) => self.spans.get_mut(&last).expect("it was just found").1 = revision,
+            Some(last) => self.spans.get_mut(&last).expect("it was just found").revision = revision,
             None => self.insert(Span { first: key, last: key, revision }),
         }
         if self.bytes > BYTES_MAX.get() {
@@ -68,26 +84,31 @@ impl Deletions {
 
     /// Returns the spans that end at `key` or later, in order.
     pub fn range<'d>(&'d self, key: &[u8]) -> impl Iterator<Item = Span<'d>> + use<'d> {
-        self.spans.range(key).map(|(last, (first, revision))| Span { first, last, revision: *revision })
+        self.spans.range(key).map(|(last, span)| Span { first: &span.first, last, revision: span.revision })
     }
 
     /// Adds a span, which must not overlap another one.
     pub fn insert(&mut self, Span { first, last, revision }: Span<'_>) {
         self.bytes += SPAN_BYTES + first.len() + last.len();
-        self.spans.insert(last.into(), (first.into(), revision));
+        self.spans.insert(last.into(), StoredSpan { first: first.into(), revision });
     }
 
     /// Returns a summary with half as many spans.
     fn halved(&self) -> Deletions {
         let spans: Vec<_> = self.range(&[]).collect();
-        let shared =
-            |nth: &usize| spans[nth - 1].last.iter().zip(spans[*nth].first).take_while(|(a, b)| a == b).count();
-        // The spans that stay apart from their predecessors.
+        let common_prefix_len = |nth: usize| {
+            let pairs = spans[nth - 1].last.iter().zip(spans[nth].first);
+            pairs.take_while(|(one, other)| one == other).count()
+        };
+
+        // The spans that have the least in common with their predecessors each start a group.
         let mut starts: Vec<usize> = (1..spans.len()).collect();
-        starts.sort_by_cached_key(|nth| (shared(nth), Reverse(spans[*nth].revision)));
+        starts.sort_by_cached_key(|nth| (common_prefix_len(*nth), Reverse(spans[*nth].revision)));
         starts.truncate(starts.len() / 2);
         starts.extend([0, spans.len()]);
         starts.sort_unstable();
+
+        // Each group becomes one span.
         let mut halved = Deletions::default();
         for merged in starts.windows(2).map(|bounds| &spans[bounds[0]..bounds[1]]) {
             let revision = merged.iter().map(|span| span.revision).max().expect("the group has a span");

@@ -1,8 +1,11 @@
 //! Leases and the keys that they keep alive.
 //!
-//! A client cannot renew its lease while the cluster has lost its leader. So each unplanned election
-//! extends the leases that exist by a grace period. A lease claims it only when its deadline has
-//! passed, so an election takes no time per lease.
+//! A client cannot renew its lease while the cluster has lost its leader. So each unplanned
+//! election extends the leases that exist by a grace period. The store adds the grace to a lease
+//! lazily, when the lease's deadline has passed, so an election takes no time per lease.
+//!
+//! A key with a TTL has a *single-key lease*, which other keys cannot share and elections do not
+//! extend.
 
 use std::sync::Arc;
 
@@ -27,7 +30,8 @@ const GRACE_MILLIS_MAX: u32 = 15_000;
 pub struct Lease {
     /// The time that each renewal grants.
     pub ttl_millis: u64,
-    /// The lease is the time to live of one key, and ends with the next write of that key.
+    /// Whether this is a single-key lease: the TTL of one key, which ends with the next write of
+    /// that key.
     pub is_of_key: bool,
     /// When the lease expires unless it is renewed, on the store's clock.
     pub deadline_millis: u64,
@@ -57,6 +61,14 @@ impl Countable for Lease {
     }
 }
 
+/// An unplanned election, which extends the leases that were last renewed in an earlier term.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Election {
+    pub term: u64,
+    pub grace_millis: u32,
+}
+
+/// All leases, with their keys, owners and deadlines.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Leases {
     /// By ID, in big-endian order.
@@ -71,9 +83,9 @@ pub struct Leases {
     name_bytes: u64,
     deadlines: Deadlines,
     /// Increases with each generated ID.
-    pub chosen: u64,
-    /// The term and the grace period of the last unplanned elections, oldest first.
-    pub(super) elections: Vec<(u64, u32)>,
+    pub generated_ids: u64,
+    /// The last unplanned elections, oldest first.
+    pub(super) elections: Vec<Election>,
 }
 
 impl Leases {
@@ -106,28 +118,32 @@ impl Leases {
         self.leases.seek(Seek::From(&[]), |Count(granted)| granted > 0).map(|(id, lease)| (id_of(id), *lease))
     }
 
-    /// Returns when a lease expires, including the grace that it has not claimed yet.
+    /// Returns when a lease expires, including the grace that its deadline does not include yet.
     pub fn deadline_millis(&self, id: u64) -> Option<u64> {
-        self.get(id).map(|lease| lease.deadline_millis.saturating_add(self.unclaimed_grace_millis(lease).into()))
+        self.get(id).map(|lease| lease.deadline_millis.saturating_add(self.pending_grace_millis(lease).into()))
     }
 
-    fn unclaimed_grace_millis(&self, lease: Lease) -> u32 {
-        let since_renewal = self.elections.iter().filter(|(term, _)| *term > lease.term);
+    fn pending_grace_millis(&self, lease: Lease) -> u32 {
+        let since_renewal = self.elections.iter().filter(|election| election.term > lease.term);
         total_grace_millis(since_renewal).saturating_sub(lease.grace_millis)
     }
 
     /// Records the grace period of the election that began `term`.
     pub fn on_election(&mut self, term: u64, grace_millis: u32) {
-        self.elections.push((term, grace_millis));
+        self.elections.push(Election { term, grace_millis });
+        // The oldest election no longer matters once the later ones add up to the maximum.
         while total_grace_millis(self.elections.iter().skip(1)) == GRACE_MILLIS_MAX {
             self.elections.remove(0);
         }
     }
 
-    /// Postpones the deadline of a lease by its unclaimed grace. Returns false if it has none.
-    pub fn claim_grace(&mut self, id: u64) -> bool {
+    /// Postpones the deadline of a lease by its pending grace. Returns false if it has none.
+    pub fn apply_grace(&mut self, id: u64) -> bool {
         let lease = self.get(id).expect("the caller has found it");
-        let more @ 1.. = self.unclaimed_grace_millis(lease) else { return false };
+        let more = self.pending_grace_millis(lease);
+        if more == 0 {
+            return false;
+        }
         let deadline_millis = lease.deadline_millis.saturating_add(more.into());
         self.replace(id, Lease { deadline_millis, grace_millis: lease.grace_millis + more, ..lease });
         true
@@ -149,22 +165,22 @@ impl Leases {
     /// Returns the keys of a lease that are not before `start`.
     pub fn keys_from<'l>(&'l self, id: u64, start: &[u8]) -> impl Iterator<Item = &'l [u8]> + use<'l> {
         let keys = self.keys.range(&prefixed(id, start)).map(|(key, ())| key.split_at(8));
-        keys.take_while(move |(owner, _)| id_of(owner) == id).map(|(_, key)| key)
+        keys.take_while(move |(prefix, _)| id_of(prefix) == id).map(|(_, key)| key)
     }
 
     /// Returns an unused lease ID.
     ///
-    /// It is a hash, because clients choose small IDs, which would collide with the unlisted
-    /// single-key leases. It has 53 bits, because many JSON parsers cannot represent larger
-    /// integers.
+    /// The ID is a hash and not a counter. Clients may choose small IDs themselves, which would
+    /// collide with single-key leases that they cannot list. The ID has 53 bits, because many JSON
+    /// parsers cannot represent larger integers.
     ///
-    /// The time is part of it, so a client that has outlived its cluster never shares a lease with
-    /// a client of the next one. The hash is invertible, so its input must reveal nothing about
-    /// keys.
+    /// The time seeds the hash, so a restored cluster does not repeat an ID that a client of the
+    /// old cluster still holds. A client could invert the hash, so its input must reveal nothing
+    /// about keys.
     pub fn choose_id(&mut self, unix_millis: u64) -> u64 {
         loop {
-            self.chosen += 1;
-            let id = xxh3_64_with_seed(&self.chosen.to_le_bytes(), unix_millis) >> 11;
+            self.generated_ids += 1;
+            let id = xxh3_64_with_seed(&self.generated_ids.to_le_bytes(), unix_millis) >> 11;
             if id != 0 && self.get(id).is_none() {
                 return id;
             }
@@ -245,7 +261,8 @@ impl Leases {
         self.deadlines.first_overdue(now).map(|id| id_of(&id))
     }
 
-    /// Returns the overdue leases, each followed by its keys.
+    /// Returns the ID of each overdue lease, followed by its keys. Their number estimates the work
+    /// of expiring them.
     pub fn overdue(&self, now: u64) -> impl Iterator<Item = &[u8]> {
         self.deadlines.overdue(now).flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
     }
@@ -260,8 +277,10 @@ impl Leases {
     }
 }
 
-fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e (u64, u32)>) -> u32 {
-    elections.fold(0, |total, (_, millis)| GRACE_MILLIS_MAX.min(millis.saturating_add(total)))
+/// Returns the sum of the grace periods, up to [`GRACE_MILLIS_MAX`].
+fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e Election>) -> u32 {
+    let total = elections.map(|election| election.grace_millis).fold(0, u32::saturating_add);
+    total.min(GRACE_MILLIS_MAX)
 }
 
 fn id_of(bytes: &[u8]) -> u64 {
@@ -294,7 +313,7 @@ mod tests {
         for (term, deadline) in (1..).zip([100, 6100, 12_100, 15_100, 15_100]) {
             leases.on_election(term, 6000);
             assert_eq!(leases.deadline_millis(7), Some(deadline));
-            leases.claim_grace(7);
+            leases.apply_grace(7);
             assert_eq!([deadline, deadline + 1].map(|now| leases.overdue(now).count()), [0, 2]);
         }
         leases.begin_new_cluster();

@@ -18,7 +18,7 @@ use super::deletions::Span;
 use super::history::{Author, Chunk, History, Origin, Start};
 use super::journal::Journal;
 use super::key::Key;
-use super::leases::{Lease, Leases};
+use super::leases::{Election, Lease, Leases};
 use super::state::State;
 use super::stored_results::{StoredResult, StoredResults};
 use super::value::{Revisions, Value, hash, try_unpack};
@@ -134,9 +134,9 @@ fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()
 }
 
 fn write_leases(leases: &Leases, out: &mut HashedWriter<'_>) -> io::Result<()> {
-    out.number(leases.chosen)?;
+    out.number(leases.generated_ids)?;
     out.number(leases.elections.len() as u64)?;
-    for (term, grace_millis) in &leases.elections {
+    for Election { term, grace_millis } in &leases.elections {
         out.number(*term)?;
         out.put(&grace_millis.to_le_bytes())?;
     }
@@ -312,9 +312,11 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
 fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     let leases = &mut state.leases;
     let mut last = 0;
-    leases.chosen = input.number()?;
+    leases.generated_ids = input.number()?;
     for _ in 0..input.number()? {
-        leases.elections.push((input.number()?, u32::from_le_bytes(input.array()?)));
+        let term = input.number()?;
+        let grace_millis = u32::from_le_bytes(input.array()?);
+        leases.elections.push(Election { term, grace_millis });
     }
     for _ in 0..input.number()? {
         let [id, ttl_millis] = input.numbers()?;
@@ -564,7 +566,8 @@ mod tests {
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {
-        // The history shares values of both sizes. Nearly all of the larger snapshot is their bytes.
+        // The history shares values of both sizes. Nearly all of the larger snapshot is their
+        // bytes.
         let whole = encode(&state_with_users(300));
         assert_damage_is_rejected(&whole, 1);
         assert_damage_is_rejected(&encode(&state_with_users(10_000)), 997);

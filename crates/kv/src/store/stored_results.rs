@@ -1,4 +1,7 @@
 //! The results of writes with an `Idempotency-Key`. A retry gets the original result.
+//!
+//! Here, the *ID* of a result is its idempotency key. The results are replicated, so a client may
+//! retry at any member.
 
 use bytes::Bytes;
 
@@ -11,20 +14,24 @@ use super::tree::Tree;
 pub const KEPT_MILLIS: u64 = 60_000;
 
 /// The total size of all results and their IDs. Above it, new writes with an ID are rejected,
-/// because a result is never evicted early.
+/// because a result is never dropped early.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// Lower limits for large results: one above the first size is stored only while the total stays
-/// within the second. So a client that reads large values in its transactions cannot lock out the
-/// others. A plain write takes about 60 bytes.
-const LIMITS: [(u64, u64); 2] = [(4 << 10, 32 << 20), (128, 48 << 20)];
+/// A result above this size is stored only while the total stays within a lower limit. So a client
+/// that reads large values in its transactions cannot lock out the others.
+const LARGE_RESULT_BYTES: u64 = 4 << 10;
+const TOTAL_WITH_LARGE_BYTES_MAX: u64 = 32 << 20;
+
+/// The same rule for results of medium size. A plain write takes about 60 bytes.
+const MEDIUM_RESULT_BYTES: u64 = 128;
+const TOTAL_WITH_MEDIUM_BYTES_MAX: u64 = 48 << 20;
 
 /// Memory for a result besides its bytes: its slots in two trees, and a second copy of its ID.
 const OVERHEAD_BYTES: u64 = 224;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredResult {
-    /// Hash of the command.
+    /// The hash of the command. It tells a retry from another command with the same ID.
     pub command: u64,
     /// The result, in the format of `command::to_bytes`.
     pub result: Bytes,
@@ -52,11 +59,17 @@ impl StoredResults {
         self.bytes >= BYTES_MAX
     }
 
-    /// Returns whether a result of this size fits, assuming that a small one does.
+    /// Returns whether a result of this size fits. The caller must also check
+    /// [`StoredResults::is_full`].
     pub fn may_keep(&self, id: &[u8], result_bytes: u64) -> bool {
         let bytes = id.len() as u64 + result_bytes;
-        let limit = LIMITS.iter().find(|(size, _)| bytes > *size);
-        limit.is_none_or(|(_, bytes_max)| self.bytes + bytes <= *bytes_max)
+        if bytes > LARGE_RESULT_BYTES {
+            self.bytes + bytes <= TOTAL_WITH_LARGE_BYTES_MAX
+        } else if bytes > MEDIUM_RESULT_BYTES {
+            self.bytes + bytes <= TOTAL_WITH_MEDIUM_BYTES_MAX
+        } else {
+            true
+        }
     }
 
     /// Stores the result of a new write at the time `now`.
@@ -88,6 +101,7 @@ impl StoredResults {
         self.by_id.iter().map(|(id, stored)| (id, stored))
     }
 
+    /// Returns the trees for defragmentation.
     pub fn trees(&mut self) -> [&mut dyn Defragment; 2] {
         [&mut self.by_id, self.deadlines.tree()]
     }

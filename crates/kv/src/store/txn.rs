@@ -232,7 +232,7 @@ struct NetChange {
 impl<'s> Draft<'s> {
     pub fn new(state: &'s mut State, now: Timestamp) -> Self {
         let revision = state.revision + 1;
-        let generated_lease_ids = state.leases.chosen;
+        let generated_lease_ids = state.leases.generated_ids;
         Draft { state, now, revision, changes: Vec::new(), granted: Vec::new(), generated_lease_ids }
     }
 
@@ -442,7 +442,7 @@ impl<'s> Draft<'s> {
         for id in self.granted {
             self.state.leases.remove(id);
         }
-        self.state.leases.chosen = self.generated_lease_ids;
+        self.state.leases.generated_ids = self.generated_lease_ids;
     }
 }
 

@@ -1,17 +1,18 @@
 //! Decides what a client may do. [`Auth::authorize`] decides for all protocols.
 //!
-//! Results are never filtered: a request gets all the keys that it asks for, or is denied. A user's roles
-//! together must cover the whole range, including the keys that do not exist.
+//! Results are never filtered: a request gets all the keys that it asks for, or is denied. A user's
+//! roles together must cover the whole range, including the keys that do not exist.
 
 use std::collections::BTreeSet;
 
 use super::role::Role;
 use super::{Auth, User};
-use crate::command::{Block, Bounds, Command, Identity, KeyRange, LeaseOption, Op, Proof, ROOT};
+use crate::command::{Block, Bounds, Command, Identity, KeyRange, Op, Proof, ROOT};
 use crate::store::leases::Leases;
 use crate::store::result::Denial;
 
-/// The leases of a user that may write no key. etcd's clients grant one to observe an election.
+/// The most leases that a user without any write permission may own. Such users need leases,
+/// because etcd's clients grant one to observe an election.
 const READER_LEASES_MAX: u32 = 256;
 
 /// What a request needs.
@@ -19,7 +20,7 @@ const READER_LEASES_MAX: u32 = 256;
 pub enum Requirement<'a> {
     /// To be any user.
     User,
-    /// To write any key.
+    /// To have write permission for at least one key.
     Writer,
     /// The role `root`.
     Root,
@@ -59,20 +60,23 @@ impl Auth {
             (Proof::Login { auth_version }, Some(user)) if auth_version >= user.logins_since => user,
             (Proof::Login { .. } | Proof::Invalid, _) => return Err(Denial::InvalidCredentials),
         };
+        if user.roles.contains(ROOT) {
+            return Ok(());
+        }
+
         let rights = Rights { auth: self, leases, name: identity.user, user };
-        let is_permitted = user.roles.contains(ROOT)
-            || match requirement {
-                Requirement::User => true,
-                Requirement::Writer => rights.write_any_key(),
-                Requirement::Root => false,
-                Requirement::OwnUser(name) => name == identity.user,
-                Requirement::OwnRole(name) => user.roles.contains(name),
-                Requirement::Read(keys) => rights.cover(Role::readable, keys),
-                Requirement::Write(keys) => rights.cover(Role::writable, keys),
-                Requirement::ReadLease(lease) => rights.cover_lease(Role::readable, lease),
-                Requirement::Txn(blocks) => rights.permit_txn(blocks),
-                Requirement::Command(command) => rights.permit_command(command),
-            };
+        let is_permitted = match requirement {
+            Requirement::User => true,
+            Requirement::Writer => rights.may_write_some_key(),
+            Requirement::Root => false,
+            Requirement::OwnUser(name) => name == identity.user,
+            Requirement::OwnRole(name) => user.roles.contains(name),
+            Requirement::Read(keys) => rights.cover(Role::readable, keys),
+            Requirement::Write(keys) => rights.cover(Role::writable, keys),
+            Requirement::ReadLease(lease) => rights.cover_lease(Role::readable, lease),
+            Requirement::Txn(blocks) => rights.permit_txn(blocks),
+            Requirement::Command(command) => rights.permit_command(command),
+        };
         if is_permitted { Ok(()) } else { Err(Denial::Forbidden) }
     }
 }
@@ -91,7 +95,7 @@ impl Rights<'_> {
             Command::Put { key, .. } => self.find(Role::writable, key).is_some(),
             Command::Txn(_) | Command::Script(_) => self.permit_txn(command.blocks()),
             Command::IssueToken(_) | Command::RevokeToken(_) => true,
-            Command::Grant { .. } => self.write_any_key() || self.leases.count_of(self.name) < READER_LEASES_MAX,
+            Command::Grant { .. } => self.may_write_some_key() || self.leases.count_of(self.name) < READER_LEASES_MAX,
             Command::Revoke { lease } => self.permit_leases([*lease].into_iter()),
             Command::Renew { leases } => self.permit_leases(leases.iter().copied()),
             Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } | Command::Auth(_) => false,
@@ -100,40 +104,45 @@ impl Rights<'_> {
         }
     }
 
-    fn write_any_key(&self) -> bool {
+    fn may_write_some_key(&self) -> bool {
         self.user.roles.iter().filter_map(|name| self.auth.role(name)).any(|role| role.writes_any_key())
     }
 
     /// Nested transactions are further blocks, so this covers every depth.
     fn permit_txn(&self, blocks: &[Block<'_>]) -> bool {
-        let may_write = |keys: &KeyRange<'_>, reads: bool| {
-            self.cover(Role::writable, keys) && (!reads || self.cover(Role::readable, keys))
-        };
+        let mut compares = blocks.iter().flat_map(|block| &block.when);
         let ops = || blocks.iter().flat_map(Block::ops);
-        let leases = ops().filter_map(|op| match op {
-            Op::Put { lease: LeaseOption::Lease(lease), .. } => Some(*lease),
-            _ => None,
-        });
-        blocks.iter().flat_map(|block| &block.when).all(|compare| self.cover(Role::readable, &compare.keys))
-            && ops().all(|op| match op {
-                Op::Get(query) => self.cover(Role::readable, &query.keys),
-                Op::Put { key, prev, .. } => may_write(&KeyRange::One(key[..].into()), *prev),
-                Op::Delete { keys, prev } => may_write(keys, *prev),
-                // Their results reveal the value or its length.
-                Op::Add { key, .. } | Op::Append { key, .. } => may_write(&KeyRange::One(key[..].into()), true),
-                Op::Txn(_) | Op::Step(_) => true,
-            })
-            && self.permit_leases(leases)
+        compares.all(|compare| self.cover(Role::readable, &compare.keys))
+            && ops().all(|op| self.permit_op(op))
+            && self.permit_leases(ops().filter_map(Op::attached_lease))
     }
 
-    /// The user of a lease decides when all its keys are deleted, so it must be able to write them.
-    /// A user that may write nothing can use only its own leases.
+    fn permit_op(&self, op: &Op<'_>) -> bool {
+        let may_write = |keys: &KeyRange<'_>, also_reads: bool| {
+            self.cover(Role::writable, keys) && (!also_reads || self.cover(Role::readable, keys))
+        };
+        match op {
+            Op::Get(query) => self.cover(Role::readable, &query.keys),
+            Op::Put { key, prev, .. } => may_write(&KeyRange::One(key[..].into()), *prev),
+            Op::Delete { keys, prev } => may_write(keys, *prev),
+            // Their results reveal the value or its length.
+            Op::Add { key, .. } | Op::Append { key, .. } => may_write(&KeyRange::One(key[..].into()), true),
+            Op::Txn(_) | Op::Step(_) => true,
+        }
+    }
+
+    /// Returns whether the user may renew or revoke these leases, or attach keys to them.
+    ///
+    /// A lease decides when its keys are deleted, so the user needs write permission for all of
+    /// them. A user without any write permission cannot use the leases of other users.
     fn permit_leases(&self, leases: impl Iterator<Item = u64>) -> bool {
         let is_foreign = |lease| self.leases.owner(lease).is_some_and(|owner| owner != self.name);
-        let permit = |lease| self.cover_lease(Role::writable, lease) && (!is_foreign(lease) || self.write_any_key());
+        let permit =
+            |lease| self.cover_lease(Role::writable, lease) && (!is_foreign(lease) || self.may_write_some_key());
         BTreeSet::from_iter(leases).into_iter().all(permit)
     }
 
+    /// Returns whether the user has a right on every possible key of a range.
     fn cover(&self, right: Right, keys: &KeyRange<'_>) -> bool {
         self.cover_all(right, |from| {
             let next = from.max(keys.start());
@@ -145,8 +154,8 @@ impl Rights<'_> {
         self.cover_all(right, |from| self.leases.keys_from(lease, from).next())
     }
 
-    /// Returns whether the user has a right on all keys of a set. `first_from` returns the set's first
-    /// key that is not before its argument.
+    /// Returns whether the user has a right on all keys of a set. `first_from` returns the set's
+    /// first key that is not before its argument.
     ///
     /// Each step skips a whole permitted range, so the size of the set does not matter.
     fn cover_all<'k>(&'k self, right: Right, first_from: impl Fn(&'k [u8]) -> Option<&'k [u8]>) -> bool {

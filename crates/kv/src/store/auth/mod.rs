@@ -1,4 +1,5 @@
-//! Users and roles, after etcd's model, and the changes of them.
+//! The replicated users and roles, which follow etcd's model. [`Auth::change`] changes them, and
+//! [`authorize`] checks requests against them.
 
 pub(super) mod authorize;
 pub(super) mod role;
@@ -18,11 +19,11 @@ use crate::command::{AuthChange, PasswordHash, ROOT};
 /// A user's password and roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// Without one, the user needs a client certificate.
+    /// Without a password, the user needs a client certificate.
     pub password: Option<PasswordHash>,
     /// The names of the user's roles.
     pub roles: BTreeSet<String>,
-    /// Logins that were verified before this version have ended.
+    /// The lowest [`Auth::version`] of a valid login. Raising it ends all earlier logins.
     pub(super) logins_since: u64,
 }
 
@@ -83,14 +84,16 @@ impl Auth {
                 self.is_enabled = true;
             }
             AuthChange::Enable => {
-                if !self.user(ROOT).ok_or(AuthError::NoRootUser)?.roles.contains(ROOT) {
+                let root = self.user(ROOT).ok_or(AuthError::NoRootUser)?;
+                if !root.roles.contains(ROOT) {
                     return Err(AuthError::NoRootRole);
                 }
                 self.is_enabled = true;
             }
             AuthChange::Disable if !self.is_enabled => {}
             AuthChange::Disable => {
-                // The tokens stay, but only name their users, whose retries must find their stored results.
+                // The tokens no longer grant access, but they stay to identify their users. A
+                // client that retries a write then still finds its stored result.
                 self.is_enabled = false;
                 self.change_all_users(|user| user.logins_since = version);
             }
@@ -111,8 +114,12 @@ impl Auth {
                 self.tokens.remove_of_user(&user);
             }
             AuthChange::GrantRole { user, role } => {
-                let exists = role == ROOT || self.role(&role).is_some();
-                self.user_mut(&user)?.roles.insert(exists.then_some(role).ok_or(AuthError::RoleNotFound)?);
+                let role_exists = role == ROOT || self.role(&role).is_some();
+                let user = self.user_mut(&user)?;
+                if !role_exists {
+                    return Err(AuthError::RoleNotFound);
+                }
+                user.roles.insert(role);
             }
             AuthChange::RevokeRole { user, role } => {
                 self.protect_root(user == ROOT && role == ROOT)?;
@@ -123,7 +130,9 @@ impl Auth {
             AuthChange::DeleteRole { role } => {
                 self.protect_root(role == ROOT)?;
                 self.roles.remove(role.as_bytes()).ok_or(AuthError::RoleNotFound)?;
-                self.change_all_users(|user| drop(user.roles.take(&role)));
+                self.change_all_users(|user| {
+                    user.roles.remove(&role);
+                });
             }
             AuthChange::GrantPermission { role, keys, access } => {
                 self.change_role(&role, |permissions| permissions.insert(keys, access))?;
@@ -137,7 +146,8 @@ impl Auth {
         Ok(())
     }
 
-    /// Keeps the cluster manageable: while authentication is on, the user `root` has the role `root`.
+    /// Keeps the cluster manageable: while authentication is on, the user `root` has the role
+    /// `root`.
     fn protect_root(&self, affects_root: bool) -> Result<(), AuthError> {
         if self.is_enabled && affects_root { Err(AuthError::RootRequired) } else { Ok(()) }
     }

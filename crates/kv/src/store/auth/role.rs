@@ -19,9 +19,11 @@ pub struct Role {
 impl Role {
     /// Builds the index of `permissions`.
     pub fn new(permissions: Permissions) -> Self {
-        let union_without =
-            |other: Access| union(permissions.iter().filter(|(_, access)| **access != other).map(|(keys, _)| keys));
-        Role { readable: union_without(Access::Write), writable: union_without(Access::Read), permissions }
+        let union_of = |wanted: Access| {
+            let granted = permissions.iter().filter(|(_, access)| [wanted, Access::ReadWrite].contains(access));
+            union(granted.map(|(keys, _)| keys))
+        };
+        Role { readable: union_of(Access::Read), writable: union_of(Access::Write), permissions }
     }
 
     /// Returns the permissions as they were granted.
@@ -45,18 +47,28 @@ impl Role {
     }
 }
 
+/// Returns the range that contains `key`. The ranges must be sorted and disjoint.
 fn containing<'r>(ranges: &'r [Bounds], key: &[u8]) -> Option<&'r Bounds> {
-    let last = ranges[..ranges.partition_point(|range| *range.start <= *key)].last()?;
-    last.end.as_deref().is_none_or(|end| key < end).then_some(last)
+    let first_after = ranges.partition_point(|range| *range.start <= *key);
+    let candidate = ranges[..first_after].last()?;
+    let reaches_key = candidate.end.as_deref().is_none_or(|end| key < end);
+    reaches_key.then_some(candidate)
 }
 
 /// Merges ranges that are sorted by their start.
 fn union<'r>(ranges: impl Iterator<Item = &'r Bounds>) -> Vec<Bounds> {
     let mut merged: Vec<Bounds> = Vec::new();
     for range in ranges {
-        match merged.last_mut().filter(|last| last.end.as_ref().is_none_or(|end| range.start <= *end)) {
-            Some(last) => last.end = last.end.take().zip(range.end.clone()).map(|(one, other)| one.max(other)),
-            None => merged.push(range.clone()),
+        if let Some(last) = merged.last_mut()
+            && last.end.as_ref().is_none_or(|end| range.start <= *end)
+        {
+            last.end = match (&last.end, &range.end) {
+                (Some(one), Some(other)) => Some(one.max(other).clone()),
+                // One of the ranges has no end.
+                (None, _) | (_, None) => None,
+            };
+        } else {
+            merged.push(range.clone());
         }
     }
     merged

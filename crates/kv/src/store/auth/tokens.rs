@@ -12,8 +12,8 @@ pub const TOKEN_TTL_MILLIS: u64 = 3_600_000;
 /// A token that is in use is renewed this often.
 const RENEWAL_MILLIS: u64 = 10_000;
 
-/// A further login of a user ends its least recently renewed token. Clients of etcd log in for each
-/// new stream.
+/// At this limit, a login replaces the user's least recently renewed token. The limit is high
+/// because etcd's clients log in for each new stream.
 const TOKENS_PER_USER_MAX: usize = 10_000;
 
 /// A token that was issued or renewed within this time may be in use, so no login ends it.
@@ -37,6 +37,7 @@ impl Token {
     }
 }
 
+/// All tokens, indexed by hash, by user and by deadline.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tokens {
     by_hash: Tree<Token>,
@@ -74,8 +75,10 @@ impl Tokens {
 
     /// Adds the token of a login at the time `now`. Fails if the user has too many tokens in use.
     pub(crate) fn issue(&mut self, hash: TokenHash, user: &str, auth_version: u64, now: u64) -> Result<(), AuthError> {
-        let full = self.by_user.get(user.as_bytes()).filter(|owned| owned.len() >= TOKENS_PER_USER_MAX);
-        if let Some(oldest) = full.and_then(|owned| owned.iter().next()).map(|(_, oldest)| *oldest) {
+        if let Some(owned) = self.by_user.get(user.as_bytes())
+            && owned.len() >= TOKENS_PER_USER_MAX
+        {
+            let &(_, oldest) = owned.iter().next().expect("the user has tokens");
             if self.get(&oldest).is_some_and(|token| token.age_millis(now) < IN_USE_MILLIS) {
                 return Err(AuthError::TooManyTokens);
             }
@@ -104,7 +107,8 @@ impl Tokens {
     }
 
     pub(crate) fn remove_of_user(&mut self, user: &str) {
-        for (_, hash) in self.by_user.get(user.as_bytes()).cloned().unwrap_or_default().iter() {
+        let Some(owned) = self.by_user.get(user.as_bytes()).cloned() else { return };
+        for (_, hash) in owned.iter() {
             self.remove(hash);
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use super::*;
-use crate::command::{Compare, KeyRange, Operand, Query, Relation, Script};
+use crate::command::{Compare, KeyRange, LeaseOption, Operand, Query, Relation, Script};
 use crate::store::{ApplyError, KEPT_MILLIS, OpResult, Output, TxnResult, read_snapshot, write_snapshot};
 
 /// The last key to expire.
