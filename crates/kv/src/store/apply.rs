@@ -139,7 +139,7 @@ impl State {
         let result = self.run(context, command);
 
         if self.revision != old_revision {
-            self.history.attribute(self.revision, self.log_time.unix_millis, Author::Client(user));
+            self.history.record_origin(self.revision, self.log_time.unix_millis, Author::Client(user));
         }
         // An ignored `AuthChange::Bootstrap` succeeds without an effect, and must not be replayed.
         if self.journal.is_recording()

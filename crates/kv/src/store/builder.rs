@@ -64,8 +64,8 @@ impl StateBuilder {
             state.record(&key[..].into(), before.as_ref(), after.as_ref());
         }
         if !order.is_empty() {
-            state.history.sort(&order);
-            state.history.attribute(revision, state.log_time.unix_millis, Author::Client(""));
+            state.history.set_key_order(&order);
+            state.history.record_origin(revision, state.log_time.unix_millis, Author::Client(""));
             state.shorten_history(usize::MAX, &());
         }
     }

@@ -184,7 +184,7 @@ impl State {
         }
         let keys = self.end_lease(lease);
         if keys > 0 {
-            self.history.attribute(self.revision, self.log_time.unix_millis, Author::Expiry);
+            self.history.record_origin(self.revision, self.log_time.unix_millis, Author::Expiry);
         }
         self.journal_changes(None, vec![Record::LeaseEnd(lease)]);
         keys

@@ -1,4 +1,5 @@
-//! Reads the history: the revision at a time, and the changes of keys with their authors.
+//! Answers queries about the history: which revision the store had at a time, and who changed a key
+//! when. `raftkv history` is built on these queries.
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::Threshold;
@@ -91,7 +92,7 @@ impl PastChange {
     pub fn user(&self) -> Option<&str> {
         match &self.origin.author {
             Author::Client(user) if !user.is_empty() => Some(&**user),
-            _ => None,
+            Author::Client(_) | Author::Expiry => None,
         }
     }
 }
@@ -110,8 +111,14 @@ impl State {
 
     /// Returns the revision that the store had at a time, or `None` if the history begins later.
     pub fn revision_at(&self, unix_millis: u64) -> Option<u64> {
-        let found = self.history.chunks_back_from(self.revision).find_map(|chunk| chunk.revision_at(unix_millis));
-        found.or((self.oldest_moment().unix_millis <= unix_millis).then_some(self.compacted))
+        for chunk in self.history.chunks_back_from(self.revision) {
+            if let Some(revision) = chunk.revision_at(unix_millis) {
+                return Some(revision);
+            }
+        }
+        // The oldest readable revision may have no changes in the history, as in a new store.
+        let oldest = self.oldest_moment();
+        if oldest.unix_millis <= unix_millis { Some(oldest.revision) } else { None }
     }
 
     /// Returns a page of changes, which ends early after 1 MiB.
@@ -137,14 +144,19 @@ impl State {
                     let next = HistoryCursor { revision, skip: nth + 1 - chunk.position(revision) };
                     return Ok(HistoryPage { changes, next: Some(next) });
                 }
-                let versions = [change.before, change.after].map(|version| version.packed().map_or(0, <[u8]>::len));
-                let bytes = change.key.len() + versions[0] + versions[1];
+
+                let before_bytes = change.before.packed().map_or(0, <[u8]>::len);
+                let after_bytes = change.after.packed().map_or(0, <[u8]>::len);
+                let bytes = change.key.len() + before_bytes + after_bytes;
                 work_limit.copy(bytes)?;
                 page_bytes += bytes;
-                let origin = chunk.origin(revision).clone();
-                let key = Bytes::copy_from_slice(change.key);
-                let (before, after) = (change.before.read(), change.after.read());
-                changes.push(PastChange { revision, origin, key, before, after });
+                changes.push(PastChange {
+                    revision,
+                    origin: chunk.origin(revision).clone(),
+                    key: Bytes::copy_from_slice(change.key),
+                    before: change.before.read(),
+                    after: change.after.read(),
+                });
             }
         }
         Ok(HistoryPage { changes, next: None })

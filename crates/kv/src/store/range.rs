@@ -1,4 +1,7 @@
 //! Range reads and historical reads. `docs/design/state-tree.md` lists what each of them costs.
+//!
+//! The key map has only the newest version of each key. A read at an older revision starts there,
+//! or at the key's deletion, and follows the key's changes back through the history.
 
 use std::cmp::Ordering;
 
@@ -61,10 +64,12 @@ impl State {
         Ok(self.version_at(key, newest, revision, work_limit)?.read())
     }
 
-    /// Goes back from the newest version of a key to the one at a revision.
+    /// Returns the version that a key had at a revision.
     ///
-    /// A busy key may have a million versions in between. But then its first change after the
-    /// revision is usually near, and has the version, too. So the two searches take turns.
+    /// The search walks backward from the newest version, but a busy key may have a million
+    /// versions in between. The key's first change after `revision` also holds the wanted version,
+    /// and for a busy key that change is usually near. So after [`BACKWARD_STEPS`] steps, each
+    /// further step also searches one chunk forward from `revision`.
     fn version_at<'s>(
         &'s self,
         key: &[u8],
@@ -79,7 +84,9 @@ impl State {
             Newest::Value(value) => (Version::Shared(value), value.parts().0.modify),
             Newest::DeletedAt(deleted) => (Version::Absent, deleted),
         };
-        let (mut steps, mut chunks) = (0, None);
+
+        let mut steps = 0;
+        let mut later_chunks = None;
         while since > revision {
             work_limit.visit(SEARCH_KEYS)?;
             let change =
@@ -87,10 +94,12 @@ impl State {
             version = change.before;
             since = change.previous;
             steps += 1;
-            if steps >= BACKWARD_STEPS.get()
-                && since > revision
-                && let Some(chunk) = chunks.get_or_insert_with(|| self.history.chunks_from(revision + 1)).next()
-            {
+            if steps < BACKWARD_STEPS.get() || since <= revision {
+                continue;
+            }
+
+            let later_chunks = later_chunks.get_or_insert_with(|| self.history.chunks_from(revision + 1));
+            if let Some(chunk) = later_chunks.next() {
                 chunk.count_search(work_limit)?;
                 if let Some(next) = chunk.next_change(key, revision) {
                     count_reached("store: an old version is found by the forward search");
@@ -112,8 +121,10 @@ impl State {
         self.versions_at(keys, revision, Direction::Ascending, work_limit).filter(exists)
     }
 
-    /// Like [`State::range_at`], including keys that were created later. It also accepts the
-    /// revision before the oldest one, unless a client has compacted to that one.
+    /// Like [`State::range_at`], but keys that were created later appear as [`Version::Absent`].
+    ///
+    /// It can also read one revision before the oldest readable revision, unless an explicit
+    /// compaction has dropped the versions that the oldest revision replaced.
     fn versions_at<'s>(
         &'s self,
         keys: &'s KeyRange<'_>,
@@ -122,16 +133,22 @@ impl State {
         work_limit: &'s WorkLimit,
     ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
         let is_descending = direction == Direction::Descending;
-        let end = is_descending.then(|| keys.end());
-        let seek = end.as_ref().map_or(Seek::From(keys.start()), |end| Seek::Before(end.as_deref()));
+        let end = if is_descending { keys.end() } else { None };
+        let seek = if is_descending { Seek::Before(end.as_deref()) } else { Seek::From(keys.start()) };
+
+        // Merge the live keys with the keys that were deleted after the revision.
         let live = self.keys.seek(seek, |_| true).map(|(key, value)| (&key[..], Newest::Value(value)));
         let deleted = self.deleted.seek(seek, move |Max(deleted)| deleted > revision);
         let deleted = deleted.map(|(key, deleted)| (&key[..], Newest::DeletedAt(*deleted)));
-        let (mut live, mut deleted) = (live.peekable(), deleted.peekable());
+        let mut live = live.peekable();
+        let mut deleted = deleted.peekable();
         let merged = std::iter::from_fn(move || match (live.peek(), deleted.peek()) {
-            (Some((one, _)), Some((other, _))) if (other < one) != is_descending => deleted.next(),
+            (Some((live_key, _)), Some((deleted_key, _))) => {
+                let is_deleted_next = if is_descending { deleted_key >= live_key } else { deleted_key < live_key };
+                if is_deleted_next { deleted.next() } else { live.next() }
+            }
             (None, _) => deleted.next(),
-            (Some(_), _) => live.next(),
+            (Some(_), None) => live.next(),
         });
         let versions =
             merged.take_while(move |(key, _)| if is_descending { *key >= keys.start() } else { keys.reaches(key) });
@@ -159,8 +176,8 @@ impl State {
         self.keys.nth(before + position).map(|(key, _)| &key[..]).filter(|key| keys.reaches(key))
     }
 
-    /// Checks that these keys did not change from `revision` until the history begins. It stops after
-    /// visiting about `keys_max` keys, and returns the range that is left.
+    /// Checks that these keys did not change from `revision` until the history begins. It stops
+    /// after visiting about `keys_max` keys, and returns the range that is left.
     ///
     /// Fails with [`ApplyError::Compacted`] if they changed, or if the store cannot tell.
     pub fn check_unchanged(
@@ -189,49 +206,58 @@ impl State {
                 break;
             }
         }
-        // A single key that is as old as that has not been deleted.
-        let is_proven = matches!(keys, KeyRange::One(_)) && has_old_key || !self.deletions.may_include(keys, revision);
+
+        // A single key that still had its old version cannot have been deleted in between.
+        let is_old_single_key = matches!(keys, KeyRange::One(_)) && has_old_key;
+        let is_proven = is_old_single_key || !self.deletions.may_include(keys, revision);
         if is_proven { Ok(rest) } else { Err(compacted) }
     }
 
     /// Returns the keys that a query asks for, up to `bytes_max` bytes of keys and values. The
     /// first entry may be larger.
     pub fn read(&self, query: &Query<'_>, bytes_max: usize, work_limit: &WorkLimit) -> Result<Page, ApplyError> {
-        let revision = query.revision.unwrap_or(NEWEST);
-        if query.revision.is_some() {
+        if let Some(revision) = query.revision {
             self.check_revision(revision)?;
         }
-        let mut page = Page::default();
-        let has_filter = query.has_filter();
+        // Most reads are of one key, and need no search for its neighbors.
         if let KeyRange::One(key) = &query.keys
-            && !has_filter
+            && !query.has_filter()
             && query.limit > 0
         {
-            // Most reads are of one key, and need no search for its neighbours.
-            if let Some(found) = self.get_at(key, revision, work_limit)? {
-                if query.keys_only && query.revision.is_none() {
-                    page.deadline_millis = self.leases.deadline_millis(found.revisions.lease);
-                }
-                let entry = KeyEntry::new(key, found, query.keys_only);
-                work_limit.copy(entry.size_bytes())?;
-                page.entries = vec![entry];
-            }
-            page.count = query.count.then_some(page.entries.len() as u64);
-            return Ok(page);
+            return self.read_key(key, query, work_limit);
         }
-        let direction = match query.order {
-            Order { by: OrderBy::Key, descending: true } => Direction::Descending,
-            _ => Direction::Ascending,
-        };
-        let mut found = self.versions_at(&query.keys, revision, direction, work_limit).filter(exists).filter(|found| {
-            let Some((_, version)) = found.as_ref().ok().filter(|_| has_filter) else { return true };
-            let (revisions, _) = version.parts().expect("a range has only keys that exist");
-            query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
-        });
+        self.read_range(query, bytes_max, work_limit)
+    }
+
+    fn read_key(&self, key: &[u8], query: &Query<'_>, work_limit: &WorkLimit) -> Result<Page, ApplyError> {
+        let mut page = Page::default();
+        if let Some(found) = self.get_at(key, query.revision.unwrap_or(NEWEST), work_limit)? {
+            if query.keys_only && query.revision.is_none() {
+                page.deadline_millis = self.leases.deadline_millis(found.revisions.lease);
+            }
+            let entry = KeyEntry::new(key, found, query.keys_only);
+            work_limit.copy(entry.size_bytes())?;
+            page.entries = vec![entry];
+        }
+        page.count = query.count.then_some(page.entries.len() as u64);
+        Ok(page)
+    }
+
+    fn read_range(&self, query: &Query<'_>, bytes_max: usize, work_limit: &WorkLimit) -> Result<Page, ApplyError> {
+        let revision = query.revision.unwrap_or(NEWEST);
+        let has_filter = query.has_filter();
         if query.limit == 0 && !has_filter {
             let count = self.count_at(&query.keys, revision, work_limit)?;
-            return Ok(Page { more: count > 0, count: query.count.then_some(count), ..page });
-        } else if query.limit == 0 {
+            return Ok(Page { more: count > 0, count: query.count.then_some(count), ..Page::default() });
+        }
+
+        let is_descending = query.order.by == OrderBy::Key && query.order.descending;
+        let direction = if is_descending { Direction::Descending } else { Direction::Ascending };
+        let existing = self.versions_at(&query.keys, revision, direction, work_limit).filter(exists);
+        let mut found = existing.filter(|found| !has_filter || passes_filter(query, found));
+
+        let mut page = Page::default();
+        if query.limit == 0 {
             page.more = found.next().transpose()?.is_some();
         } else if query.order.by == OrderBy::Key {
             page.fill(found, query, bytes_max, work_limit)?;
@@ -242,6 +268,7 @@ impl State {
             let sorted = first_sorted(found, query.order, count, work_limit)?;
             page.fill(sorted.into_iter().map(Ok), query, bytes_max, work_limit)?;
         }
+
         if query.count {
             let is_whole = !page.more && !has_filter;
             page.count = Some(if is_whole {
@@ -257,6 +284,13 @@ impl State {
 /// Returns false for a key that did not exist. An error passes.
 fn exists(found: &Result<Found<'_>, ApplyError>) -> bool {
     !matches!(found, Ok((_, Version::Absent)))
+}
+
+/// Returns whether a key's revisions are within the bounds of a query. An error passes.
+fn passes_filter(query: &Query<'_>, found: &Result<Found<'_>, ApplyError>) -> bool {
+    let Ok((_, version)) = found else { return true };
+    let (revisions, _) = version.parts().expect("a range has only keys that exist");
+    query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
 }
 
 impl KeyEntry {
@@ -291,8 +325,8 @@ impl Page {
     }
 }
 
-/// Returns the first `count` keys in this order. It holds about twice as many, however long the
-/// range is.
+/// Returns a sorted list that starts with the first `count` keys in this order. It holds at most
+/// twice as many keys in memory, however long the range is.
 fn first_sorted<'s>(
     found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
     order: Order,
@@ -322,8 +356,8 @@ fn first_sorted<'s>(
 }
 
 fn compare(order: Order, (key, one): &Found<'_>, (other_key, other): &Found<'_>) -> Ordering {
-    let [(one, value), (other, other_value)] =
-        [one, other].map(|version| version.parts().expect("a range has only keys that exist"));
+    let (one, value) = one.parts().expect("a range has only keys that exist");
+    let (other, other_value) = other.parts().expect("a range has only keys that exist");
     let ordering = match order.by {
         OrderBy::Key => (*key).cmp(other_key),
         OrderBy::Value => value.cmp(other_value),
@@ -331,7 +365,8 @@ fn compare(order: Order, (key, one): &Found<'_>, (other_key, other): &Found<'_>)
         OrderBy::ModRevision => one.modify.cmp(&other.modify),
         OrderBy::Version => one.version.cmp(&other.version),
     };
-    if order.descending { ordering.reverse() } else { ordering }.then_with(|| key.cmp(other_key))
+    let ordering = if order.descending { ordering.reverse() } else { ordering };
+    ordering.then_with(|| key.cmp(other_key))
 }
 
 #[cfg(test)]

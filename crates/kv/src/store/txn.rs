@@ -400,7 +400,7 @@ impl<'s> Draft<'s> {
             self.record(&change.key, change.before.as_ref(), change.after.as_ref());
         }
         if !ranks.is_empty() {
-            self.state.history.sort(&ranks);
+            self.state.history.set_key_order(&ranks);
         }
     }
 

@@ -1,4 +1,14 @@
-//! The packed changes of consecutive revisions.
+//! A chunk of the history: the changes of consecutive revisions, packed into one buffer.
+//!
+//! Each change has this layout in [`Chunk::bytes`]. All numbers are varints.
+//!
+//! ```text
+//! change    key length, key, age, version before, version after
+//! age       the revisions since the key's previous change, or 0 if that is unknown
+//! version   ABSENT                           the key did not exist
+//!           LARGE, index into Chunk::large   the value is shared
+//!           SMALL + length, packed value     the value is copied
+//! ```
 
 use std::cmp::Ordering;
 use std::sync::OnceLock;
@@ -24,11 +34,12 @@ const SHARED_BYTES: usize = 32;
 /// The lengths, the age and the tags of a change rarely take more than this.
 const NUMBERS_BYTES: usize = 16;
 
-/// Tags in front of a version. Higher numbers are the length of a small version, plus this number.
+/// The tags in front of a version.
 const ABSENT: u64 = 0;
 const LARGE: u64 = 1;
 const SMALL: u64 = 2;
 
+/// The changes of consecutive revisions. A revision never spans two chunks.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Chunk {
     /// The first revision.
@@ -39,7 +50,7 @@ pub struct Chunk {
     /// Values that are too large to be copied.
     pub(in crate::store) large: Vec<Value>,
     pub(super) large_bytes: usize,
-    /// In the order of their revisions. `origin.rs` records and searches them.
+    /// When and by whom the revisions were written, in order. See `origin.rs`.
     pub(in crate::store) origins: Vec<Origin>,
     pub(super) origin_bytes: u64,
     /// The lowest time in `origins`.
@@ -73,9 +84,11 @@ pub enum Author<Name> {
 pub struct Start {
     /// The revision minus the first one of the chunk.
     pub revision: u32,
+    /// The position of the change in [`Chunk::bytes`].
     pub offset: u32,
-    /// For the nth change of a revision: the distance to the nth one in the order of keys. If one
-    /// transaction puts `b`, then `c`, then `a`, the distances are 2, -1 and -1.
+    /// Allows a binary search by key within a revision. For the revision's nth change, this is the
+    /// distance to the change with the nth smallest key. If one transaction puts `b`, then `c`,
+    /// then `a`, the distances are 2, -1 and -1.
     pub sorted: i32,
 }
 
@@ -83,6 +96,7 @@ pub struct Start {
 #[derive(Debug, Default)]
 pub struct KeyIndex(pub(super) OnceLock<Box<[Slot]>>);
 
+/// An entry of a [`KeyIndex`].
 #[derive(Debug)]
 pub struct Slot {
     /// The position of the change in its chunk.
@@ -91,7 +105,7 @@ pub struct Slot {
     pub growth: i32,
 }
 
-/// A chunk is cloned only to be changed.
+/// A clone starts without an index, because a chunk is usually cloned to be changed.
 impl Clone for KeyIndex {
     fn clone(&self) -> Self {
         KeyIndex::default()
@@ -118,7 +132,8 @@ impl Chunk {
 
     /// Returns the changes that delete a key.
     pub(in crate::store) fn deletions(&self) -> impl Iterator<Item = Change<'_>> {
-        self.since(0, 0).take_while(|_| self.has_deletions).filter(|change| !change.after.exists())
+        let searched = if self.has_deletions { self.len() } else { 0 };
+        (0..searched).map(|nth| self.nth(nth)).filter(|change| !change.after.exists())
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
@@ -134,9 +149,11 @@ impl Chunk {
     }
 
     fn put_number(&mut self, number: u64) {
-        match number {
-            ..0x80 => self.bytes.push(number as u8),
-            _ => drop(self.bytes.write_varint(number).expect("writing to a Vec succeeds")),
+        // Most numbers take one byte.
+        if number < 0x80 {
+            self.bytes.push(number as u8);
+        } else {
+            self.bytes.write_varint(number).expect("writing to a Vec succeeds");
         }
     }
 
@@ -145,6 +162,7 @@ impl Chunk {
         let age = if previous == 0 { 0 } else { revision - previous };
         let offset = u32::try_from(self.bytes.len()).expect("a transaction changes less than 4 GiB");
         let revision = u32::try_from(revision - self.first).expect("a chunk is short");
+        // The new change invalidates the key index.
         self.index.0.take();
         self.starts.push(Start { revision, offset, sorted: 0 });
         self.put_number(key.len() as u64);
@@ -207,7 +225,8 @@ impl Chunk {
 
     /// Returns the change of `key` at this revision.
     pub(super) fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
-        let (mut from, mut to) = (self.position(revision), self.position(revision + 1));
+        let mut from = self.position(revision);
+        let mut to = self.position(revision + 1);
         while from < to {
             let middle = from.midpoint(to);
             let position = middle.wrapping_add_signed(self.starts[middle].sorted as isize);
@@ -220,7 +239,8 @@ impl Chunk {
         None
     }
 
-    /// Returns where `large` has a value of the change of `key` at this revision.
+    /// Finds the change of `key` at this revision, and returns the index of one of its versions in
+    /// `large`. Returns `None` if that version is not shared.
     pub(super) fn large_index(&self, revision: u64, key: &[u8], side: Side) -> Option<usize> {
         let change = self.find(revision, key)?;
         let version = match side {
@@ -228,7 +248,9 @@ impl Chunk {
             Side::After => change.after,
         };
         let Version::Shared(value) = version else { return None };
-        Some((std::ptr::from_ref(value).addr() - self.large.as_ptr().addr()) / size_of::<Value>())
+        // `value` points into `large`.
+        let offset_bytes = std::ptr::from_ref(value).addr() - self.large.as_ptr().addr();
+        Some(offset_bytes / size_of::<Value>())
     }
 
     /// Returns the `nth` change, and the bytes after it.
@@ -249,8 +271,14 @@ impl Chunk {
     fn take_version<'a>(&'a self, bytes: &mut &'a [u8]) -> Option<Version<'a>> {
         match take_number(bytes)? {
             ABSENT => Some(Version::Absent),
-            LARGE => self.large.get(usize::try_from(take_number(bytes)?).ok()?).map(Version::Shared),
-            len => bytes.split_off(..usize::try_from(len - SMALL).ok()?).map(Version::Small),
+            LARGE => {
+                let index = usize::try_from(take_number(bytes)?).ok()?;
+                self.large.get(index).map(Version::Shared)
+            }
+            tag => {
+                let len = usize::try_from(tag - SMALL).ok()?;
+                bytes.split_off(..len).map(Version::Small)
+            }
         }
     }
 
@@ -265,23 +293,28 @@ impl Chunk {
 
     /// Checks a chunk from a snapshot: the changes must fill it, in order.
     pub(super) fn is_valid(&self) -> bool {
-        let is_version = |version: &Version<'_>| match version {
-            Version::Small(packed) => try_unpack(packed).is_some(),
-            Version::Absent | Version::Shared(_) => true,
-        };
-        let is_change = |nth: usize| {
-            let sorted = nth.checked_add_signed(self.starts[nth].sorted as isize);
-            sorted.is_some_and(|sorted| sorted < self.starts.len())
-                && self.change(nth).is_some_and(|(change, rest)| {
-                    let next = self.starts.get(nth + 1).map_or(self.bytes.len(), |next| next.offset as usize);
-                    rest.len() + next == self.bytes.len() && is_version(&change.before) && is_version(&change.after)
-                })
-        };
-        self.starts.first().is_some_and(|first| (first.revision, first.offset) == (0, 0))
+        self.starts.first().is_some_and(|first| first.revision == 0 && first.offset == 0)
             && self.starts.is_sorted_by_key(|start| start.revision)
             && self.origins.first().is_some_and(|origin| origin.first == self.first)
             && self.origins.is_sorted_by(|one, next| one.first < next.first && next.first <= self.last())
-            && (0..self.starts.len()).all(is_change)
+            && (0..self.starts.len()).all(|nth| self.is_valid_change(nth))
+    }
+
+    /// Returns whether the `nth` change can be decoded, and ends where the next change begins.
+    fn is_valid_change(&self, nth: usize) -> bool {
+        let sorted = nth.checked_add_signed(self.starts[nth].sorted as isize);
+        if sorted.is_none_or(|sorted| sorted >= self.starts.len()) {
+            return false;
+        }
+        let Some((change, rest)) = self.change(nth) else { return false };
+
+        let end = self.bytes.len() - rest.len();
+        let next_start = self.starts.get(nth + 1).map_or(self.bytes.len(), |next| next.offset as usize);
+        let is_valid = |version: Version<'_>| match version {
+            Version::Small(packed) => try_unpack(packed).is_some(),
+            Version::Absent | Version::Shared(_) => true,
+        };
+        end == next_start && is_valid(change.before) && is_valid(change.after)
     }
 }
 

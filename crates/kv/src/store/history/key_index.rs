@@ -1,4 +1,7 @@
-//! The changes of a chunk in key order. A reader can then skip the chunk with one or two searches.
+//! An index of a history chunk that sorts its changes by key.
+//!
+//! A chunk stores its changes in revision order. With the index, a watcher or a historical read
+//! finds the changes of its keys by binary search, or learns that it can skip the chunk.
 //!
 //! The first reader that needs the index builds it, so writes do not pay for it. It takes 8 bytes
 //! per change.
@@ -16,8 +19,10 @@ use crate::store::steps::count_step;
 const CHANGES_PER_KEY: usize = 8;
 
 impl Chunk {
-    /// Counts a search in the index. The first one also pays for building it, whether or not this
-    /// member has it already, because all members must count the same.
+    /// Counts a search in the index against a work limit.
+    ///
+    /// A request's first search in a chunk also counts the work of building the index, even if this
+    /// member has already built it. All members must count the same work.
     pub(crate) fn count_search(&self, work_limit: &WorkLimit) -> Result<(), ApplyError> {
         work_limit.visit_once(self.first, self.len() / CHANGES_PER_KEY)
     }
@@ -40,20 +45,31 @@ impl Chunk {
 
     /// Returns the first change of a key after a revision.
     pub(in crate::store) fn next_change(&self, key: &[u8], revision: u64) -> Option<Change<'_>> {
-        let (slots, first) = (self.slots(), self.position(revision + 1));
+        let slots = self.slots();
+        let first = self.position(revision + 1);
         let next = slots.partition_point(|slot| (self.key(slot.nth as usize), slot.nth as usize) < (key, first));
         slots.get(next).map(|slot| self.nth(slot.nth as usize)).filter(|change| change.key == key)
     }
 
     /// Returns how many of these keys were created after a revision, minus how many were deleted.
     pub(super) fn growth_after(&self, keys: &KeyRange<'_>, revision: u64) -> i64 {
-        let (slots, Range { start, end }) = (self.slots(), self.slots_of(keys));
-        let before = |slot: usize| slot.checked_sub(1).map_or(0, |previous| slots[previous].growth);
-        // Only the last revision of a chunk can be large, so these take less than 64 KiB.
-        let earlier = (0..self.position(revision + 1)).filter(|nth| keys.contains(self.key(*nth)));
-        (before(end) - before(start) - earlier.map(|nth| growth(self.nth(nth))).sum::<i32>()).into()
+        // The slots have prefix sums, so a subtraction gives the growth over the whole chunk.
+        let slots = self.slots();
+        let range = self.slots_of(keys);
+        let growth_before = |slot: usize| if slot == 0 { 0 } else { slots[slot - 1].growth };
+        let mut total = growth_before(range.end) - growth_before(range.start);
+
+        // Take out the changes up to `revision`. They are less than 64 KiB, because only the last
+        // revision of a chunk can be large.
+        for nth in 0..self.position(revision + 1) {
+            if keys.contains(self.key(nth)) {
+                total -= growth(self.nth(nth));
+            }
+        }
+        total.into()
     }
 
+    /// Returns the part of the index that has the changes of these keys.
     fn slots_of(&self, keys: &KeyRange<'_>) -> Range<usize> {
         count_step();
         let slots = self.slots();
@@ -62,6 +78,7 @@ impl Chunk {
         start..start + slots[start..].partition_point(|slot| keys.reaches(key(slot)))
     }
 
+    /// Returns the index, and builds it on first use.
     fn slots(&self) -> &[Slot] {
         self.index.0.get_or_init(|| {
             let changes = (0..self.len()).map(|nth| self.nth(nth)).zip(0..);

@@ -44,7 +44,7 @@ pub struct History {
     older: Tree<Arc<Chunk>>,
     newest: Option<Arc<Chunk>>,
     bytes: u64,
-    /// Not replicated.
+    /// See [`History::recorded_bytes`]. It is not replicated.
     recorded_bytes: u64,
 }
 
@@ -61,7 +61,7 @@ pub struct Change<'a> {
     pub revision: u64,
     /// The key that has changed.
     pub key: &'a [u8],
-    /// The revision of that key's previous change, or 0 if the history cannot have it.
+    /// The revision of that key's previous change, or 0 if the store does not know of one.
     pub previous: u64,
     /// The key before the change.
     pub before: Version<'a>,
@@ -135,11 +135,14 @@ impl History {
     /// Starts a chunk. A change at `revision` must follow.
     pub fn start_chunk(&mut self, revision: u64) {
         // The chunk will probably get as many small changes as the previous one.
-        let capacity = self.newest.as_ref().map_or(0, |last| last.bytes.len().min(CHUNK_BYTES.get()) / 64 * 65);
+        let previous_bytes = self.newest.as_ref().map_or(0, |last| last.bytes.len().min(CHUNK_BYTES.get()));
+        // Add 1/64 for the revision that crosses the limit.
+        let capacity = previous_bytes / 64 * 65;
         self.append(Chunk { first: revision, bytes: Vec::with_capacity(capacity), ..Chunk::default() });
     }
 
-    /// Makes room for many changes in the newest chunk. Growing it by steps would hold it twice.
+    /// Makes room for many changes in the newest chunk. Each reallocation would briefly need memory
+    /// for two copies.
     pub fn reserve(&mut self, changes: usize, key_bytes: usize) {
         self.last_chunk().reserve(changes, key_bytes);
     }
@@ -188,7 +191,7 @@ impl History {
 
     /// Records the key order of the last changes, which share a revision. `order` holds each
     /// change's rank in key order.
-    pub fn sort(&mut self, order: &[usize]) {
+    pub fn set_key_order(&mut self, order: &[usize]) {
         let starts = &mut self.last_chunk().starts;
         let first = starts.len() - order.len();
         for (position, nth) in order.iter().enumerate() {
@@ -200,15 +203,14 @@ impl History {
         Arc::make_mut(self.newest.as_mut().expect("a change has begun"))
     }
 
-    /// Returns the changes from this revision on, without the first `skip` of them. These must be
-    /// changes of that revision.
+    /// Returns the changes from this revision on. It skips the first `skip` changes, which must all
+    /// belong to that revision.
     pub fn since(&self, revision: u64, skip: usize) -> impl Iterator<Item = Change<'_>> {
         let mut skip = Some(skip);
         self.chunks_from(revision).flat_map(move |chunk| chunk.since(revision, skip.take().unwrap_or(0)))
     }
 
-    /// Returns the changes of the newest revision, if that is this one. It needs no search for
-    /// their chunk.
+    /// Like [`History::since`], but looks only at the newest chunk, which saves a search.
     pub fn of_newest(&self, revision: u64) -> impl Iterator<Item = Change<'_>> {
         self.newest.iter().flat_map(move |chunk| chunk.since(revision, 0))
     }
@@ -218,46 +220,58 @@ impl History {
         self.chunks_from(revision).next()?.find(revision, key)
     }
 
-    /// Returns a [shared](Version::Shared) value of the change of `key` at this revision. The caller
-    /// may replace it by an equal one.
+    /// Returns a [shared](Version::Shared) value of the change of `key` at this revision. The
+    /// caller may replace it by an equal one.
     pub fn value_mut(&mut self, revision: u64, key: &[u8], side: Side) -> Option<&mut Value> {
         let chunk = self.chunks_from(revision).next()?;
-        let (last, index) = (chunk.last(), chunk.large_index(revision, key, side)?);
+        let last = chunk.last();
+        let index = chunk.large_index(revision, key, side)?;
         let chunk = self.older.get_mut(&last.to_be_bytes()).or(self.newest.as_mut())?;
         Some(&mut Arc::get_mut(chunk)?.large[index])
     }
 
+    /// Returns the tree for defragmentation.
     pub fn tree(&mut self) -> &mut dyn Defragment {
         &mut self.older
     }
 
     /// Returns how many of these keys were created after a revision, minus how many were deleted.
     pub fn growth_after(&self, keys: &KeyRange<'_>, revision: u64, work_limit: &WorkLimit) -> Result<i64, ApplyError> {
-        self.chunks_from(revision + 1).try_fold(0, |growth, chunk| {
-            if !chunk.has_creations && !chunk.has_deletions {
-                return work_limit.visit(1).map(|()| growth);
+        let mut growth = 0;
+        for chunk in self.chunks_from(revision + 1) {
+            if chunk.has_creations || chunk.has_deletions {
+                chunk.count_search(work_limit)?;
+                growth += chunk.growth_after(keys, revision);
+            } else {
+                work_limit.visit(1)?;
             }
-            chunk.count_search(work_limit)?;
-            Ok(growth + chunk.growth_after(keys, revision))
-        })
+        }
+        Ok(growth)
     }
 
     /// Removes the oldest chunk if `may_drop` allows it. The newest one stays.
     pub fn drop_oldest(&mut self, may_drop: impl FnOnce(&Chunk) -> bool) -> Option<Arc<Chunk>> {
-        let (_, oldest) = self.older.nth(0).filter(|(_, chunk)| may_drop(chunk))?;
+        let (_, oldest) = self.older.nth(0)?;
+        if !may_drop(oldest) {
+            return None;
+        }
         let chunk = self.older.remove(&oldest.last().to_be_bytes())?;
         self.bytes -= chunk.size_bytes();
         Some(chunk)
     }
 
-    /// Forgets the changes before this revision, and the versions that were replaced at the
-    /// revision itself. These may be much larger than all later changes. Returns the chunk that
-    /// held them.
+    /// Rewrites the oldest chunk so that it starts at `revision`, and returns the original chunk.
     ///
-    /// Earlier chunks must have been dropped.
+    /// This also drops the versions that `revision` itself has replaced, which may be much larger
+    /// than all later changes. The caller must have dropped the chunks that end before `revision`.
     pub fn trim(&mut self, revision: u64) -> Option<Arc<Chunk>> {
-        let last = self.chunks_from(0).next().filter(|chunk| chunk.first <= revision)?.last();
+        let oldest = self.chunks_from(0).next()?;
+        if oldest.first > revision {
+            return None;
+        }
+        let last = oldest.last();
         let oldest = self.older.get_mut(&last.to_be_bytes()).or(self.newest.as_mut())?;
+
         let mut trimmed = Chunk { first: revision, bytes: Vec::with_capacity(oldest.bytes.len()), ..Chunk::default() };
         for (change, start) in oldest.since(revision, 0).zip(&oldest.starts[oldest.position(revision)..]) {
             let (previous, before) =
@@ -272,6 +286,7 @@ impl History {
             trimmed.put_origin(later.clone());
         }
         trimmed.summarize();
+
         let trimmed_bytes = trimmed.size_bytes();
         let whole = std::mem::replace(oldest, Arc::new(trimmed));
         self.bytes = self.bytes + trimmed_bytes - whole.size_bytes();

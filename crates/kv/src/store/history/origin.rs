@@ -1,4 +1,5 @@
-//! When each revision was written, and by which user.
+//! Records the [`Origin`] of each revision: when it was written, and by which user. The history API
+//! shows it, and reads at a time use it to find their revision.
 //!
 //! The revisions of one log entry share their time, and often their user. So a chunk stores an
 //! origin only where one of these changes.
@@ -11,13 +12,17 @@ const ORIGIN_BYTES: u64 = 32;
 
 impl Origin {
     pub(super) fn size_bytes(&self) -> u64 {
-        ORIGIN_BYTES + if let Author::Client(user) = &self.author { user.len() as u64 } else { 0 }
+        match &self.author {
+            Author::Client(user) => ORIGIN_BYTES + user.len() as u64,
+            Author::Expiry => ORIGIN_BYTES,
+        }
     }
 
     fn has_author(&self, author: Author<&str>) -> bool {
         match (&self.author, author) {
             (Author::Client(own), Author::Client(other)) => **own == *other,
-            (own, other) => matches!((own, other), (Author::Expiry, Author::Expiry)),
+            (Author::Expiry, Author::Expiry) => true,
+            (Author::Client(_), Author::Expiry) | (Author::Expiry, Author::Client(_)) => false,
         }
     }
 }
@@ -37,7 +42,9 @@ impl Chunk {
 
     /// Returns the last revision of this chunk that was written at or before a time.
     pub(in crate::store) fn revision_at(&self, unix_millis: u64) -> Option<u64> {
-        self.earliest_millis.filter(|earliest| *earliest <= unix_millis)?;
+        if self.earliest_millis? > unix_millis {
+            return None;
+        }
         // The times are not sorted if the leader has corrected the cluster's time.
         let position = self.origins.iter().rposition(|origin| origin.unix_millis <= unix_millis)?;
         Some(self.origins.get(position + 1).map_or(self.last(), |next| next.first - 1))
@@ -46,7 +53,7 @@ impl Chunk {
 
 impl History {
     /// Records the origin of the newest revision, if it has changes.
-    pub fn attribute(&mut self, revision: u64, unix_millis: u64, author: Author<&str>) {
+    pub fn record_origin(&mut self, revision: u64, unix_millis: u64, author: Author<&str>) {
         let Some(newest) = &self.newest else { return };
         if newest.origins.last().is_some_and(|last| last.unix_millis == unix_millis && last.has_author(author)) {
             return;

@@ -9,7 +9,7 @@ fn history(revisions: &[u64], packed_bytes: usize) -> History {
     for (revision, key) in revisions.iter().zip(b'a'..) {
         history.begin(*revision, &[key], 0, None);
         history.end(Some(&value));
-        history.attribute(*revision, 10 * revision, Author::Client("app"));
+        history.record_origin(*revision, 10 * revision, Author::Client("app"));
     }
     history
 }
@@ -35,7 +35,7 @@ fn same_time_and_author_share_an_origin() {
     let mut history = history(&[2], 5);
     let (app, other, expiry) = (Author::Client("app"), Author::Client("other"), Author::Expiry);
     for (revision, (millis, author)) in (3..).zip([(20, app), (20, other), (20, expiry), (20, expiry), (21, expiry)]) {
-        history.attribute(revision, millis, author);
+        history.record_origin(revision, millis, author);
     }
     assert_eq!(Vec::from_iter(history.last_chunk().origins.iter().map(|origin| origin.first)), [2, 4, 5, 7]);
 }

@@ -46,7 +46,7 @@ fn grow_history(state: &mut State, changes: u8) {
         state.history.begin(state.revision, &[name], 0, None);
         state.history.end(Some(&value));
     }
-    state.history.attribute(state.revision, 0, Author::Client(""));
+    state.history.record_origin(state.revision, 0, Author::Client(""));
 }
 
 fn restored(state: &State) -> State {
