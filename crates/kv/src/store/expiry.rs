@@ -80,7 +80,7 @@ impl State {
             return false;
         }
         let Some(value) = self.keys.get(key) else { return false };
-        let deadline = self.leases.deadline_millis(value.parts().0.lease);
+        let deadline = self.leases.deadline_millis(value.revisions().lease);
         deadline.is_some_and(|deadline| deadline < now.clock_millis)
     }
 
@@ -143,7 +143,7 @@ impl State {
         let ranges = Vec::from_iter(written.chain(compared).chain(read));
 
         let leases_of_keys =
-            ranges.iter().flat_map(|keys| self.current_values(keys)).map(|value| value.parts().0.lease);
+            ranges.iter().flat_map(|keys| self.current_values(keys)).map(|value| value.revisions().lease);
         let keys_max = ranges.len() + EXPIRED_MAX.get();
         let mut leases = Vec::from_iter(leases_of_keys.take(keys_max + 1));
         if leases.len() > keys_max {

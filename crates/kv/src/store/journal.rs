@@ -1,4 +1,5 @@
-//! The changes that the leader has not archived yet. See `docs/design/backups.md`.
+//! The journal: a queue of the changes that the leader has not yet uploaded to the backup archive.
+//! See `docs/design/backups.md`.
 //!
 //! The journal is part of the replicated state. So a new leader continues where its predecessor
 //! stopped, and neither a compaction nor a restart loses a change. Unlike the history, it also has
@@ -20,17 +21,15 @@ use serde::{Deserialize, Serialize};
 use super::leases::Lease;
 use crate::command::{self, AuthChange, JournalPosition};
 
-/// The open block is sealed at this size. A write copies it if a reader shares it.
+/// The open block is sealed at this size. That bounds what a write must copy while a clone of the
+/// state shares the block.
 const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
 
 /// One step from a state to the next. Archive files contain these, so variants are only appended.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Record<'a> {
     /// The following records come from a log entry with this time.
-    Time {
-        clock_millis: u64,
-        log_time: Timestamp,
-    },
+    Time { clock_millis: u64, log_time: Timestamp },
     /// The following changes of keys have this revision, and this user. An expiry has no user.
     Revision(u64, #[serde(borrow)] Option<&'a str>),
     /// A key has this packed value now, or was deleted.
@@ -40,26 +39,28 @@ pub(super) enum Record<'a> {
         #[serde(borrow, with = "serde_bytes")]
         packed: Option<&'a [u8]>,
     },
-    Lease {
-        id: u64,
-        lease: Lease,
-        owner: &'a str,
-    },
+    /// A lease was created, or a single-key lease was renewed.
+    Lease { id: u64, lease: Lease, owner: &'a str },
+    /// The lease with this ID was revoked or has expired.
     LeaseEnd(u64),
+    /// The users or the roles have changed.
     Auth(Box<AuthChange>),
 }
 
 /// A queue of encoded records. A clone is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Journal {
-    /// A command that would exceed this size stops the journal, which sets this to 0.
+    /// The size limit, or 0 if the journal is stopped. A command that would exceed the limit stops
+    /// the journal.
     bytes_max: u64,
     start: JournalPosition,
     end: JournalPosition,
     /// The next position's [`JournalPosition::step_back`]. A stopped journal tracks it, too.
     pub(super) step_back: (u64, u64),
+    /// The full blocks of records, oldest first.
     #[serde(skip)]
     pub(super) sealed: Arc<VecDeque<Bytes>>,
+    /// The block to which records are appended.
     #[serde(skip)]
     pub(super) open: Arc<Vec<u8>>,
 }
@@ -95,12 +96,17 @@ impl Journal {
     /// Returns the last revision in `records` that was written at or before a time. The search ends
     /// at an invalid record, which a replay reports.
     pub fn revision_at(mut records: &[u8], unix_millis: u64) -> Option<u64> {
-        let (mut found, mut is_later) = (None, true);
+        let mut found = None;
+        let mut is_later = true;
         while let Some(record) = command::take_compact(&mut records) {
             match record {
                 Record::Time { log_time, .. } => is_later = log_time.unix_millis > unix_millis,
                 Record::Revision(revision, _) if !is_later => found = Some(revision),
-                _ => {}
+                Record::Revision(..)
+                | Record::Key { .. }
+                | Record::Lease { .. }
+                | Record::LeaseEnd(_)
+                | Record::Auth(_) => {}
             }
         }
         found
@@ -150,7 +156,9 @@ impl Journal {
         }
         match sealed.front_mut() {
             Some(block) => block.advance(bytes),
-            None => drop(Arc::make_mut(&mut self.open).drain(..bytes)),
+            None => {
+                Arc::make_mut(&mut self.open).drain(..bytes);
+            }
         }
         self.start = position;
     }

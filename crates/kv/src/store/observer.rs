@@ -1,10 +1,12 @@
-//! Tells the local member what happens while commands are applied.
+//! Tells the local member when applying a command drops changes from the history. The member keeps
+//! those that its watchers have not read yet.
 
 use std::sync::Arc;
 
 use super::history::Chunk;
 
-/// No method returns anything, so what a member does with these events cannot change the state.
+/// Receives events from the store. No method returns anything, so an observer cannot make the
+/// replicated state differ between members.
 pub trait Observer {
     /// These changes have left the history.
     fn on_dropped(&self, _chunks: &[Arc<Chunk>]) {}

@@ -81,7 +81,7 @@ impl State {
         let (mut version, mut since) = match newest {
             // Returning early avoids a cache miss for the value's revisions.
             Newest::Value(value) if revision >= self.revision => return Ok(Version::Shared(value)),
-            Newest::Value(value) => (Version::Shared(value), value.parts().0.modify),
+            Newest::Value(value) => (Version::Shared(value), value.revisions().modify),
             Newest::DeletedAt(deleted) => (Version::Absent, deleted),
         };
 

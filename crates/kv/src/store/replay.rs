@@ -1,9 +1,13 @@
-//! Writes the effects of commands to the journal, and replays them on a backup.
+//! Writes the effects of commands to the [`Journal`], and replays them during a restore.
+//!
+//! The leader uploads the journal's records as archive files. A point-in-time restore loads a full
+//! backup, and passes each later archive file to [`State::replay`].
 
 use std::iter;
 
 use super::history::{Author, History, Origin};
 use super::journal::{Journal, Record};
+use super::leases::Leases;
 use super::past::{Moment, PastChange};
 use super::result::Output;
 use super::state::State;
@@ -40,27 +44,48 @@ impl State {
 
     /// Returns the position of the current state, except for its offset.
     fn journal_position(&self, revision_millis: u64) -> JournalPosition {
-        let State { applied: index, revision, log_hash, content_hash, .. } = *self;
-        let (unix_millis, step_back) = (self.log_time.unix_millis, self.journal.step_back);
-        JournalPosition { offset: 0, index, revision, unix_millis, revision_millis, step_back, log_hash, content_hash }
+        JournalPosition {
+            offset: 0,
+            index: self.applied,
+            revision: self.revision,
+            unix_millis: self.log_time.unix_millis,
+            revision_millis,
+            step_back: self.journal.step_back,
+            log_hash: self.log_hash,
+            content_hash: self.content_hash,
+        }
     }
 
     /// Appends the effects of a successful command.
     ///
-    /// Renewals of granted leases are left out, so that an idle cluster archives nothing. Those of
-    /// a key's TTL are recorded, because no client renews it after a restore.
+    /// Renewals of granted leases are left out, so that an idle cluster archives nothing. The
+    /// renewal of a key's TTL is recorded, because no client renews that TTL after a restore.
     pub(super) fn journal_command(&mut self, command: &Command<'_>, output: &Output, user: &str) {
-        let lease = |id, owner| Some(Record::Lease { id, lease: self.leases.get(id)?, owner });
-        let records = match (command, output) {
-            (_, Output::Granted { lease: id, .. }) => Vec::from_iter(lease(*id, user)),
-            (Command::Revoke { lease }, _) => vec![Record::LeaseEnd(*lease)],
-            (Command::Renew { leases }, _) => {
-                let is_of_key = |id: &&u64| self.leases.get(**id).is_some_and(|lease| lease.is_of_key);
-                Vec::from_iter(leases.iter().filter(is_of_key).filter_map(|id| lease(*id, "")))
+        let mut records = Vec::new();
+        match command {
+            Command::Grant { .. } => {
+                if let Output::Granted { lease: id, .. } = *output
+                    && let Some(lease) = self.leases.get(id)
+                {
+                    records.push(Record::Lease { id, lease, owner: user });
+                }
             }
-            (Command::Auth(change), _) => vec![Record::Auth(change.clone())],
-            _ => Vec::new(),
-        };
+            Command::Revoke { lease } => records.push(Record::LeaseEnd(*lease)),
+            Command::Renew { leases } => records.extend(leases.iter().filter_map(|id| ttl_record(&self.leases, *id))),
+            Command::Auth(change) => records.push(Record::Auth(change.clone())),
+            // `journal_changes` takes the changes of keys from the history.
+            Command::Put { .. }
+            | Command::Txn(_)
+            | Command::Compact { .. }
+            | Command::Script(_)
+            | Command::Settings { .. }
+            | Command::Bump { .. }
+            | Command::Alarm { .. }
+            | Command::IssueToken(_)
+            | Command::RenewTokens(_)
+            | Command::RecordBackup { .. }
+            | Command::RevokeToken(_) => {}
+        }
         self.journal_changes(Some(user), records);
     }
 
@@ -69,17 +94,17 @@ impl State {
     pub(super) fn journal_changes(&mut self, user: Option<&str>, other: Vec<Record<'_>>) {
         let end = self.journal.end();
         let has_revision = self.revision > end.revision;
-        if !self.journal.is_recording() || !has_revision && other.is_empty() {
+        if !self.journal.is_recording() || (!has_revision && other.is_empty()) {
             return;
         }
-        let position =
-            self.journal_position(if has_revision { self.log_time.unix_millis } else { end.revision_millis });
-        let is_first = end.index != self.applied || self.journal.size_bytes() == 0;
-        let time = is_first.then_some(Record::Time { clock_millis: self.clock_millis, log_time: self.log_time });
+        let revision_millis = if has_revision { self.log_time.unix_millis } else { end.revision_millis };
+        let position = self.journal_position(revision_millis);
+
+        // The records of each log entry and of each archive file start with the time.
+        let needs_time = end.index != self.applied || self.journal.size_bytes() == 0;
+        let time = needs_time.then_some(Record::Time { clock_millis: self.clock_millis, log_time: self.log_time });
         let changes = self.history.of_newest(end.revision + 1).flat_map(|change| {
-            let id = change.after.parts().map(|(revisions, _)| revisions.lease).filter(|id| *id != 0);
-            let ttl = id.and_then(|id| self.leases.get(id).filter(|lease| lease.is_of_key).map(|lease| (id, lease)));
-            let ttl = ttl.map(|(id, lease)| Record::Lease { id, lease, owner: "" });
+            let ttl = change.after.parts().and_then(|(revisions, _)| ttl_record(&self.leases, revisions.lease));
             ttl.into_iter().chain(iter::once(Record::Key { key: change.key, packed: change.after.packed() }))
         });
         let revision = has_revision.then_some(Record::Revision(self.revision, user));
@@ -102,10 +127,12 @@ impl State {
         if self.journal.end() != start {
             return Err(ReplayError::Discontinuity);
         }
-        // If Unix time has stepped back, later times precede the revision that a time means.
+
+        // If the leader has set Unix time back, records with a later time may precede the last
+        // revision at `until`. The replay must not stop at those.
         let revision_min = match until {
             Some(Moment::UnixMillis(millis)) => Journal::revision_at(records, millis).unwrap_or(0),
-            _ => 0,
+            Some(Moment::Revision(_)) | None => 0,
         };
         let mut is_complete = true;
         let mut author = Author::Expiry;
@@ -115,11 +142,15 @@ impl State {
                 is_complete = false;
                 break;
             }
+
             let mut wanted = None;
-            match record {
-                Record::Revision(_, user) => author = user.map_or(Author::Expiry, |user| Author::Client(user.into())),
-                Record::Key { key, .. } if is_wanted(key) => wanted = Some((key, self.get(key))),
-                _ => {}
+            if let Record::Key { key, .. } = record
+                && is_wanted(key)
+            {
+                wanted = Some((key, self.get(key)));
+            }
+            if let Record::Revision(_, user) = record {
+                author = user.map_or(Author::Expiry, |user| Author::Client(user.into()));
             }
             self.replay_record(record).ok_or(ReplayError::InvalidRecord)?;
             if let Some((key, before)) = wanted {
@@ -128,6 +159,7 @@ impl State {
                 changes.push(PastChange { revision, origin, key: key.to_vec().into(), before, after: self.get(key) });
             }
         }
+
         if is_complete && (self.revision, self.content_hash) != (end.revision, end.content_hash) {
             return Err(ReplayError::StateMismatch);
         }
@@ -150,31 +182,40 @@ impl State {
             (Moment::UnixMillis(until), Record::Time { log_time, .. }) => log_time.unix_millis > until,
             (Moment::Revision(until), Record::Revision(next, _)) => *next > until,
             (Moment::Revision(until), Record::Time { .. } | Record::Auth(_)) => self.revision >= until,
-            _ => false,
+            (Moment::UnixMillis(_), Record::Revision(..) | Record::Auth(_))
+            | (_, Record::Key { .. } | Record::Lease { .. } | Record::LeaseEnd(_)) => false,
         }
     }
 
-    /// Returns `None` if no store could have written the record in this state.
+    /// Applies one record. Returns `None` if no store could have written the record in this state.
     fn replay_record(&mut self, record: Record<'_>) -> Option<()> {
         match record {
             Record::Time { clock_millis, log_time } => {
-                (clock_millis <= log_time.clock_millis).then_some(())?;
+                if clock_millis > log_time.clock_millis {
+                    return None;
+                }
                 self.clock_millis = clock_millis;
                 self.log_time = log_time;
             }
             Record::Revision(revision, _) => {
-                self.revision = (revision > self.revision).then_some(revision)?;
-                // Each change of a key enters the history, which no restore uses.
+                if revision <= self.revision {
+                    return None;
+                }
+                self.revision = revision;
+                // A restore needs no history, so do not let it grow with the replayed changes.
                 self.history = History::default();
                 self.deleted = Default::default();
             }
             Record::Key { key, packed } => {
-                let after = packed.map_or(Some(None), |packed| try_unpack(packed).map(Some))?;
-                if let Some((revisions, _)) = after {
+                let mut after = None;
+                if let Some(packed) = packed {
+                    let (revisions, value) = try_unpack(packed)?;
                     let is_lease_valid = revisions.lease == 0 || self.leases.get(revisions.lease).is_some();
-                    (is_lease_valid && revisions.modify == self.revision).then_some(())?;
+                    if !is_lease_valid || revisions.modify != self.revision {
+                        return None;
+                    }
+                    after = Some(Value::new(value, revisions));
                 }
-                let after = after.map(|(revisions, value)| Value::new(value, revisions));
                 let before = self.keys.replace(key, after.clone());
                 self.record(&key.into(), before.as_ref(), after.as_ref());
             }
@@ -184,7 +225,9 @@ impl State {
                 self.leases.set_owner(id, owner);
             }
             Record::LeaseEnd(id) => {
-                self.leases.keys(id).next().is_none().then_some(())?;
+                if self.leases.keys(id).next().is_some() {
+                    return None;
+                }
                 // The lease of a single key has ended with the key.
                 if self.leases.get(id).is_some() {
                     self.leases.remove(id);
@@ -194,4 +237,13 @@ impl State {
         }
         Some(())
     }
+}
+
+/// Returns the record of a single-key lease, or `None` for any other lease ID.
+fn ttl_record<'a>(leases: &Leases, id: u64) -> Option<Record<'a>> {
+    if id == 0 {
+        return None;
+    }
+    let lease = leases.get(id)?;
+    lease.is_of_key.then_some(Record::Lease { id, lease, owner: "" })
 }

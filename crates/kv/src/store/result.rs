@@ -7,8 +7,10 @@ use smallvec::SmallVec;
 
 use super::value::KeyValue;
 
-/// The results of an envelope's commands, in order. Commands without a result were deferred, and
-/// must be proposed again in a long envelope, or follow a script that has failed.
+/// The results of an envelope's commands, in order.
+///
+/// The list ends early after a script that has failed, or before a command that has exceeded the
+/// work limit. In the second case, the member proposes the rest again in a long envelope.
 pub type Results = SmallVec<[CommandResult; 1]>;
 
 /// The result of one command.
@@ -39,9 +41,9 @@ impl CommandResult {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Output {
-    /// Of [`Command::Put`](crate::command::Command::Put).
+    /// A [`Command::Put`](crate::command::Command::Put) has set its key.
     Put,
-    /// Of a transaction, whichever branch ran.
+    /// A transaction has run one of its branches.
     Txn(TxnResult),
     /// The new lease.
     Granted { lease: u64, ttl_millis: u64 },
@@ -52,9 +54,9 @@ pub enum Output {
         #[serde(skip)]
         keys: u64,
     },
-    /// Of a compaction or a bump.
+    /// A compaction or a bump has succeeded.
     Compacted,
-    /// Of any command that changes no key.
+    /// A command has changed settings, users, tokens, the alarm or the backup record.
     SettingsChanged,
 }
 
@@ -95,7 +97,7 @@ pub struct KeyEntry {
 }
 
 impl KeyEntry {
-    /// Two pointers with their lengths, and the revisions.
+    /// The memory of an entry besides the bytes of its key and its value.
     pub const OVERHEAD_BYTES: usize = 100;
 
     /// Returns the approximate memory usage.

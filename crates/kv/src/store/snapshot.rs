@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::auth::role::{Permissions, Role};
 use super::auth::tokens::Token;
 use super::auth::{Auth, User};
-use super::deletions::Span;
+use super::deletions::{Deletions, Span};
 use super::history::{Author, Chunk, History, Origin, Start};
 use super::journal::Journal;
 use super::key::Key;
@@ -51,8 +51,25 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
     out.numbers([applied, revision, compacted, next_compaction, clock_millis, history_bytes_max])?;
     out.numbers([state.content_hash, state.log_hash])?;
-    // Before the keys, so that no key can be salvaged without the rules that protect it.
+    // The users and roles come first, so that the keys of a truncated snapshot are never salvaged
+    // without their permissions.
     write_auth(&state.auth, &mut out)?;
+    write_keys(state, &mut out)?;
+
+    out.numbers([state.log_time.clock_millis, state.log_time.unix_millis])?;
+    out.numbers([state.time_term, state.history_start_millis])?;
+    out.numbers([state.alarm.is_some().into(), state.alarm.unwrap_or(0)])?;
+    out.bytes(state.backup_record.as_bytes())?;
+    write_journal(&state.journal, &mut out)?;
+    write_deletions(&state.deletions, &mut out)?;
+    write_history(&state.history, &mut out)?;
+    write_leases(&state.leases, &mut out)?;
+    write_stored_results(&state.stored_results, &mut out)?;
+    out.end()
+}
+
+/// Writes the keys, and verifies them against the content hash to detect corrupt memory.
+fn write_keys(state: &State, out: &mut HashedWriter<'_>) -> io::Result<()> {
     out.number(state.keys.len() as u64)?;
     let mut content_hash = 0u64;
     for (key, entry) in state.keys.iter() {
@@ -69,26 +86,27 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
         let why = "the keys and values in memory do not match their hash";
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
-    out.numbers([state.log_time.clock_millis, state.log_time.unix_millis])?;
-    out.numbers([state.time_term, state.history_start_millis])?;
-    out.numbers([state.alarm.is_some().into(), state.alarm.unwrap_or(0)])?;
-    out.bytes(state.backup_record.as_bytes())?;
-    write_journal(&state.journal, &mut out)?;
-    out.number(state.deletions.len() as u64)?;
-    for Span { first, last, revision } in state.deletions.range(&[]) {
+    Ok(())
+}
+
+fn write_deletions(deletions: &Deletions, out: &mut HashedWriter<'_>) -> io::Result<()> {
+    out.number(deletions.len() as u64)?;
+    for Span { first, last, revision } in deletions.range(&[]) {
         out.bytes(first)?;
         out.bytes(last)?;
         out.number(revision)?;
     }
-    write_history(&state.history, &mut out)?;
-    write_leases(&state.leases, &mut out)?;
-    out.number(state.stored_results.len() as u64)?;
-    for (id, stored) in state.stored_results.iter() {
+    Ok(())
+}
+
+fn write_stored_results(stored_results: &StoredResults, out: &mut HashedWriter<'_>) -> io::Result<()> {
+    out.number(stored_results.len() as u64)?;
+    for (id, stored) in stored_results.iter() {
         out.bytes(id)?;
         out.numbers([stored.command, stored.deadline_millis])?;
         out.bytes(&stored.result)?;
     }
-    out.end()
+    Ok(())
 }
 
 fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
@@ -187,16 +205,19 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     ensure(state.compacted <= state.revision, "its revisions are not in order")?;
     state.auth = read_auth(&mut input)?;
     read_keys(&mut input, state)?;
+
     state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
     [state.time_term, state.history_start_millis] = input.numbers()?;
     ensure(state.clock_millis <= state.log_time.clock_millis, "its clock is ahead of the log")?;
-    state.alarm = (input.number()? != 0).then_some(input.number()?);
+    let [has_alarm, alarm_member] = input.numbers()?;
+    state.alarm = (has_alarm != 0).then_some(alarm_member);
     state.backup_record = input.text()?.into();
     state.journal = read_journal(&mut input)?;
     read_deletions(&mut input, state)?;
     read_history(&mut input, state)?;
     read_leases(&mut input, state)?;
     state.stored_results = read_stored_results(&mut input)?;
+
     input.end()?;
     ensure(state.content_hash == content_hash, "its content hash does not match")
 }
@@ -228,18 +249,22 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
 
 /// Reads the keys, and sums up their hashes and sizes.
 fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
-    let (mut last, mut pair): (Option<Key>, _) = (None, Vec::new());
+    let mut last: Option<Key> = None;
+    let mut pair = Vec::new();
     // Counts may be corrupt, so they are never used to preallocate.
     for _ in 0..input.number()? {
-        let [key_len, value_len] = [input.len()?, input.len()?];
+        let key_len = input.len()?;
+        let value_len = input.len()?;
         let pair_len = key_len.saturating_add(value_len);
         ensure(pair_len <= PAIR_BYTES_MAX, "a key and its value are longer than a command can be")?;
         let [create, modify, version, lease] = input.numbers()?;
         let is_ordered = create <= modify && modify <= state.revision && version > 0;
         ensure(is_ordered, "the revisions of a key are not in order")?;
+
         pair.resize(pair_len, 0);
         input.fill(&mut pair)?;
-        let (key, value) = (Key::from(&pair[..key_len]), &pair[key_len..]);
+        let key = Key::from(&pair[..key_len]);
+        let value = &pair[key_len..];
         ensure(last.as_ref().is_none_or(|last| key > *last), "its keys are not in order")?;
         let revisions = Revisions { create, modify, version, lease };
         state.content_hash = state.content_hash.wrapping_add(hash(&key, value, revisions));
@@ -272,31 +297,14 @@ fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Res
     Ok(())
 }
 
+const CORRUPT_HISTORY: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
+
 /// Reads the history, and rebuilds the index of deleted keys from it.
 fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
-    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
     for _ in 0..input.number()? {
-        let mut chunk = Chunk::default();
-        chunk.first = input.number()?;
-        let [changes, large] = input.numbers()?;
-        for _ in 0..changes {
-            let revision = u32::from_le_bytes(input.array()?);
-            let offset = u32::from_le_bytes(input.array()?);
-            chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
-        }
-        for _ in 0..large {
-            let packed = input.bytes()?;
-            let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT)?;
-            chunk.large.push(Value::new(value, revisions));
-        }
-        chunk.bytes = input.bytes()?.into();
-        for _ in 0..input.number()? {
-            let [first, unix_millis] = input.numbers()?;
-            let author = if input.array()? == [0] { Author::Client(input.text()?.into()) } else { Author::Expiry };
-            chunk.put_origin(Origin { first, unix_millis, author });
-        }
+        let chunk = read_chunk(input)?;
         if !state.history.push(chunk, state.revision) {
-            return Err(CORRUPT);
+            return Err(CORRUPT_HISTORY);
         }
     }
     for change in state.history.since(0, 0) {
@@ -306,6 +314,29 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
         }
     }
     Ok(())
+}
+
+fn read_chunk(input: &mut HashedReader<impl Read>) -> Result<Chunk, InvalidSnapshot> {
+    let mut chunk = Chunk::default();
+    chunk.first = input.number()?;
+    let [changes, large] = input.numbers()?;
+    for _ in 0..changes {
+        let revision = u32::from_le_bytes(input.array()?);
+        let offset = u32::from_le_bytes(input.array()?);
+        chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
+    }
+    for _ in 0..large {
+        let packed = input.bytes()?;
+        let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT_HISTORY)?;
+        chunk.large.push(Value::new(value, revisions));
+    }
+    chunk.bytes = input.bytes()?.into();
+    for _ in 0..input.number()? {
+        let [first, unix_millis] = input.numbers()?;
+        let author = if input.array()? == [0] { Author::Client(input.text()?.into()) } else { Author::Expiry };
+        chunk.put_origin(Origin { first, unix_millis, author });
+    }
+    Ok(chunk)
 }
 
 /// Reads the leases, and attaches their keys.
@@ -329,7 +360,7 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
         leases.set_owner(id, &input.text()?);
     }
     for (key, entry) in state.keys.iter() {
-        let lease = entry.parts().0.lease;
+        let lease = entry.revisions().lease;
         if lease != 0 {
             ensure(leases.get(lease).is_some(), "the lease of a key is missing")?;
             leases.attach(lease, key);
@@ -464,13 +495,15 @@ impl<R: Read> HashedReader<R> {
         String::from_utf8(self.bytes()?.into()).map_err(|_| InvalidSnapshot::Corrupt("a text is not UTF-8"))
     }
 
-    /// Reads a length and that many bytes. It allocates as they arrive, and only what they need.
+    /// Reads a length and that many bytes. The length may be corrupt, so the buffer grows only as
+    /// bytes arrive.
     fn bytes(&mut self) -> Result<Bytes, InvalidSnapshot> {
         let len = self.len()?;
         let mut bytes = Vec::new();
         while bytes.len() < len {
             let start = bytes.len();
             let step = (len - start).min(STEP_BYTES.get());
+            // Double the buffer, but not beyond `len`.
             bytes.reserve_exact(step.max(start.min(len - start)));
             bytes.resize(start + step, 0);
             self.fill(&mut bytes[start..])?;

@@ -27,18 +27,19 @@ use crate::command::{self, Command, Identity, LeaseOption, Op};
 
 /// The history keeps at least this much, whatever its limit is.
 pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { normal: 32 << 20, tiny: 1 << 10 };
-/// It also keeps at least the size of the live data, divided by this.
+/// The history also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
 
 /// Memory for each key besides its name and its value.
 pub const KEY_OVERHEAD_BYTES: u64 = 88;
-/// The part of that which is in the tree.
+/// The part of [`KEY_OVERHEAD_BYTES`] that is in the nodes of the tree.
 const KEY_SLOT_BYTES: u64 = 48;
 
 /// Memory that the deletion of a key takes besides its name, until the history drops it.
 const DELETION_BYTES: u64 = 96;
 
-/// A change can make the tree copy a node that is this many times as large as its record.
+/// While a copy of the state exists, a write copies a tree node. That takes up to this many times
+/// the size of the write's change in the history.
 const COPIED_NODE_FACTOR: u64 = 32;
 
 /// Bytes per key in a snapshot, besides its name and its value.
@@ -56,7 +57,7 @@ pub struct State {
     pub(super) history: History,
     /// The Unix time of the store's first revision, or of the last one that it has skipped to.
     pub(super) history_start_millis: u64,
-    /// Where the changes that the limit has dropped from the history deleted keys.
+    /// A summary of the deletions that the history has dropped because of its size limit.
     pub(super) deletions: Deletions,
     pub(super) leases: Leases,
     pub(super) stored_results: StoredResults,
@@ -81,8 +82,9 @@ pub struct State {
     pub(super) journal: Journal,
     /// Bytes of all keys and values.
     pub(super) live_bytes: u64,
-    /// The keys' part of that.
+    /// Bytes of all keys, without their values.
     pub(super) key_bytes: u64,
+    /// The index of the last applied log entry.
     pub(super) applied: u64,
     pub(super) content_hash: u64,
     pub(super) log_hash: u64,
@@ -130,8 +132,9 @@ impl State {
             Some(entry) => {
                 let (before, old_value) = entry.parts();
                 let revisions = before.next(revision);
-                let (old, new) = (hash(key, old_value, before), hash(key, value, revisions));
-                self.content_hash = self.content_hash.wrapping_sub(old).wrapping_add(new);
+                let old_hash = hash(key, old_value, before);
+                let new_hash = hash(key, value, revisions);
+                self.content_hash = self.content_hash.wrapping_sub(old_hash).wrapping_add(new_hash);
                 self.live_bytes = self.live_bytes + value.len() as u64 - old_value.len() as u64;
                 self.history.begin(revision, key, before.modify, Some(entry));
                 entry.replace(value, revisions);
@@ -151,13 +154,15 @@ impl State {
                 0
             }
         };
+        // A plain put detaches the key from its lease.
         if lease != 0 {
             self.leases.detach(lease, key);
             self.keys.update_count(key, Count(1), Count(0));
         }
     }
 
-    /// Records a change that was made in `keys` at the current revision.
+    /// Updates the hash, the sizes, the history and the leases after the caller has changed a key
+    /// in `keys` at the current revision.
     pub(super) fn record(&mut self, key: &Key, before: Option<&Value>, after: Option<&Value>) {
         let size_bytes = |value: &[u8]| (key.len() + value.len()) as u64;
         let mut old_lease = 0;
@@ -176,12 +181,14 @@ impl State {
             self.key_bytes += key.len() as u64;
             new_lease = revisions.lease;
         }
+
         let previous = previous.or_else(|| self.deleted.remove(key)).unwrap_or(0);
         self.history.begin(self.revision, key, previous, before);
         self.history.end(after);
         if after.is_none() {
             self.deleted.insert(key.clone(), self.revision);
         }
+
         if old_lease != new_lease {
             if new_lease != 0 {
                 self.leases.attach(new_lease, key);
@@ -192,6 +199,7 @@ impl State {
         }
     }
 
+    /// Discards the history before a revision.
     pub(super) fn compact(&mut self, revision: u64, observer: &dyn Observer) -> Result<Output, ApplyError> {
         if revision > self.revision {
             return Err(ApplyError::FutureRevision { revision, newest: self.revision });
@@ -205,7 +213,9 @@ impl State {
             self.compacted = revision;
             self.deletions = Deletions::default();
             let mut dropped = Vec::new();
-            dropped.extend(std::iter::from_fn(|| self.history.drop_oldest(|chunk| chunk.last() < revision)));
+            while let Some(chunk) = self.history.drop_oldest(|chunk| chunk.last() < revision) {
+                dropped.push(chunk);
+            }
             // The changes of the revision itself stay, because a watcher may start with them.
             dropped.extend(self.history.trim(revision));
             observer.on_dropped(&dropped);
@@ -224,13 +234,16 @@ impl State {
         self.history_bytes_max.max(self.history_bytes_min()).saturating_sub(self.history.bytes_after(revision))
     }
 
-    /// Drops old chunks. Stops at a chunk with more than `changes_max` changes.
+    /// Drops old chunks until the history is within its limit. It stops early at a chunk with more
+    /// than `changes_max` changes, which would take long to free.
     pub(crate) fn shorten_history(&mut self, changes_max: usize, observer: &dyn Observer) {
         let mut dropped = Vec::new();
         while self.must_drop_changes()
             && let Some(chunk) = self.history.drop_oldest(|chunk| chunk.len() <= changes_max)
         {
-            chunk.deletions().for_each(|change| self.deletions.add(change.key, change.revision));
+            for change in chunk.deletions() {
+                self.deletions.add(change.key, change.revision);
+            }
             dropped.push(chunk);
         }
         if !dropped.is_empty() {
@@ -242,14 +255,18 @@ impl State {
         }
     }
 
-    /// Forgets the deletions before a revision. Their changes were in chunks that have left the
-    /// history.
+    /// Removes the deletions before `revision` from `self.deleted`, after the history has `dropped`
+    /// their chunks.
     fn forget_deletions(&mut self, dropped: &[Arc<Chunk>], revision: u64) {
         let changes: usize = dropped.iter().map(|chunk| chunk.len()).sum();
+        // Rebuilding the tree is faster than removing a large part of it.
         if changes > self.deleted.len() / 4 {
             let all = mem::take(&mut self.deleted);
-            let kept = all.iter().filter(|(_, deleted)| *deleted >= revision);
-            kept.for_each(|(key, deleted)| self.deleted.insert(key.clone(), *deleted));
+            for (key, deleted_at) in all.iter() {
+                if *deleted_at >= revision {
+                    self.deleted.insert(key.clone(), *deleted_at);
+                }
+            }
             return;
         }
         let changes = dropped.iter().flat_map(|chunk| chunk.deletions());
@@ -267,7 +284,7 @@ impl State {
             id => id,
         };
         self.leases.add(lease, Lease::renewable(ttl_millis, self.clock_millis, term));
-        // Without authentication, the name is only a claim.
+        // Without authentication, the name is unverified.
         self.leases.set_owner(lease, if self.auth.is_enabled() { user } else { "" });
         Ok(Output::Granted { lease, ttl_millis })
     }
@@ -290,6 +307,7 @@ impl State {
         self.history_start_millis = unix_millis;
     }
 
+    /// Raises the store's revision to at least `revision`, and discards the history before it.
     pub(super) fn bump(&mut self, revision: u64, observer: &dyn Observer) -> Result<Output, ApplyError> {
         if revision > self.revision {
             self.skip_to(revision);
@@ -330,7 +348,7 @@ impl State {
 
     /// Returns the revision of a key's last write, or 0 if it is missing.
     pub fn mod_revision(&self, key: &[u8]) -> u64 {
-        self.keys.get(key).map_or(0, |value| value.parts().0.modify)
+        self.keys.get(key).map_or(0, |value| value.revisions().modify)
     }
 
     /// Returns whether a key exists, or existed as far as the history reaches.
@@ -369,16 +387,20 @@ impl State {
         self.stored_results.size_bytes()
     }
 
-    /// Estimates the memory that only this copy holds, now that the store has moved on to `current`.
+    /// Estimates the memory that only this copy holds, now that the store has moved on to
+    /// `current`.
     pub fn unshared_bytes(&self, current: &State) -> u64 {
-        // Installing a snapshot resets the count, and replaces everything.
-        let changed = current.history.recorded_bytes().checked_sub(self.history.recorded_bytes());
-        let whole = self.size_bytes() + self.history.bytes().min(self.history_bytes_min());
-        let tree = |changed: u64| (changed * COPIED_NODE_FACTOR).min(self.keys.len() as u64 * KEY_SLOT_BYTES);
-        changed.map_or(whole, |changed| whole.min(changed + tree(changed)))
+        let whole_bytes = self.size_bytes() + self.history.bytes().min(self.history_bytes_min());
+        let Some(changed_bytes) = current.history.recorded_bytes().checked_sub(self.history.recorded_bytes()) else {
+            // The member has installed a snapshot, which resets the count and shares nothing.
+            return whole_bytes;
+        };
+        let tree_bytes = self.keys.len() as u64 * KEY_SLOT_BYTES;
+        let copied_node_bytes = tree_bytes.min(changed_bytes * COPIED_NODE_FACTOR);
+        whole_bytes.min(changed_bytes + copied_node_bytes)
     }
 
-    /// Returns a number of keys to visit that suffices to count and sort all keys at any revision.
+    /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.
     pub fn full_read_keys(&self) -> usize {
         Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
     }
@@ -393,7 +415,8 @@ impl State {
         self.history_bytes_max
     }
 
-    /// Returns whether the history will soon need a limit, and its limit differs from this one.
+    /// Returns whether the history's limit should be set to `bytes_max`: it differs, and the
+    /// history is large enough that the limit will soon matter.
     pub fn lacks_history_limit(&self, bytes_max: u64) -> bool {
         self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN.get() / 8
     }
@@ -408,7 +431,8 @@ impl State {
         self.revision
     }
 
-    /// Returns the oldest revision that can be read. Explicit compactions and the history's limit raise it.
+    /// Returns the oldest revision that can be read. Explicit compactions and the history's limit
+    /// raise it.
     pub fn compacted(&self) -> u64 {
         self.compacted
     }
@@ -462,14 +486,14 @@ impl State {
     /// another command, the result is [`ApplyError::OtherCommand`].
     pub(crate) fn stored_result(&self, id: &[u8], command_hash: u64, work_limit: &WorkLimit) -> Option<CommandResult> {
         let stored = self.stored_results.get(id)?;
-        let is_retry = stored.command == command_hash;
-        let copied = if is_retry { work_limit.copy(stored.result.len()) } else { Err(ApplyError::OtherCommand) };
-        Some(match copied {
-            Ok(()) => {
-                CommandResult { is_retry, ..command::from_bytes(&stored.result).expect("the result was encoded here") }
-            }
-            Err(error) => CommandResult::new(self.revision, Err(error)),
-        })
+        if stored.command != command_hash {
+            return Some(CommandResult::new(self.revision, Err(ApplyError::OtherCommand)));
+        }
+        if let Err(error) = work_limit.copy(stored.result.len()) {
+            return Some(CommandResult::new(self.revision, Err(error)));
+        }
+        let first = command::from_bytes(&stored.result).expect("the result was encoded here");
+        Some(CommandResult { is_retry: true, ..first })
     }
 
     /// Returns the index of the last entry applied.
@@ -510,7 +534,17 @@ pub fn added_bytes(command: &Command<'_>) -> u64 {
             command.blocks().iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum()
         }
         Command::Grant { .. } => LEASE_BYTES,
-        _ => 0,
+        Command::Compact { .. }
+        | Command::Revoke { .. }
+        | Command::Renew { .. }
+        | Command::Settings { .. }
+        | Command::Bump { .. }
+        | Command::Alarm { .. }
+        | Command::Auth(_)
+        | Command::IssueToken(_)
+        | Command::RenewTokens(_)
+        | Command::RecordBackup { .. }
+        | Command::RevokeToken(_) => 0,
     }
 }
 

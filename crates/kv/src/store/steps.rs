@@ -1,4 +1,5 @@
-//! Counts the steps of the tree and the history, for the tests that bound them.
+//! Counts the steps of the tree and the history, so that unit tests can check the complexity of a
+//! read without measuring time.
 
 #[cfg(test)]
 thread_local!(pub static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });

@@ -307,7 +307,7 @@ impl<'s> Draft<'s> {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseOption) -> Result<(), ApplyError> {
-        let before = self.state.keys.get(key).map(|entry| entry.parts().0);
+        let before = self.state.keys.get(key).map(|entry| entry.revisions());
         let lease = match lease {
             LeaseOption::None => 0,
             LeaseOption::Keep { must_exist: true } if before.is_none() => return Err(ApplyError::KeyNotFound),
@@ -448,7 +448,7 @@ impl<'s> Draft<'s> {
 
 /// Returns whether a value is from before the transaction at `revision`.
 fn is_older(value: &Value, revision: u64) -> bool {
-    value.parts().0.modify < revision
+    value.revisions().modify < revision
 }
 
 /// Looks up keys in ascending order. The gap that a large deletion leaves needs only one search.

@@ -1,9 +1,10 @@
 //! The value of a key in the map of the state: one pointer to an allocation with its revisions and
 //! its bytes.
 //!
-//! While a snapshot is written, writes copy the nodes of the map. So a node holds only pointers. A
-//! new value of about the same size overwrites the old one in place, unless a copy shares it. That
-//! is faster than freeing and allocating memory, which is rarely cached.
+//! While a snapshot is written, writes copy the nodes of the map. To keep that cheap, a node holds
+//! only pointers. A new value of about the same size overwrites the old one in place, unless a copy
+//! shares it. That is faster than freeing and allocating memory, which usually misses the CPU
+//! cache.
 
 use std::hint::black_box;
 use std::iter::repeat_n;
@@ -19,6 +20,7 @@ use super::tree::{CACHE_LINE_BYTES, Countable};
 
 /// Readers get a copy of a value up to this size, and share larger ones.
 pub(crate) const COPIED_VALUE_BYTES_MAX: usize = 4 << 10;
+/// The same limit, as a threshold that the simulation can lower.
 const SMALL_BYTES_MAX: Threshold = Threshold { normal: COPIED_VALUE_BYTES_MAX, tiny: 2 };
 
 /// Allocators round sizes up to a multiple of this, and a small value keeps the padding. So it
@@ -47,7 +49,7 @@ impl Revisions {
         Revisions { create: revision, modify: revision, version: 1, lease: 0 }
     }
 
-    /// Returns those of the same key after a write without a lease.
+    /// Returns the revisions of the same key after a write without a lease.
     ///
     /// Several writes in one transaction count as one.
     pub(super) fn next(self, revision: u64) -> Self {
@@ -72,7 +74,7 @@ pub struct Value(ThinArc<(), [u8; ALLOCATION_STEP_BYTES]>);
 
 impl Value {
     pub(super) fn new(value: &[u8], revisions: Revisions) -> Self {
-        let numbers = Numbers::new(revisions);
+        let numbers = PackedRevisions::new(revisions);
         let steps = repeat_n([0; ALLOCATION_STEP_BYTES], steps(&numbers, value));
         let mut new = Value(ThinArc::from_header_and_iter((), steps));
         assert!(new.overwrite(value, &numbers), "the allocation is new");
@@ -81,14 +83,14 @@ impl Value {
 
     /// Replaces this value. The result equals that of [`Value::new`].
     pub(super) fn replace(&mut self, value: &[u8], revisions: Revisions) {
-        if !self.overwrite(value, &Numbers::new(revisions)) {
+        if !self.overwrite(value, &PackedRevisions::new(revisions)) {
             *self = Value::new(value, revisions);
         }
     }
 
     /// Overwrites this value in place. Returns false if the allocation has the wrong size or is
     /// shared.
-    fn overwrite(&mut self, value: &[u8], numbers: &Numbers) -> bool {
+    fn overwrite(&mut self, value: &[u8], numbers: &PackedRevisions) -> bool {
         if self.0.slice.len() != steps(numbers, value) {
             return false;
         }
@@ -109,8 +111,14 @@ impl Value {
         &packed[1..packed.len() - usize::from(packed[0])]
     }
 
+    /// Returns the revisions and the bytes of the value.
     pub(super) fn parts(&self) -> (Revisions, &[u8]) {
         unpack(self.packed())
+    }
+
+    pub(super) fn revisions(&self) -> Revisions {
+        let (revisions, _) = self.parts();
+        revisions
     }
 
     /// Returns how many tree nodes, chunks of the history and readers point to this value.
@@ -157,7 +165,7 @@ impl AsRef<[u8]> for Shared {
 /// The tree counts the keys with a lease.
 impl Countable for Value {
     fn is_counted(&self) -> bool {
-        self.parts().0.lease != 0
+        self.revisions().lease != 0
     }
 }
 
@@ -171,24 +179,25 @@ impl Eq for Value {}
 
 /// Returns the size of an allocation in steps, with the byte for the padding's length. The header
 /// of `ThinArc` takes one more.
-fn steps(numbers: &Numbers, value: &[u8]) -> usize {
+fn steps(numbers: &PackedRevisions, value: &[u8]) -> usize {
     (1 + numbers.len + value.len()).div_ceil(ALLOCATION_STEP_BYTES)
 }
 
-/// Revisions as varints.
-pub(super) struct Numbers {
+/// [`Revisions`] as four varints. `modify` is stored as its distance from `create`.
+pub(super) struct PackedRevisions {
     bytes: [u8; 4 * VARINT_BYTES_MAX],
     len: usize,
 }
 
-impl Numbers {
+impl PackedRevisions {
     pub(super) fn new(revisions: Revisions) -> Self {
         let Revisions { create, modify, version, lease } = revisions;
-        let (mut bytes, mut len) = ([0; 4 * VARINT_BYTES_MAX], 0);
+        let mut bytes = [0; 4 * VARINT_BYTES_MAX];
+        let mut len = 0;
         for number in [create, modify.wrapping_sub(create), version, lease] {
             len += number.encode_var(&mut bytes[len..]);
         }
-        Numbers { bytes, len }
+        PackedRevisions { bytes, len }
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -201,11 +210,13 @@ pub(super) fn unpack(packed: &[u8]) -> (Revisions, &[u8]) {
     try_unpack(packed).expect("it was packed here")
 }
 
-/// Splits bytes that may come from elsewhere.
+/// Like [`unpack`], for bytes from a file. Returns `None` if they are invalid.
 pub(super) fn try_unpack(mut packed: &[u8]) -> Option<(Revisions, &[u8])> {
-    let mut number = || take_number(&mut packed);
-    let [create, later, version, lease] = [number()?, number()?, number()?, number()?];
-    Some((Revisions { create, modify: create.wrapping_add(later), version, lease }, packed))
+    let create = take_number(&mut packed)?;
+    let modify = create.wrapping_add(take_number(&mut packed)?);
+    let version = take_number(&mut packed)?;
+    let lease = take_number(&mut packed)?;
+    Some((Revisions { create, modify, version, lease }, packed))
 }
 
 /// Takes a varint from the start of `bytes`.

@@ -1,4 +1,8 @@
-//! Moves the nodes and entries of a tree to new allocations.
+//! Moves the nodes and entries of a tree to new allocations, so that the allocator can return
+//! sparse pages to the system.
+//!
+//! This is the tree's part of a [`Defragmentation`] pass. A pass runs in short steps: `Break` ends
+//! a step, and the next step resumes at `pass.key`.
 
 use std::mem;
 use std::ops::ControlFlow::{self, Break, Continue};

@@ -35,8 +35,8 @@ pub trait Summary<V>: Copy + Default + PartialEq {
     /// Includes further values.
     fn add(&mut self, other: Self);
 
-    /// Returns the summary without some of the values, or `None` if only the remaining ones can
-    /// tell.
+    /// Returns the summary without some of the values. Returns `None` if it must be recomputed from
+    /// the remaining values, as when the maximum is removed.
     fn without(self, other: Self) -> Option<Self>;
 }
 
@@ -100,7 +100,7 @@ pub enum Seek<'k> {
     Before(Option<&'k [u8]>),
 }
 
-/// Ordered by key.
+/// A sorted map from keys to values of type `V`, with a [`Summary`] of type `S` for each subtree.
 #[derive(Debug, Clone)]
 pub struct Tree<V, S = ()> {
     root: Node<V, S>,
@@ -207,7 +207,8 @@ impl<V, S: Summary<V>> Tree<V, S> {
             Seek::From(start) => (Some(start), false),
             Seek::Before(end) => (end, true),
         };
-        // The children that are left on each level.
+
+        // Descend to the first leaf. `levels` is the stack of the children still to visit.
         let mut node = &self.root;
         let mut levels = Vec::new();
         let mut leaf = loop {
@@ -223,6 +224,7 @@ impl<V, S: Summary<V>> Tree<V, S> {
                 }
             }
         };
+
         std::iter::from_fn(move || {
             loop {
                 if let Some(slot) = next(&mut leaf, is_descending) {
@@ -232,8 +234,11 @@ impl<V, S: Summary<V>> Tree<V, S> {
                     }
                     continue;
                 }
+                // The leaf is exhausted, so move on to the next subtree.
                 match next(levels.last_mut()?, is_descending).map(|(_, node)| node) {
-                    None => drop(levels.pop()),
+                    None => {
+                        levels.pop();
+                    }
                     Some(node) if !is_wanted(node.summary) => {}
                     Some(Node { slots: Slots::Leaf(next), .. }) => leaf = next.iter(),
                     Some(Node { slots: Slots::Inner(inner), .. }) => levels.push(inner.iter()),
@@ -283,21 +288,26 @@ impl<V: Clone, S: Summary<V>> Tree<V, S> {
         // Do not copy the path if the key does not exist.
         let summary = S::of(self.get(key)?);
         let value = self.root.remove(key, summary);
-        self.remove_idle_roots();
+        self.collapse_root();
         Some(value)
     }
 
-    /// Removes the keys from `start` on that `reach` accepts, and passes them to `removed` in
-    /// order. After a key that `reach` rejects, it must reject all.
-    pub fn remove_range(&mut self, start: &[u8], reach: impl Fn(&[u8]) -> bool, removed: &mut impl FnMut(Key, V)) {
-        if self.range(start).next().is_some_and(|(key, _)| reach(key)) {
-            self.root.remove_range(start, &reach, removed);
-            self.remove_idle_roots();
+    /// Removes the keys from `start` on while `is_in_range` holds, and passes them to `removed` in
+    /// order. Once `is_in_range` is false for a key, it must be false for all later keys.
+    pub fn remove_range(
+        &mut self,
+        start: &[u8],
+        is_in_range: impl Fn(&[u8]) -> bool,
+        removed: &mut impl FnMut(Key, V),
+    ) {
+        if self.range(start).next().is_some_and(|(key, _)| is_in_range(key)) {
+            self.root.remove_range(start, &is_in_range, removed);
+            self.collapse_root();
         }
     }
 
-    /// Removes roots with a single child.
-    fn remove_idle_roots(&mut self) {
+    /// Replaces the root by its child while it has only one.
+    fn collapse_root(&mut self) {
         while let Slots::Inner(inner) = &self.root.slots
             && let [(_, only)] = &inner[..]
         {

@@ -1,4 +1,8 @@
-//! The nodes of a tree, and how they split and merge.
+//! The nodes of the copy-on-write B+ [`Tree`](super::Tree), and how they split and merge.
+//!
+//! A node is a sorted array of *slots*. In a leaf, a slot is a key with its value. In an inner
+//! node, it is a separator key with a child. Clones of a tree share their nodes until
+//! `Arc::make_mut` copies a node for a write.
 
 use std::hint::black_box;
 
@@ -48,9 +52,12 @@ impl<V, S: Summary<V>> Node<V, S> {
     /// Returns the summary of some entries of this leaf.
     pub fn summary_of(&self, entries: &[(Key, V)]) -> S {
         let mut summary = S::default();
-        // Reading the values would miss the cache.
+        // If the whole leaf has the empty summary, so do the entries. That saves a cache miss for
+        // each value.
         if self.summary != summary {
-            entries.iter().for_each(|(_, value)| summary.add(S::of(value)));
+            for (_, value) in entries {
+                summary.add(S::of(value));
+            }
         }
         summary
     }
@@ -86,6 +93,7 @@ impl<V, S: Summary<V>> Node<V, S> {
         }
     }
 
+    /// Loads the node into the CPU cache.
     pub fn touch(&self) {
         match &self.slots {
             Slots::Leaf(leaf) => touch(leaf),
@@ -126,7 +134,8 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                 let appends = is_last && is_after(leaf, key);
                 let i = if appends { leaf.len() } else { find(leaf, key).expect_err("a key is added once") };
                 let upper = insert_or_split(leaf, i, entry, is_last)?;
-                let (len, summary) = (upper.len(), self.summary_of(&upper));
+                let len = upper.len();
+                let summary = self.summary_of(&upper);
                 (separator(&upper), Node { slots: Slots::Leaf(Arc::new(upper)), len, summary })
             }
             Slots::Inner(inner) => {
@@ -162,11 +171,17 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
         value
     }
 
-    pub fn remove_range(&mut self, start: &[u8], reach: &impl Fn(&[u8]) -> bool, removed: &mut impl FnMut(Key, V)) {
+    /// See [`Tree::remove_range`](super::Tree::remove_range).
+    pub fn remove_range(
+        &mut self,
+        start: &[u8],
+        is_in_range: &impl Fn(&[u8]) -> bool,
+        removed: &mut impl FnMut(Key, V),
+    ) {
         match &mut self.slots {
             Slots::Leaf(leaf) => {
                 let first = find(leaf, start).unwrap_or_else(|i| i);
-                let end = first + leaf[first..].partition_point(|(key, _)| reach(key));
+                let end = first + leaf[first..].partition_point(|(key, _)| is_in_range(key));
                 let mut summary = S::default();
                 for (key, value) in Arc::make_mut(leaf).drain(first..end) {
                     summary.add(S::of(&value));
@@ -177,13 +192,24 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
             Slots::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
                 let first = child(inner, start.max(&inner[0].0));
-                let end = first + 1 + inner[first + 1..].partition_point(|(separator, _)| reach(separator));
-                inner[first..end].iter_mut().for_each(|(_, node)| node.remove_range(start, reach, removed));
-                // The first child stays, because its separator is also that of this node.
-                let mut nth = 0..;
-                inner.retain(|(_, node)| nth.next() == Some(0) || node.len > 0);
+                let end = first + 1 + inner[first + 1..].partition_point(|(separator, _)| is_in_range(separator));
+                for (_, node) in &mut inner[first..end] {
+                    node.remove_range(start, is_in_range, removed);
+                }
+
+                // Drop empty children. The first stays, because its separator is also that of this
+                // node.
+                let mut is_first = true;
+                inner.retain(|(_, node)| {
+                    let stays = is_first || node.len > 0;
+                    is_first = false;
+                    stays
+                });
                 // What is left of the first and the last child may fit into their neighbors.
-                (first.saturating_sub(1)..inner.len().min(first + 2)).rev().for_each(|i| merge(inner, i));
+                let neighbors = first.saturating_sub(1)..inner.len().min(first + 2);
+                for i in neighbors.rev() {
+                    merge(inner, i);
+                }
                 (self.len, self.summary) = totals(inner);
             }
         }
@@ -206,8 +232,12 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
 /// Returns the number of keys below these children, and the summary of their values.
 fn totals<V, S: Summary<V>>(children: &Children<V, S>) -> (usize, S) {
     let mut summary = S::default();
-    children.iter().for_each(|(_, child)| summary.add(child.summary));
-    (children.iter().map(|(_, child)| child.len).sum(), summary)
+    let mut len = 0;
+    for (_, child) in children {
+        len += child.len;
+        summary.add(child.summary);
+    }
+    (len, summary)
 }
 
 /// Returns the separator of a node. It is not a clone, because defragmentation skips shared keys.
@@ -225,15 +255,15 @@ fn is_after<T>(slots: &[(Key, T)], key: &Key) -> bool {
     slots.last().is_some_and(|(last, _)| last < key)
 }
 
-/// Returns the child that may contain the key.
+/// Returns the index of the child that may contain the key.
 pub fn child<T>(inner: &[(Key, T)], key: &[u8]) -> usize {
     inner.partition_point(|(separator, _)| separator[..] <= *key) - 1
 }
 
 /// Touches each cache line, so that a search finds the slots in the cache.
 fn touch<T>(slots: &[(Key, T)]) {
-    let slots_a_line = (CACHE_LINE_BYTES / size_of::<(Key, T)>()).max(1);
-    black_box(slots.iter().step_by(slots_a_line).fold(0, |sum, (key, _)| sum ^ key.len()));
+    let slots_per_line = (CACHE_LINE_BYTES / size_of::<(Key, T)>()).max(1);
+    black_box(slots.iter().step_by(slots_per_line).fold(0, |sum, (key, _)| sum ^ key.len()));
 }
 
 /// Adds a slot. A full node is split, and its upper part is returned.
