@@ -59,9 +59,17 @@ impl Database {
         Ok(Database { file, page_bytes, root, pages_left: Cell::new(0) })
     }
 
-    /// Visits the keys and values of a top-level bucket in order. Returns whether the bucket
-    /// exists.
-    pub fn visit(&self, name: &[u8], visit: Visit<'_>) -> io::Result<bool> {
+    /// Visits the keys and values of a top-level bucket in order. Fails if the bucket is missing.
+    pub fn visit(&self, name: &[u8], visit: Visit<'_>) -> io::Result<()> {
+        let exists = self.visit_if_exists(name, visit)?;
+        if !exists {
+            return Err(corrupt(&format!("it is corrupt: the bucket \"{}\" is missing", name.escape_ascii())));
+        }
+        Ok(())
+    }
+
+    /// Like [`Database::visit`], but returns whether the bucket exists.
+    pub fn visit_if_exists(&self, name: &[u8], visit: Visit<'_>) -> io::Result<bool> {
         self.pages_left.set(self.file.metadata()?.len() / self.page_bytes);
         let mut bucket = None;
         self.walk(&self.page(self.root)?, 0, &mut |key, value| {

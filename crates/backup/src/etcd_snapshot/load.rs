@@ -15,7 +15,7 @@ use raftkv_kv::backup::{
 };
 use raftkv_log::offline::CREATED;
 
-use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, META, ROLES, Snapshot, USERS};
+use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS};
 use super::{revision_of, wal, warn_of_large_values};
 use crate::bolt::corrupt;
 
@@ -35,23 +35,20 @@ pub struct Loaded {
 /// Reads a whole snapshot. Fails with a list if raftkv cannot hold all of it.
 pub fn load(path: &Path) -> io::Result<Loaded> {
     let snapshot = Snapshot::open(path)?;
-    // A member's database has no checksum, and damage must not turn authentication off.
-    for bucket in [META, LEASES, AUTH, USERS, ROLES] {
-        if !snapshot.database.visit(bucket, &mut |_, _| Ok(()))? {
-            return Err(corrupt(&format!("it is corrupt: the bucket {} is missing", quote(bucket))));
-        }
-    }
-    // etcd records no times.
+    // etcd records no times, so all changes get the time of the file.
     let saved = path.metadata()?.modified()?.min(SystemTime::now());
     let saved_millis = saved.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
     let builder = StateBuilder::new(CREATED.index, snapshot.compacted()?, saved_millis);
     let mut loader = Loader { builder, problems: Vec::new(), warnings: Vec::new() };
+
+    // Only the bucket of alarms is optional. A member's database has no checksum, and a lost bucket
+    // must not turn authentication off.
     loader.add_keys(&snapshot)?;
     loader.add_auth_status(&snapshot)?;
     snapshot.database.visit(LEASES, &mut |id, lease| loader.add_lease(id, decode(lease)?))?;
     snapshot.database.visit(USERS, &mut |name, user| decode(user).map(|user| loader.add_user(name, user)))?;
     snapshot.database.visit(ROLES, &mut |name, role| decode(role).map(|role| loader.add_role(name, role)))?;
-    snapshot.database.visit(ALARMS, &mut |alarm, _| decode(alarm).map(|alarm| loader.check_alarm(alarm)))?;
+    snapshot.database.visit_if_exists(ALARMS, &mut |alarm, _| decode(alarm).map(|alarm| loader.check_alarm(alarm)))?;
 
     let Loader { builder, mut problems, mut warnings } = loader;
     let state = builder.finish();

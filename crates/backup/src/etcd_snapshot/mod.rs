@@ -12,8 +12,8 @@
 //! alarm       AlarmMember                                nothing
 //! ```
 //!
-//! Numbers are big-endian u64. The bucket `key` has each change that is not compacted. A change with
-//! an empty key only raises the revision, as after `etcdutl snapshot restore --bump-revision`.
+//! Numbers are big-endian u64. The bucket `key` has each change that is not compacted. A change
+//! with an empty key only raises the revision, as after `etcdutl snapshot restore --bump-revision`.
 
 mod load;
 #[cfg(test)]
@@ -79,8 +79,7 @@ pub fn is_snapshot(path: &Path) -> bool {
 /// Returns the revision of a snapshot, and its current keys that `is_wanted`, in order.
 pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<(u64, Vec<KeyValue>)> {
     let snapshot = Snapshot::open(path)?;
-    // A compaction may have removed the newest change, if that was a deletion.
-    let mut newest = snapshot.compacted()?.max(1);
+    let mut newest = 1;
     let mut keys = BTreeMap::<Bytes, KeyValue>::new();
     snapshot.visit_changes(|revision, key, after| {
         newest = newest.max(revision);
@@ -89,7 +88,9 @@ pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<(u64, 
             _ => keys.remove(&key),
         };
     })?;
-    Ok((newest, keys.into_values().collect()))
+    // A compaction may have removed the newest change, if that was a deletion.
+    let revision = newest.max(snapshot.compacted()?);
+    Ok((revision, keys.into_values().collect()))
 }
 
 /// A snapshot, or `member/snap/db` of a stopped etcd, which has no SHA-256.
@@ -137,7 +138,7 @@ impl Snapshot {
 
     /// Visits the revision, the key and the new version of each change, from old to new.
     fn visit_changes(&self, mut visit: impl FnMut(u64, Bytes, Option<KeyValue>)) -> io::Result<()> {
-        let has_keys = self.database.visit(KEYS, &mut |name, value| {
+        let has_keys = self.database.visit_if_exists(KEYS, &mut |name, value| {
             let revision = revision_of(name)?;
             let change = KeyValue::decode(value).map_err(|_| corrupt("a key is invalid"))?;
             let exists = name.get(REVISION_BYTES) != Some(&TOMBSTONE) && !change.key.is_empty();

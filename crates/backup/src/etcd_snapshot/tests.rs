@@ -89,7 +89,7 @@ impl Etcd {
                 etcd.set(bucket, key, value);
                 Ok(())
             };
-            assert!(snapshot.database.visit(bucket, visit).unwrap());
+            snapshot.database.visit(bucket, visit).unwrap();
         }
         (etcd, warnings)
     }
@@ -239,6 +239,23 @@ fn users_and_roles_survive_both_directions() {
         for bucket in [AUTH, USERS, ROLES] {
             assert_eq!(back.0[bucket], etcd.0[bucket]);
         }
+    }
+}
+
+#[test]
+fn database_without_a_required_bucket_is_rejected() {
+    for missing in [META, LEASES, AUTH, USERS, ROLES] {
+        let file = NamedTempFile::new().unwrap();
+        let mut out = bolt::Writer::new(file.as_file());
+        for bucket in [KEYS, META, LEASES, AUTH, USERS, ROLES] {
+            if bucket != missing {
+                out.end_bucket(bucket).unwrap();
+            }
+        }
+        out.finish().unwrap();
+
+        let error = load(file.path()).err().unwrap();
+        assert_eq!(error.to_string(), format!("it is corrupt: the bucket \"{}\" is missing", missing.escape_ascii()));
     }
 }
 
