@@ -75,7 +75,8 @@ impl<'a> Catalog<'a> {
         Err(Error::SeveralClusters { url: target.url(""), clusters: catalogs.len(), flags: flags.collect() })
     }
 
-    /// Returns the `wanted` timeline, or else the newest. Fails if two were written at the same time.
+    /// Returns the `wanted` timeline, or else the newest. Fails if two were written at the same
+    /// time.
     pub(crate) async fn choose_timeline(&self, wanted: Option<TimelineId>) -> Result<Choice, Error> {
         let mut ids = self.timeline_ids();
         ids.extend(wanted);
@@ -110,7 +111,8 @@ impl<'a> Catalog<'a> {
         listed.chain(self.timelines.claims.iter().map(|claim| claim.timeline.id)).collect()
     }
 
-    /// Returns the last of some timelines, if their claims prove that each ended before the next began.
+    /// Returns the last of some timelines, if their claims prove that each ended before the next
+    /// began.
     fn newest_of(&self, ids: &[TimelineId]) -> Option<TimelineId> {
         if ids.len() <= 1 {
             return Some(ids.first().copied().unwrap_or_default());
@@ -188,8 +190,8 @@ impl<'a> Catalog<'a> {
 
     /// Returns a file as this catalog lists it, or `None` if it is from another timeline.
     pub(crate) fn view(&self, mut file: ListedFile) -> Option<ListedFile> {
-        // The operator may have repaired a file since the leader marked it, and commands verify what
-        // they read.
+        // The operator may have repaired a file since the leader marked it, and commands verify
+        // what they read.
         if file.condition == Condition::Damaged(Damage::Corrupt) {
             file.condition = Condition::Usable;
         }
@@ -206,7 +208,7 @@ impl<'a> Catalog<'a> {
         let first = self.listing.scheduled_backups().next();
         let oldest = match self.selection.claim(&self.timelines) {
             // The first claim precedes the first backup.
-            Some(claim) => claim.oldest.as_deref().and_then(Name::parse).or(first),
+            Some(claim) => claim.oldest_backup().or(first),
             // A leader that runs 0.1 leaves markers behind, so only a remaining file proves a loss.
             None => first.filter(|first| {
                 let mut earlier = self.listing.unusable().filter(|segment| segment.first.precedes(first));

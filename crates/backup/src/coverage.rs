@@ -155,55 +155,74 @@ pub struct Coverage {
 impl Coverage {
     /// Returns the coverage from the backup `oldest` on. Without one, all files count.
     pub(super) fn of(listing: &Listing, oldest: Option<Name>) -> Coverage {
-        let is_retained =
-            |name: &Name| oldest.is_none_or(|oldest| name.kind == Kind::Manual || !name.precedes(&oldest));
-        let mut coverage = Coverage::default();
-        let damaged = listing.damaged.iter().filter(|segment| is_retained(&segment.first));
-        coverage.damaged.extend(damaged.map(DamagedFiles::of));
-
-        let backups = Vec::from_iter(listing.scheduled_backups().filter(is_retained));
-        let linked = listing.archived_hashes(&backups);
-        let mut previous = None::<Name>;
-        for &backup in &backups {
-            let span = Span { from: RestorePoint::end_of(backup), to: listing.end(&backup).point() };
-            let is_linked = linked.contains(&backup.hash()) || previous.is_some_and(|old| old.hash() == backup.hash());
-            match coverage.spans.last_mut() {
-                Some(last) if is_linked && span.from.revision <= last.to.revision => last.to = last.to.max(span.to),
-                _ => coverage.spans.push(span),
+        let backups = listing.retained_backups(oldest);
+        let mut coverage = Coverage { spans: find_spans(listing, &backups), ..Coverage::default() };
+        coverage.add_gaps(listing, &backups, oldest);
+        for segment in &listing.damaged {
+            // Manual backups never expire.
+            if segment.first.kind == Kind::Manual || segment.first.is_retained(oldest) {
+                coverage.damaged.push(DamagedFiles::of(segment));
             }
-            previous = Some(backup);
-        }
-
-        let unusable = listing.unusable().map(|segment| segment.first);
-        let mut unusable = unusable.filter(|name| name.kind != Kind::Manual && is_retained(name));
-        let (Some(first), Some(last)) = (backups.first(), backups.last()) else {
-            if oldest.is_some() || unusable.next().is_some() {
-                coverage.gaps.push(explain(listing, None, None));
-            }
-            return coverage;
-        };
-        if unusable.chain(oldest).any(|name| name.precedes(first)) {
-            coverage.gaps.push(explain(listing, None, Some(coverage.spans[0].from)));
-        }
-        for pair in coverage.spans.windows(2) {
-            coverage.gaps.push(explain(listing, Some(pair[0].to), Some(pair[1].from)));
-        }
-        if listing.next_unusable(*last).is_some_and(|segment| segment.first.kind != Kind::Manual) {
-            coverage.open_gap(listing);
         }
         coverage
+    }
+
+    /// Adds the gaps before, between and after the spans of the retained `backups`.
+    fn add_gaps(&mut self, listing: &Listing, backups: &[Name], oldest: Option<Name>) {
+        // Each of these files proves that its moment should be restorable.
+        let mut expected = Vec::from_iter(oldest);
+        for segment in listing.unusable() {
+            if segment.first.kind != Kind::Manual && segment.first.is_retained(oldest) {
+                expected.push(segment.first);
+            }
+        }
+
+        let (Some(first), Some(last)) = (backups.first(), backups.last()) else {
+            if !expected.is_empty() {
+                self.gaps.push(gap_between(listing, None, None));
+            }
+            return;
+        };
+        if expected.iter().any(|name| name.precedes(first)) {
+            self.gaps.push(gap_between(listing, None, Some(self.spans[0].from)));
+        }
+        for pair in self.spans.windows(2) {
+            self.gaps.push(gap_between(listing, Some(pair[0].to), Some(pair[1].from)));
+        }
+        if listing.next_unusable(*last).is_some_and(|segment| segment.first.kind != Kind::Manual) {
+            self.open_gap(listing);
+        }
     }
 
     /// Adds a gap after the last span, unless there is one.
     pub(super) fn open_gap(&mut self, listing: &Listing) {
         if !self.gaps.last().is_some_and(Gap::is_open) {
-            self.gaps.push(explain(listing, self.spans.last().map(|span| span.to), None));
+            self.gaps.push(gap_between(listing, self.spans.last().map(|span| span.to), None));
         }
     }
 }
 
-/// Returns the gap between two moments. Its reason is the first damaged file in it, if there is one.
-fn explain(listing: &Listing, after: Option<RestorePoint>, until: Option<RestorePoint>) -> Gap {
+/// Returns the span that each backup covers with its archive files. Spans are merged where the
+/// archive leads from one backup to the next.
+fn find_spans(listing: &Listing, backups: &[Name]) -> Vec<Span> {
+    let archived = listing.archived_hashes(backups);
+    let mut spans: Vec<Span> = Vec::new();
+    let mut previous: Option<Name> = None;
+    for &backup in backups {
+        let span = Span { from: RestorePoint::end_of(backup), to: listing.end(&backup).point() };
+        let is_linked = archived.contains(&backup.hash()) || previous.is_some_and(|old| old.hash() == backup.hash());
+        match spans.last_mut() {
+            Some(last) if is_linked && span.from.revision <= last.to.revision => last.to = last.to.max(span.to),
+            Some(_) | None => spans.push(span),
+        }
+        previous = Some(backup);
+    }
+    spans
+}
+
+/// Returns the gap between two moments. Its reason is the first damaged file in it, if there is
+/// one.
+fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<RestorePoint>) -> Gap {
     let point_of = |name: Name| Some(RestorePoint::end_of(name));
     let next = listing.damaged.get(listing.damaged.partition_point(|segment| point_of(segment.first) <= after));
     let reason = match next.map(|segment| (segment.first, segment.last.damage())) {

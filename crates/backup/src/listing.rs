@@ -100,13 +100,19 @@ impl Listing {
         self.backup_names().filter(|name| name.kind != Kind::Manual)
     }
 
+    /// Returns the usable backups of the schedule from the backup `oldest` on, or all of them.
+    pub(super) fn retained_backups(&self, oldest: Option<Name>) -> Vec<Name> {
+        self.scheduled_backups().filter(|backup| backup.is_retained(oldest)).collect()
+    }
+
     /// Returns the number of usable files that only their private key can verify.
     pub(super) fn unverifiable_files(&self) -> u64 {
         let segments = self.backups.iter().copied().map(Segment::of).chain(self.archives.iter().copied());
         segments.filter(|segment| segment.last.needs_key()).map(|segment| segment.files).sum()
     }
 
-    /// Returns an archive file that has a later time than the newest state, and does not lead to it.
+    /// Returns an archive file that has a later time than the newest state, and does not lead to
+    /// it.
     pub(super) fn later_branch(&self) -> Option<Name> {
         let end = self.end(&self.base(None)?);
         let ends = self.archives.iter().map(|segment| segment.last.name);

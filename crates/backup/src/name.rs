@@ -89,6 +89,12 @@ impl Name {
         }
     }
 
+    /// Whether the file is within a retention whose first backup is `oldest`. If that backup is
+    /// unknown, all files are.
+    pub(crate) fn is_retained(&self, oldest: Option<Name>) -> bool {
+        oldest.is_none_or(|oldest| !self.precedes(&oldest))
+    }
+
     pub fn is_archive(&self) -> bool {
         matches!(self.kind, Kind::Archive { .. })
     }

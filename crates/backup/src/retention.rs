@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Policy;
 use super::room::{Room, Space};
-use super::segment::Segment;
+use super::segment::{Segment, count_files};
 use super::{Listing, Name, TimelineId};
 
 /// The number of recent backups that all have a receipt.
@@ -117,7 +117,7 @@ impl<'a> Retention<'a> {
     fn frees(&self, first_kept: Name, space: Space) -> bool {
         let segments = self.files_before(first_kept);
         let bytes = segments.iter().map(|segment| segment.disk_bytes).sum();
-        let files = segments.iter().map(|segment| segment.files).sum();
+        let files = count_files(&segments);
         space.beyond(Space { bytes, files }).is_zero()
     }
 

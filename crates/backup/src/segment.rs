@@ -94,3 +94,8 @@ impl Segment {
         self.last.name.hash()
     }
 }
+
+/// Returns the number of files in these segments.
+pub fn count_files(segments: &[Segment]) -> u64 {
+    segments.iter().map(|segment| segment.files).sum()
+}

@@ -148,11 +148,16 @@ pub struct Claim {
     pub renewed: u64,
     /// The name of the oldest retained backup. Earlier files may be half deleted.
     pub oldest: Option<String>,
-    /// The name of the newest file has this time or a later one, even if the clock has stepped back.
+    /// The name of the newest file has this time or a later one, even if the clock has stepped
+    /// back.
     pub newest_since: Time,
 }
 
 impl Claim {
+    pub fn oldest_backup(&self) -> Option<Name> {
+        Name::parse(self.oldest.as_deref()?)
+    }
+
     /// Whether each timeline was still written after the other began.
     pub fn overlaps(&self, other: &Claim) -> bool {
         self.renewed >= other.timeline.began && other.renewed >= self.timeline.began
@@ -187,11 +192,11 @@ impl Timelines {
         self.claims.iter().find(|claim| claim.timeline.id == id)
     }
 
-    /// Whether another timeline has inherited a file, and still retains it. Its cluster may be down,
-    /// and need the file for a restore.
+    /// Whether another timeline has inherited a file, and still retains it. Its cluster may be
+    /// down, and need the file for a restore.
     pub fn is_inherited(&self, name: &Name) -> bool {
         let mut heirs = self.claims.iter().filter(|claim| claim.timeline.inherits(name));
-        heirs.any(|claim| claim.oldest.as_deref().and_then(Name::parse).is_none_or(|oldest| !name.precedes(&oldest)))
+        heirs.any(|claim| name.is_retained(claim.oldest_backup()))
     }
 
     /// Whether another cluster has taken over a timeline from the one that has these tokens.

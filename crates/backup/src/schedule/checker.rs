@@ -12,6 +12,7 @@ use super::{Leader, Poller, deletion};
 use crate::file::Condition;
 use crate::name::Hash;
 use crate::retention::Retention;
+use crate::segment::count_files;
 use crate::status::Record;
 use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Target};
 
@@ -119,8 +120,7 @@ impl Checker<'_> {
         record.unverifiable_files = listing.unverifiable_files();
         let oldest = record.oldest_backup();
         let mut coverage = Coverage::of(listing, oldest);
-        let is_retained = |backup: &Name| oldest.is_none_or(|oldest| !backup.precedes(&oldest));
-        let backups = Vec::from_iter(listing.scheduled_backups().filter(is_retained));
+        let backups = listing.retained_backups(oldest);
         if before.has_open_gap() || archived.is_some_and(|hash| !listing.leads_to(&backups, hash)) {
             coverage.open_gap(listing);
         }
@@ -161,7 +161,7 @@ impl Checker<'_> {
         if segments.is_empty() || leader.scheduler.source.read_settings(Policy::agreed) != policy {
             return Ok(());
         }
-        let files = deletion::count(&segments);
+        let files = count_files(&segments);
         info!(files, before = %first_kept.time, "deleting the backups that have left the retention");
         deletion::delete(leader.scan(target), &segments).await
     }

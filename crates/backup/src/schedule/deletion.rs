@@ -9,7 +9,7 @@ use tracing::{debug, warn};
 use super::Scheduler;
 use crate::retention::Retention;
 use crate::room::Space;
-use crate::segment::Segment;
+use crate::segment::{Segment, count_files};
 use crate::timeline::Timelines;
 use crate::{Error, Location, Name, Scan};
 
@@ -53,7 +53,8 @@ async fn make_room_for_log(scheduler: &Scheduler, cluster_id: ClusterId) -> Resu
     let is_own = |name: &Name| name.timeline == record.timeline.id && !timelines.is_inherited(name);
     let scan = Scan { is_background: true, ..Scan::all(target, cluster_id) };
     let listing = scan.list(|file| is_own(&file.name).then_some(file)).await?;
-    // The listing may have taken minutes, in which a clone may have started from one of these files.
+    // The listing may have taken minutes, in which a clone may have started from one of these
+    // files.
     let room = measure().await?;
     let timelines = Timelines::read(target, cluster_id).await?;
     let mut segments = Retention::new(&listing, record.timeline.id).files_to_free(&room, &record.receipts);
@@ -61,15 +62,11 @@ async fn make_room_for_log(scheduler: &Scheduler, cluster_id: ClusterId) -> Resu
     if segments.is_empty() || timelines.is_taken(record.timeline.id, &scheduler.read_record().tokens) {
         return Ok(());
     }
-    warn!(files = count(&segments), "the disk of the log is short of space: deleting the oldest backups early");
+    warn!(files = count_files(&segments), "the disk of the log is short of space: deleting the oldest backups early");
     let outcome = delete(scan, &segments).await;
     scheduler.metrics.early_deletions.inc();
     scheduler.needs_check.set();
     outcome
-}
-
-pub fn count(segments: &[Segment]) -> u64 {
-    segments.iter().map(|segment| segment.files).sum()
 }
 
 /// Deletes files, from the last to the first. One failure does not stop the deletion of the others.
