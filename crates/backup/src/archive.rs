@@ -1,4 +1,6 @@
-//! The format of archive files, which hold the journal between two positions.
+//! The format of archive files. An archive file holds the store's changes between two positions of
+//! its journal. The leader writes one every few seconds, and a restore replays them on a full
+//! backup.
 //!
 //! ```text
 //! magic      8 bytes: "raftkvA\n"
@@ -26,6 +28,7 @@ const CHECKSUM_BYTES: usize = 16;
 /// A header takes less than 1 KiB.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 
+/// The header of an archive file. The names of its fields are part of the format.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Header {
     format: u32,
@@ -35,7 +38,8 @@ pub struct Header {
     pub previous: Option<String>,
 }
 
-/// Returns the name of the file that has the journal between two positions, if it is not encrypted.
+/// Returns the basic name of the file between two positions: without encryption, timeline or
+/// checksum.
 pub fn name(cluster_id: ClusterId, start: JournalPosition, end: JournalPosition) -> Name {
     let kind = Kind::Archive { previous: Hash::of(start), hash: Hash::of(end) };
     Name::new(cluster_id, Time(end.unix_millis), end.index, end.revision, kind)
@@ -48,8 +52,11 @@ pub fn encode(journal: &Journal, previous: Option<Name>) -> Vec<Bytes> {
     let header = serde_json::to_vec(&header).expect("a header is serializable");
     let mut parts = vec![Bytes::from([MAGIC, &header, b"\n"].concat())];
     parts.extend(journal.blocks());
+
     let mut checksum = Xxh3Default::new();
-    parts.iter().for_each(|part| checksum.update(part));
+    for part in &parts {
+        checksum.update(part);
+    }
     parts.push(checksum.digest128().to_le_bytes().to_vec().into());
     parts
 }
@@ -72,26 +79,36 @@ pub fn is_intact(file_name: &Name, mut file: impl BufRead, size_bytes: u64) -> b
     if content.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut start).is_err() {
         return false;
     }
+
     let mut hash = Xxh3Default::new();
     let mut add = WriteFn(|bytes| {
         hash.update(bytes);
         Ok(bytes.len())
     });
+    if io::copy(&mut start.chain(content), &mut add).is_err() {
+        return false;
+    }
+
     let mut checksum = [0; CHECKSUM_BYTES];
-    let is_read = io::copy(&mut start.chain(content), &mut add).is_ok() && file.read_exact(&mut checksum).is_ok();
-    is_read && hash.digest128().to_le_bytes() == checksum && split_header(file_name, &start).is_ok()
+    if file.read_exact(&mut checksum).is_err() {
+        return false;
+    }
+    hash.digest128().to_le_bytes() == checksum && split_header(file_name, &start).is_ok()
 }
 
 /// Returns the header at the start of a file, and the bytes after it.
 fn split_header<'a>(file_name: &Name, content: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
     let content = content.strip_prefix(MAGIC).ok_or("it is not an archive file")?;
     let newline = content.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
-    let header = serde_json::from_slice::<Header>(&content[..newline]).ok().filter(|header| header.format == FORMAT);
-    let header = header.ok_or("it has another format; use the version of raftkv that wrote it")?;
-    let own = name(file_name.cluster_id, header.start, header.end);
+    let header = match serde_json::from_slice::<Header>(&content[..newline]) {
+        Ok(header) if header.format == FORMAT => header,
+        Ok(_) | Err(_) => return Err("it has another format; use the version of raftkv that wrote it".to_owned()),
+    };
+
+    let name_of_content = name(file_name.cluster_id, header.start, header.end);
     let Name { cluster_id, time, index, revision, kind, .. } = *file_name;
-    if own != Name::new(cluster_id, time, index, revision, kind) {
-        return Err(format!("it was renamed or replaced, and has the content of {own}"));
+    if name_of_content != Name::new(cluster_id, time, index, revision, kind) {
+        return Err(format!("it was renamed or replaced, and has the content of {name_of_content}"));
     }
     Ok((header, &content[newline + 1..]))
 }

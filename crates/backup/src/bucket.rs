@@ -1,4 +1,4 @@
-//! Backups under a prefix in an S3 bucket.
+//! Stores backups under a prefix in an S3 bucket. This is one kind of [`Target`](super::Target).
 //!
 //! An object can be read back only once it has its final name. So a marker, `NAME.partial`, exists
 //! from before the upload until after the verification. It holds the ID of the multipart upload,
@@ -160,12 +160,14 @@ impl Bucket {
         let put = self.client.put(&key, PutPayload::from_iter(parts)).await.map_err(self.failed("write", name))?;
         let (_, content) = self.read(name).await?;
         let verified = written.read_back(content, self.url(name)).await;
-        // Another member may have replaced the object with its own encryption of the same changes. If
-        // that was the leader, it has released them from the journal, and this is their only copy.
-        if matches!(verified, Err(Error::Mismatch { .. }))
-            && self.client.head(&key).await.map_err(self.failed("read", name))?.e_tag == put.e_tag
-        {
-            self.delete(name).await?;
+        if matches!(verified, Err(Error::Mismatch { .. })) {
+            // Delete only our own upload. Another member may have replaced the object with its own
+            // encryption of the same changes. If that member is the leader, it has released the
+            // changes from the journal, and the object is their only copy.
+            let stored = self.client.head(&key).await.map_err(self.failed("read", name))?;
+            if stored.e_tag == put.e_tag {
+                self.delete(name).await?;
+            }
         }
         verified
     }
@@ -179,7 +181,8 @@ impl Bucket {
         let upload = String::from_utf8_lossy(&upload).into_owned();
         let aborted = if_exists(self.client.abort_multipart(&self.key(name), &upload).await);
         self.delete(name).await?;
-        // The marker goes even if the server refuses the abort. Otherwise every later attempt would fail here.
+        // Delete the marker even if the server refuses the abort. Otherwise every later attempt
+        // would fail here.
         self.delete(&marker).await?;
         aborted.map(drop).map_err(failed)
     }
@@ -204,6 +207,7 @@ impl Bucket {
         if self.prefix.key.is_root() { String::new() } else { format!("{}/", self.prefix.key) }
     }
 
+    /// Returns a function that adds the operation and the object's URL to an error.
     fn failed(&self, operation: &'static str, name: &str) -> impl Fn(object_store::Error) -> Error + use<> {
         let url = self.url(name);
         move |error| Error::S3 { operation, url: url.clone(), source: error.into() }
@@ -244,8 +248,8 @@ mod tests {
     use super::*;
     use crate::Location;
 
-    /// Returns a bucket whose objects never read back as written, and the methods of its requests. A
-    /// write gets the ETag `own`, and a read gets `stored_tag`.
+    /// Returns a bucket whose objects never read back as written, and the methods of its requests.
+    /// A write gets the ETag `own`, and a read gets `stored_tag`.
     fn mismatching_bucket(stored_tag: &'static str) -> (Bucket, mpsc::Receiver<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());

@@ -1,4 +1,5 @@
-//! The size and the hash of a file as a target stores it, so after any encryption.
+//! The size and the hash of a backup or an archive file. They cover the stored bytes, after any
+//! encryption, so the leader can verify a file without the private key.
 
 use std::fmt;
 
@@ -19,7 +20,9 @@ pub struct Checksum {
 impl Checksum {
     pub(crate) fn of(parts: &[Bytes]) -> Self {
         let mut digest = Digest::default();
-        parts.iter().for_each(|part| digest.add(part));
+        for part in parts {
+            digest.add(part);
+        }
         digest.checksum()
     }
 

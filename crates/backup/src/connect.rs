@@ -18,13 +18,15 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a client without contacting the server. This blocks while it reads the CA certificates.
 pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
-    // This fails if an earlier call has installed it.
+    // Installs rustls' crypto provider. An error only means that it is installed already.
     (*raftkv_tls::provider()).clone().install_default().ok();
     let builder = AmazonS3Builder::from_env();
     check_settings(&builder)?;
     let get = |setting| builder.get_config_value(&setting);
-    let endpoint = get(Setting::S3Endpoint).or(get(Setting::Endpoint));
-    let is_plain = endpoint.map_or(Ok(false), |endpoint| is_plain(&endpoint))?;
+    let is_plain = match get(Setting::S3Endpoint).or(get(Setting::Endpoint)) {
+        Some(endpoint) => is_plain(&endpoint)?,
+        None => false,
+    };
     // Without this, even a plain connection fails on a machine that has no CA certificates.
     let needs_no_ca = is_plain && get(Setting::WebIdentityTokenFile).is_none();
     builder
@@ -40,7 +42,7 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
         .map_err(S3Error::from)
 }
 
-/// The library panics on values that do not fit into a URL or a header.
+/// Rejects values that do not fit into a URL or a header, because `object_store` panics on them.
 fn check_settings(builder: &AmazonS3Builder) -> Result<(), S3Error> {
     for (setting, variable) in [(Setting::AccessKeyId, "AWS_ACCESS_KEY_ID"), (Setting::Token, "AWS_SESSION_TOKEN")] {
         let value = builder.get_config_value(&setting).unwrap_or_default();

@@ -1,4 +1,7 @@
-//! Backups in a directory, which may be on a network file system that hangs.
+//! Stores backups in a directory. This is one kind of [`Target`](super::Target).
+//!
+//! The directory may be on a network file system that hangs. So all I/O runs in short [`step`]s,
+//! each on a blocking thread and with a timeout.
 
 use std::collections::BinaryHeap;
 use std::fs::{self, DirBuilder, File, ReadDir};
@@ -29,7 +32,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// An fsync of more than this could delay those of the WAL on the same disk.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 
-/// A file system lists names in no order. Each pass over a directory selects this many, about 6 MiB.
+/// A listing must be sorted, but a file system returns names in any order. To bound memory, each
+/// pass over a directory selects only the next page of this many names, about 6 MiB.
 const PAGE_NAMES: usize = if cfg!(test) { 5 } else { 32_768 };
 
 /// One step of a listing reads about this many names or sizes, so that uploads get their turn.
@@ -40,8 +44,29 @@ const ABSENCE_MAX: Duration = Duration::from_secs(20);
 
 pub struct Directory {
     path: PathBuf,
-    /// The device of the directory, and when it was last there.
-    last_seen: parking_lot::Mutex<Option<(u64, Instant)>>,
+    last_seen: parking_lot::Mutex<Option<LastSeen>>,
+}
+
+/// When the directory last existed, and on which device.
+#[derive(Clone, Copy)]
+struct LastSeen {
+    device: u64,
+    time: Instant,
+}
+
+/// What is at the path of the directory.
+#[derive(Clone, Copy)]
+enum Presence {
+    Missing,
+    Empty,
+    HasFiles,
+}
+
+impl Presence {
+    fn of(path: &Path) -> io::Result<Self> {
+        let Some(mut entries) = if_exists(fs::read_dir(path))? else { return Ok(Presence::Missing) };
+        Ok(if entries.next().is_none() { Presence::Empty } else { Presence::HasFiles })
+    }
 }
 
 impl Directory {
@@ -58,26 +83,29 @@ impl Directory {
     async fn check_reachable(&self) -> Result<(), Error> {
         let path = self.path.clone();
         let look = move || {
-            let is_empty = if_exists(fs::read_dir(&path))?.map(|mut entries| entries.next().is_none());
-            Ok((fs::metadata(existing_ancestor(&path)?)?.dev(), is_empty))
+            let presence = Presence::of(&path)?;
+            let device = fs::metadata(existing_ancestor(&path)?)?.dev();
+            Ok((device, presence))
         };
-        let (device, is_empty) = step("open", &self.path, look).await?;
+        let (device, presence) = step("open", &self.path, look).await?;
+
         let mut last_seen = self.last_seen.lock();
-        let why = match (is_empty, *last_seen) {
-            (None | Some(true), Some((earlier, _))) if earlier != device => {
+        let why = match (presence, *last_seen) {
+            (Presence::Missing | Presence::Empty, Some(seen)) if seen.device != device => {
                 "its file system is no longer mounted; mount it, or restart this member to use the current one"
             }
-            (None, Some((_, time))) if time.elapsed() < ABSENCE_MAX => "it has disappeared",
-            (None, _) => return Ok(()),
-            (Some(_), _) => {
-                *last_seen = Some((device, Instant::now()));
+            (Presence::Missing, Some(seen)) if seen.time.elapsed() < ABSENCE_MAX => "it has disappeared",
+            (Presence::Missing, _) => return Ok(()),
+            (Presence::Empty | Presence::HasFiles, _) => {
+                *last_seen = Some(LastSeen { device, time: Instant::now() });
                 return Ok(());
             }
         };
         Err(Error::file("open", &self.path, io::Error::other(why)))
     }
 
-    /// Lists files, including those in the subdirectories of hours. A directory that does not exist yet is empty.
+    /// Lists files, including those in the subdirectories of hours. A directory that does not exist
+    /// yet is empty.
     pub fn list(&self, paths: Range<String>) -> Entries<'_> {
         Box::pin(async_stream::try_stream! {
             let mut rest = paths.clone();
@@ -121,7 +149,8 @@ impl Directory {
     /// verified.
     pub async fn put(&self, name: Name, mut parts: impl Parts) -> Result<Checksum, Error> {
         let path = self.path.join(name.to_string());
-        // Members that stop may write the same archive file at once, so each needs its own copy.
+        // Members that stop may write the same archive file at once, so each gives its unfinished
+        // copy a random index.
         let unfinished = if name.is_archive() { Name { index: RandomState::new().hash_one(0), ..name } } else { name };
         let directory = self.create_parent(&path).await?;
         let file_name = Name { is_nested: false, ..unfinished }.to_string();
@@ -182,7 +211,7 @@ impl Directory {
         let open = move || {
             let Some(file) = if_exists(File::open(opened))? else { return Ok(None) };
             let size_bytes = file.metadata()?.len();
-            // A check must read the disk.
+            // A verification must read the disk, and not the page cache.
             raftkv_log::drop_from_page_cache(&file, size_bytes)?;
             Ok(Some((size_bytes, read_chunks(file))))
         };
@@ -213,7 +242,8 @@ impl Directory {
         let deleted = path.clone();
         let delete = move || {
             if_exists(fs::remove_file(deleted))?;
-            match subdirectory.map(fs::remove_dir).transpose() {
+            let Some(subdirectory) = subdirectory else { return Ok(()) };
+            match fs::remove_dir(subdirectory) {
                 Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
                 other => if_exists(other).map(drop),
             }
@@ -250,7 +280,8 @@ impl Page {
     }
 }
 
-/// Returns the sizes of the next few files in a directory. A subdirectory stands for its files.
+/// Returns the sizes of the next few files in a directory. For the subdirectory of an hour, it
+/// returns all files in there.
 fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io::Result<Vec<(String, u64)>> {
     let mut sizes = Vec::new();
     while sizes.len() < STEP_NAMES

@@ -53,7 +53,7 @@ impl Recipients {
 
     /// Identifies the keys, so that a leader notices when they change.
     pub fn fingerprint(&self) -> Option<String> {
-        (!self.is_empty()).then(|| format!("{:016x}", self.hash))
+        if self.is_empty() { None } else { Some(format!("{:016x}", self.hash)) }
     }
 
     /// Returns the file that these parts form, encrypted if there is a recipient.
@@ -128,7 +128,8 @@ impl Identities {
         self.keys.is_empty()
     }
 
-    /// Fails if the operator expects encrypted files. Forging a plaintext file takes no key.
+    /// Rejects an unencrypted file if the operator expects encrypted files, because an attacker
+    /// needs no key to forge it.
     pub fn accept_plaintext(&self, url: &Path) -> Result<(), Error> {
         if self.rejects_plaintext { Err(Error::Plaintext(url.to_owned())) } else { Ok(()) }
     }

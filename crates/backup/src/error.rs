@@ -48,7 +48,7 @@ pub enum Error {
 
     #[error("{} does not exist", .0.display())]
     Missing(PathBuf),
-    /// A restore tries to do without the file.
+    /// A file is missing or corrupt. A restore then looks for a chain without it.
     #[error("{name} {damage}")]
     Damaged { name: Box<Name>, damage: Damage },
     /// A file is unreadable, corrupt, renamed, or encrypted for another key.

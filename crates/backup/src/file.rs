@@ -1,4 +1,6 @@
-//! What a listing says about one file: its name, its size, and the markers beside it.
+//! What a listing says about one backup or archive file: its name, its size and its condition.
+//!
+//! The condition follows from the file's [`Marker`]s, so a listing needs to read no file.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,7 +50,8 @@ impl fmt::Display for Damage {
     }
 }
 
-/// A file whose name says something about another file. Version 0.1 ignores all but the first.
+/// A file whose name says something about another file. Version 0.1 ignores all markers except
+/// `Partial`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Marker {
     /// `NAME.partial`
@@ -68,21 +71,21 @@ impl Marker {
         }
     }
 
-    /// Returns the path of the marked file and the marker, if `path` is one.
+    /// If `path` is a marker, returns the path of the file that it describes, and the marker.
     fn parse(path: &str) -> Option<(&str, Marker)> {
         match path.rsplit_once('.')? {
-            (marked, "partial") => Some((marked, Marker::Partial)),
-            (marked, "corrupt") => Some((marked, Marker::Corrupt)),
+            (file, "partial") => Some((file, Marker::Partial)),
+            (file, "corrupt") => Some((file, Marker::Corrupt)),
             (rest, "checksum") => {
-                let (marked, checksum) = rest.rsplit_once('.')?;
-                Some((marked, Marker::Checksum(Checksum::parse(checksum)?)))
+                let (file, checksum) = rest.rsplit_once('.')?;
+                Some((file, Marker::Checksum(Checksum::parse(checksum)?)))
             }
             _ => None,
         }
     }
 }
 
-/// All that a target has under one name.
+/// What a target has of one file and its markers.
 #[derive(Default)]
 struct Found {
     size_bytes: Option<u64>,
@@ -103,7 +106,14 @@ impl ListedFile {
                 Some((path, Marker::Checksum(checksum))) => files.entry(path).or_default().checksums.push(checksum),
             }
         }
-        files.iter().filter_map(|(path, found)| Some(ListedFile::new(Name::parse(path)?, found))).collect()
+
+        let mut listed = Vec::new();
+        for (path, found) in &files {
+            if let Some(name) = Name::parse(path) {
+                listed.push(ListedFile::new(name, found));
+            }
+        }
+        listed
     }
 
     fn new(name: Name, found: &Found) -> Self {
@@ -120,7 +130,8 @@ impl ListedFile {
         ListedFile { name, size_bytes: found.size_bytes.unwrap_or(0), checksum, condition }
     }
 
-    /// Whether the file is encrypted and has no checksum, so that verifying it takes the private key.
+    /// Whether the file is encrypted and has no checksum, so that verifying it takes the private
+    /// key.
     pub fn needs_key(&self) -> bool {
         self.name.is_encrypted && self.checksum.is_none()
     }

@@ -1,5 +1,14 @@
 //! Takes, stores and restores backups. `docs/design/backups.md` has the design.
 //!
+//! - A *target* is the directory or the S3 prefix that holds the files.
+//! - A *full backup* is a snapshot of the store. It is *scheduled* if the leader took it, and
+//!   *manual* if an operator ran `raftkv backup`.
+//! - The *journal* is the store's queue of recent changes. Every few seconds, the leader uploads it
+//!   as an *archive file*. A backup and the archive files that continue it form a *chain*.
+//! - A *moment* is a revision or a time to restore. A *gap* is a period that no chain covers.
+//! - The [`Record`] is the replicated status of the scheduled backups.
+//! - A *timeline* is one history of a cluster. A clone or a rollback starts another.
+//!
 //! The crate sees the store only through [`raftkv_kv::backup`]. The schedule reads only the log's
 //! [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`], and a
 //! disaster recovery also queries the former peers.

@@ -8,6 +8,9 @@ use std::path::PathBuf;
 use object_store::path::Path as Key;
 use percent_encoding::percent_decode_str;
 
+/// S3's limit for the key of an object.
+const KEY_BYTES_MAX: usize = 1024;
+
 const FORMS: &str = "use a path, file:///PATH or s3://BUCKET/PREFIX";
 const INVALID_KEY: &str =
     "the S3 key is invalid; use up to 1024 bytes, without control characters and without empty, . or .. segments";
@@ -55,6 +58,7 @@ impl S3Url {
                         AWS_SECRET_ACCESS_KEY instead"
                 .to_owned());
         }
+
         let (bucket, key) = text.split_once('/').unwrap_or((text, ""));
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
         if !bucket.starts_with(char::is_alphanumeric) || bucket.len() > 255 || !bucket.chars().all(is_allowed) {
@@ -62,8 +66,12 @@ impl S3Url {
                 "the bucket name is invalid; use s3://BUCKET/PREFIX, with the S3 server in AWS_ENDPOINT_URL".to_owned()
             );
         }
+
         let is_prefix = key.is_empty() || key.ends_with('/');
-        let key = Key::parse(key).ok().filter(|_| key.len() <= 1024).ok_or(INVALID_KEY)?;
+        if key.len() > KEY_BYTES_MAX {
+            return Err(INVALID_KEY.to_owned());
+        }
+        let key = Key::parse(key).map_err(|_| INVALID_KEY)?;
         Ok(S3Url { bucket: bucket.to_owned(), key, is_prefix })
     }
 }

@@ -1,5 +1,8 @@
-//! The names of the files in a directory or under a prefix. Listing and retention need nothing
-//! else.
+//! The names of backups and archive files.
+//!
+//! A name says which cluster wrote the file, which moment the file ends at, and which file it
+//! continues. So listing, retention and planning a restore need neither the content nor a private
+//! key.
 
 use std::fmt;
 
@@ -26,7 +29,7 @@ pub struct Name {
     pub is_encrypted: bool,
     /// Adds `-tID` after the time, unless it is the first timeline.
     pub timeline: TimelineId,
-    /// Follows the hashes of an archive file. Other files have it in a marker, or lack it.
+    /// The checksum, if it is part of the name. Only the names of archive files can have it.
     pub checksum: Option<Checksum>,
     /// Whether the file is in the subdirectory of its hour, such as `raftkv-ID-20260301T14/`.
     pub is_nested: bool,
@@ -48,8 +51,10 @@ pub enum Kind {
 pub struct Hash(u64);
 
 impl Hash {
-    /// Names are not encrypted, and two hashes of the log would let a reader guess the value that
-    /// was written between them. So they are hashed again.
+    /// Returns the hash of a journal position.
+    ///
+    /// It applies SHA-256 to the hash of the log. Names are not encrypted, and two plain hashes of
+    /// the log would let a reader guess the value that was written between them.
     pub fn of(position: JournalPosition) -> Self {
         let input = [position.log_hash.to_le_bytes(), position.offset.to_le_bytes()];
         let digest = Sha256::digest(input.as_flattened());
@@ -60,7 +65,6 @@ impl Hash {
 impl Name {
     /// Returns the name of an unencrypted file, as version 0.1 would write it.
     pub fn new(cluster_id: ClusterId, time: Time, index: u64, revision: u64, kind: Kind) -> Self {
-        let timeline = TimelineId::default();
         Name {
             cluster_id,
             time,
@@ -68,7 +72,7 @@ impl Name {
             revision,
             kind,
             is_encrypted: false,
-            timeline,
+            timeline: TimelineId::default(),
             checksum: None,
             is_nested: false,
         }
@@ -129,6 +133,7 @@ impl Name {
             [hash] => Kind::Scheduled { hash: parse_hash(hash)? },
             [previous, hash, ..] => Kind::Archive { previous: parse_hash(previous)?, hash: parse_hash(hash)? },
         };
+
         let name = Name {
             cluster_id: ClusterId::parse(cluster_id)?,
             time: parse_time(time)?,
@@ -140,7 +145,8 @@ impl Name {
             checksum: hashes.get(2).and_then(|field| Checksum::parse(field)),
             is_nested: file_name != path,
         };
-        (name.to_string() == path).then_some(name)
+        // This rejects everything that the parser above has tolerated, such as a wrong extension.
+        if name.to_string() == path { Some(name) } else { None }
     }
 
     /// Parses the end of a file's URL.
@@ -156,6 +162,7 @@ pub fn hour_prefix(cluster_id: ClusterId, time: Time) -> String {
 
 /// Whether a name is the [`hour_prefix`] of any cluster and time.
 pub fn is_hour_prefix(name: &str) -> bool {
+    // Complete the prefix to a whole name, and let the parser check it.
     Name::parse(&format!("{name}0000.000Z-i0-r0.manual.backup")).is_some()
 }
 
@@ -187,10 +194,10 @@ impl fmt::Display for Name {
         write!(f, "-i{index}-r{revision}")?;
         let checksum = checksum.map(|checksum| format!("-{checksum}")).unwrap_or_default();
         match kind {
-            Kind::Manual => write!(f, ".manual.backup"),
-            Kind::Scheduled { hash } => write!(f, "-{:016x}.backup", hash.0),
-            Kind::Archive { previous, hash } => write!(f, "-{:016x}-{:016x}{checksum}.archive", previous.0, hash.0),
-        }?;
+            Kind::Manual => write!(f, ".manual.backup")?,
+            Kind::Scheduled { hash } => write!(f, "-{:016x}.backup", hash.0)?,
+            Kind::Archive { previous, hash } => write!(f, "-{:016x}-{:016x}{checksum}.archive", previous.0, hash.0)?,
+        }
         f.write_str(if *is_encrypted { ".age" } else { "" })
     }
 }

@@ -101,9 +101,9 @@ impl<'a> Retention<'a> {
         let recorded = receipts.iter().rev().find_map(|receipt| self.find(receipt));
         let Some(newest) = recorded.or(unrecorded) else { return Vec::new() };
 
-        let mut shortage = room.reserved.beyond(room.free);
+        let mut shortage = room.reserved.saturating_sub(room.free);
         if !self.frees(newest, shortage) {
-            shortage = room.urgent.beyond(room.free);
+            shortage = room.urgent.saturating_sub(room.free);
         }
         if shortage.is_zero() {
             return Vec::new();
@@ -118,7 +118,7 @@ impl<'a> Retention<'a> {
         let segments = self.files_before(first_kept);
         let bytes = segments.iter().map(|segment| segment.disk_bytes).sum();
         let files = count_files(&segments);
-        space.beyond(Space { bytes, files }).is_zero()
+        space.saturating_sub(Space { bytes, files }).is_zero()
     }
 
     /// Returns the files that precede the backup `first_kept`, and that no later backup needs.

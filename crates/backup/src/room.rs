@@ -1,4 +1,7 @@
-//! How much of a disk the backups may use. The log needs both bytes and inodes.
+//! Computes how much of a disk the backups may use.
+//!
+//! If the backup directory shares a disk with the data directory, the backups must leave enough
+//! bytes and inodes for the WAL and its snapshots. Otherwise they could stop the member.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -24,8 +27,8 @@ pub struct Space {
 }
 
 impl Space {
-    /// Returns what this amount has beyond another.
-    pub fn beyond(self, other: Space) -> Space {
+    /// Subtracts bytes and files separately, each down to 0.
+    pub fn saturating_sub(self, other: Space) -> Space {
         Space { bytes: self.bytes.saturating_sub(other.bytes), files: self.files.saturating_sub(other.files) }
     }
 
@@ -73,6 +76,7 @@ impl Room {
 
     /// Returns what is missing for the log, and for new files that take `wanted`.
     pub fn shortage(&self, wanted: Space) -> Space {
-        Space { bytes: self.reserved.bytes + wanted.bytes, files: self.reserved.files + wanted.files }.beyond(self.free)
+        let needed = Space { bytes: self.reserved.bytes + wanted.bytes, files: self.reserved.files + wanted.files };
+        needed.saturating_sub(self.free)
     }
 }

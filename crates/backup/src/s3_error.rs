@@ -44,17 +44,25 @@ impl From<object_store::Error> for S3Error {
         }
 
         let host = between(&text, "://", "/").map(str::to_owned);
-        let causes = std::iter::successors(std::error::Error::source(&error), |&cause| cause.source());
-        let cause = causes.last().map_or_else(|| text.clone(), ToString::to_string);
+        let cause = root_cause(&error).to_string();
         if cause.starts_with("Server returned") {
             return S3Error::RejectedWithoutCode { host };
         }
         if cause.contains("certificate") {
             return S3Error::Certificate { host, cause };
         }
-        let Some(host) = host else { return S3Error::InvalidSettings(cause) };
-        S3Error::Unreachable { host, cause }
+        match host {
+            Some(host) => S3Error::Unreachable { host, cause },
+            None => S3Error::InvalidSettings(cause),
+        }
     }
+}
+
+fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
 }
 
 fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {

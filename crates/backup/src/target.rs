@@ -1,4 +1,8 @@
-//! A directory or an S3 prefix that holds backups.
+//! A *target* is a directory or an S3 prefix that holds backups. The rest of the crate reads and
+//! writes both kinds through [`Target`].
+//!
+//! A [`Marker`] is a file beside a backup whose name says something about the backup, such as its
+//! checksum.
 
 use std::ops::Range;
 
@@ -14,8 +18,9 @@ use super::name::Name;
 use super::room::Room;
 use super::{Checksum, Error, Parts};
 
-/// An archive file up to this size goes to S3 in one request, which several members may send at once.
-/// A larger one needs a marker, with which one member could discard the upload of another.
+/// An archive file up to this size goes to S3 in one request, which several members may safely send
+/// at once. A larger file needs a multipart upload with a marker. Only the leader may do that,
+/// because one member could discard the upload of another.
 pub const SINGLE_PUT_BYTES_MAX: u64 = 32 << 20;
 
 /// The content of a file in a target.
@@ -91,8 +96,9 @@ impl Target {
             #[cfg(feature = "testing")]
             Target::Memory(memory) => memory.put(name, parts).await?,
         };
+        // The other files are streamed, so their checksum was not known in time for their name.
         if !is_small_archive {
-            self.mark(name, Marker::Checksum(checksum)).await?;
+            self.add_marker(name, Marker::Checksum(checksum)).await?;
         }
         Ok(checksum)
     }
@@ -102,11 +108,11 @@ impl Target {
         dispatch!(self, |storage| storage.replace(path, content).await)
     }
 
-    pub(super) async fn mark(&self, name: Name, marker: Marker) -> Result<(), Error> {
+    pub(super) async fn add_marker(&self, name: Name, marker: Marker) -> Result<(), Error> {
         self.replace(&marker.path(name), Vec::new()).await
     }
 
-    pub(super) async fn unmark(&self, name: Name, marker: Marker) -> Result<(), Error> {
+    pub(super) async fn remove_marker(&self, name: Name, marker: Marker) -> Result<(), Error> {
         dispatch!(self, |storage| storage.delete(&marker.path(name)).await)
     }
 
@@ -125,18 +131,19 @@ impl Target {
         if let Target::Bucket(bucket) = self {
             return bucket.discard(&name.to_string()).await;
         }
-        self.unmark(name, Marker::Partial).await
+        self.remove_marker(name, Marker::Partial).await
     }
 
-    /// Deletes a file. Its markers go first, because a marker without its file means a loss.
+    /// Deletes a file. Its markers are deleted first, because a listing reports a marker without
+    /// its file as a lost file.
     pub(super) async fn delete(&self, file: ListedFile) -> Result<(), Error> {
         if let (None, Some(checksum)) = (file.name.checksum, file.checksum) {
-            self.unmark(file.name, Marker::Checksum(checksum)).await?;
+            self.remove_marker(file.name, Marker::Checksum(checksum)).await?;
         }
         match file.condition {
             Condition::Usable => {}
             Condition::Unfinished => self.discard(file.name).await?,
-            Condition::Damaged(_) => self.unmark(file.name, Marker::Corrupt).await?,
+            Condition::Damaged(_) => self.remove_marker(file.name, Marker::Corrupt).await?,
         }
         dispatch!(self, |storage| storage.delete(&file.name.to_string()).await)
     }

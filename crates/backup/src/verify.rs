@@ -1,4 +1,5 @@
-//! Checks the content of a file as a stream, without a private key.
+//! Checks that a backup or an archive file is intact. The leader's periodic verification, a restore
+//! and `raftkv inspect` use it. Files are streamed, and most need no private key.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -27,15 +28,20 @@ pub async fn find_damage(target: &Target, file: ListedFile, identities: &Identit
     }
 }
 
-/// Whether the target has refused to return a file, although it returns another.
+/// Whether a read error concerns only this file, and not the whole target or the credentials.
 pub async fn is_fault_of_file(target: &Target, file: ListedFile, error: &Error) -> bool {
-    error.is_refusal() && Timelines::read(target, file.name.cluster_id).await.is_ok_and(|read| !read.claims.is_empty())
+    if !error.is_refusal() {
+        return false;
+    }
+    // As a probe, read another file: the list of timelines.
+    let probe = Timelines::read(target, file.name.cluster_id).await;
+    probe.is_ok_and(|timelines| !timelines.claims.is_empty())
 }
 
 /// Reads a file to its end, and returns whether it is intact. An error says nothing about the file.
 ///
 /// A file without a [`Checksum`] is checked as far as its format allows. If it is encrypted and the
-/// `identities` lack its key, that is only its header.
+/// `identities` lack its key, only its header is checked.
 pub async fn is_intact(file: ListedFile, mut content: Content<'_>, identities: &Identities) -> Result<bool, Error> {
     if let Some(expected) = file.checksum {
         return Ok(Checksum::read(content).await? == expected);
@@ -78,7 +84,8 @@ struct PartReader {
 impl Read for PartReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.rest.is_empty() {
-            // The simulation must not block, and has queued the whole file.
+            // Try without blocking first. The simulation runs this on its only thread, after it has
+            // queued the whole file.
             let next = match self.parts.try_recv() {
                 Err(TryRecvError::Empty) => self.parts.blocking_recv(),
                 queued => queued.ok(),

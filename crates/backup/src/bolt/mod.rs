@@ -1,5 +1,6 @@
-//! Reads the buckets of a [bbolt](https://github.com/etcd-io/bbolt) database, which is a B+ tree in
-//! pages. All numbers are little-endian.
+//! Reads a [bbolt](https://github.com/etcd-io/bbolt) database, the file format of etcd's snapshots.
+//! A database has named *buckets*, each of which is a B+ tree in pages. All numbers are
+//! little-endian.
 //!
 //! ```text
 //! page      ID u64, flags u16, count u16, overflow pages u32, then the elements
@@ -24,6 +25,7 @@ pub use self::writer::Writer;
 pub const MAGIC: [u8; 4] = 0xED0C_DAED_u32.to_le_bytes();
 pub const HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
+/// The kinds of pages, as their flags.
 const BRANCH: u64 = 1;
 const LEAF: u64 = 2;
 
@@ -41,7 +43,8 @@ pub struct Database {
     file: File,
     page_bytes: u64,
     root: u64,
-    /// A walk reads each page once, so a longer one has met a cycle.
+    /// How many more pages the current visit may read. A visit reads each page at most once, so
+    /// this stops a cycle in a corrupt file.
     pages_left: Cell<u64>,
 }
 
@@ -79,6 +82,7 @@ impl Database {
             Ok(())
         })?;
         let Some(bucket) = bucket else { return Ok(false) };
+
         let mut last = Vec::new();
         let visit = &mut |key: &[u8], value: &[u8]| {
             if *key <= *last {
@@ -88,6 +92,7 @@ impl Database {
             visit(key, value)
         };
         match number(&bucket, 0, 8)? {
+            // A small bucket is inline: its only page follows its header.
             0 => self.walk(bucket.get(16..).unwrap_or_default(), 0, visit)?,
             root => self.walk(&self.page(root)?, 0, visit)?,
         }

@@ -1,4 +1,6 @@
 //! Writes a bbolt database in one pass, from the leaves of each bucket up to its root.
+//!
+//! The export to etcd uses it. The [parent module](super) describes the layout of the pages.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -20,14 +22,19 @@ const IS_BUCKET: u32 = 1;
 /// With etcd's revisions as keys, this many children fill a page.
 const CHILDREN_MAX: usize = 120;
 
+/// A key and its value.
 type Pair = (Vec<u8>, Vec<u8>);
 
-/// The first key of a page, and its ID.
-type Child = (Vec<u8>, u64);
+/// A page, as the branch above it refers to it.
+struct Child {
+    first_key: Vec<u8>,
+    page_id: u64,
+}
 
 pub struct Writer<'a> {
     file: &'a File,
     next_page: u64,
+    /// The name and the header of each finished bucket.
     buckets: Vec<Pair>,
     /// The written leaves of the current bucket.
     leaves: Vec<Child>,
@@ -56,7 +63,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Makes a bucket of the keys since the previous one.
+    /// Finishes the current bucket, and gives it a name.
     pub fn end_bucket(&mut self, name: &[u8]) -> io::Result<()> {
         self.end_leaf()?;
         let mut level = mem::take(&mut self.leaves);
@@ -67,7 +74,8 @@ impl<'a> Writer<'a> {
             let parents = (0..branches).map(|nth| self.write_branch(&level[start(nth)..start(nth + 1)]));
             level = parents.collect::<io::Result<_>>()?;
         }
-        let (root, sequence) = (level[0].1, 0);
+        let root = level[0].page_id;
+        let sequence = 0;
         self.buckets.push((name.to_vec(), [root, sequence].map(u64::to_le_bytes).concat()));
         Ok(())
     }
@@ -76,7 +84,7 @@ impl<'a> Writer<'a> {
     pub fn finish(mut self) -> io::Result<u64> {
         let mut buckets = mem::take(&mut self.buckets);
         buckets.sort();
-        let (_, root) = self.write_leaf(&buckets, IS_BUCKET)?;
+        let root = self.write_leaf(&buckets, IS_BUCKET)?.page_id;
         self.write_page(FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
         for id in 0..FREE_LIST_PAGE {
             let mut meta = MAGIC.to_vec();
@@ -105,19 +113,21 @@ impl<'a> Writer<'a> {
             body.extend_from_slice(key);
             body.extend_from_slice(value);
         }
-        let first = pairs.first().map(|(key, _)| key.clone()).unwrap_or_default();
-        Ok((first, self.append_page(LEAF, pairs.len(), &body)?))
+        let first_key = pairs.first().map(|(key, _)| key.clone()).unwrap_or_default();
+        let page_id = self.append_page(LEAF, pairs.len(), &body)?;
+        Ok(Child { first_key, page_id })
     }
 
     fn write_branch(&mut self, children: &[Child]) -> io::Result<Child> {
         let mut body = vec![0; children.len() * ELEMENT_BYTES];
-        for (nth, (key, page)) in children.iter().enumerate() {
+        for (nth, Child { first_key: key, page_id }) in children.iter().enumerate() {
             let at = nth * ELEMENT_BYTES;
             let location = [(body.len() - at) as u32, key.len() as u32].map(u32::to_le_bytes);
-            body[at..at + ELEMENT_BYTES].copy_from_slice(&[location.as_flattened(), &page.to_le_bytes()].concat());
+            body[at..at + ELEMENT_BYTES].copy_from_slice(&[location.as_flattened(), &page_id.to_le_bytes()].concat());
             body.extend_from_slice(key);
         }
-        Ok((children[0].0.clone(), self.append_page(BRANCH, children.len(), &body)?))
+        let page_id = self.append_page(BRANCH, children.len(), &body)?;
+        Ok(Child { first_key: children[0].first_key.clone(), page_id })
     }
 
     /// Returns the ID of the new page.

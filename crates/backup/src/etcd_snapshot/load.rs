@@ -1,4 +1,4 @@
-//! Converts a snapshot of etcd into a state.
+//! Converts a snapshot of etcd into a state of the store, for `raftkv restore`.
 
 use std::io;
 use std::path::Path;
@@ -120,7 +120,8 @@ impl Loader {
     }
 
     fn add_auth_status(&mut self, snapshot: &Snapshot) -> io::Result<()> {
-        let (mut is_enabled, mut version) = (false, 0);
+        let mut is_enabled = false;
+        let mut version = 0;
         snapshot.database.visit(AUTH, &mut |name, value| {
             match name {
                 AUTH_ENABLED => is_enabled = value != [0],
@@ -144,13 +145,11 @@ impl Loader {
     fn add_user(&mut self, name: &[u8], user: User) {
         let Some(name) = self.check_name("user", name) else { return };
         let has_password = !user.password.is_empty() && !user.options.is_some_and(|options| options.no_password);
-        let password = has_password.then(|| PasswordHash(String::from_utf8_lossy(&user.password).into_owned()));
-        match password.as_ref().map(PasswordHash::bcrypt_cost) {
-            Some(None) => self.problems.push(format!("user {name:?}: the password hash is invalid; set a password")),
-            Some(Some(cost)) if cost > QUICK_COST_MAX => self.warnings.push(format!(
-                "the password of user {name:?} has the bcrypt cost {cost}, so its logins delay all others; set it again"
-            )),
-            _ => {}
+        let mut password = None;
+        if has_password {
+            let hash = PasswordHash(String::from_utf8_lossy(&user.password).into_owned());
+            self.check_password(name, &hash);
+            password = Some(hash);
         }
         self.builder.add_user(name, password, user.roles.into_iter().collect());
     }
@@ -159,11 +158,13 @@ impl Loader {
         let Some(name) = self.check_name("role", name) else { return };
         let mut permissions = Permissions::new();
         for permission in &role.key_permission {
-            let (keys, start) = (bounds(permission), quote(&permission.key));
+            let keys = bounds(permission);
+            let start = quote(&permission.key);
             if permission.key.len() > KEY_BYTES_MAX || permission.range_end.len() > KEY_BYTES_MAX + 1 {
                 self.problems.push(format!("role {name:?}: the permission on {start} exceeds {KEY_BYTES_MAX} bytes"));
             }
-            let access = match Type::try_from(permission.perm_type).ok().filter(|_| !keys.is_empty()) {
+            let kind = if keys.is_empty() { None } else { Type::try_from(permission.perm_type).ok() };
+            let access = match kind {
                 Some(Type::Read) => Access::Read,
                 Some(Type::Write) => Access::Write,
                 Some(Type::Readwrite) => Access::ReadWrite,
@@ -181,13 +182,25 @@ impl Loader {
         self.builder.add_role(name, permissions);
     }
 
-    fn check_name<'n>(&mut self, kind: &str, name: &'n [u8]) -> Option<&'n str> {
-        let valid = str::from_utf8(name).ok().filter(|name| is_valid_name(name));
-        if valid.is_none() {
-            let rule = format!("a name must have 1 to {NAME_BYTES_MAX} bytes of UTF-8, and no control characters");
-            self.problems.push(format!("{kind} {}: {rule}", quote(name)));
+    fn check_password(&mut self, name: &str, hash: &PasswordHash) {
+        match hash.bcrypt_cost() {
+            None => self.problems.push(format!("user {name:?}: the password hash is invalid; set a password")),
+            Some(cost) if cost > QUICK_COST_MAX => self.warnings.push(format!(
+                "the password of user {name:?} has the bcrypt cost {cost}, so its logins delay all others; set it again"
+            )),
+            Some(_) => {}
         }
-        valid
+    }
+
+    fn check_name<'n>(&mut self, kind: &str, name: &'n [u8]) -> Option<&'n str> {
+        if let Ok(name) = str::from_utf8(name)
+            && is_valid_name(name)
+        {
+            return Some(name);
+        }
+        let rule = format!("a name must have 1 to {NAME_BYTES_MAX} bytes of UTF-8, and no control characters");
+        self.problems.push(format!("{kind} {}: {rule}", quote(name)));
+        None
     }
 
     fn check_alarm(&mut self, alarm: AlarmMember) {
@@ -219,11 +232,17 @@ fn check_keys(state: &State, problems: &mut Vec<String>) {
 }
 
 fn key_value(kv: mvccpb::KeyValue) -> KeyValue {
-    let [create, modify, version, lease] =
-        [kv.create_revision, kv.mod_revision, kv.version, kv.lease].map(i64::cast_unsigned);
-    KeyValue { value: kv.value, revisions: Revisions { create, modify, version, lease } }
+    let revisions = Revisions {
+        create: kv.create_revision.cast_unsigned(),
+        modify: kv.mod_revision.cast_unsigned(),
+        version: kv.version.cast_unsigned(),
+        lease: kv.lease.cast_unsigned(),
+    };
+    KeyValue { value: kv.value, revisions }
 }
 
+/// Returns the keys of a permission. In etcd, an empty end means a single key, and a zero byte
+/// means no end.
 fn bounds(Permission { key, range_end, .. }: &Permission) -> Bounds {
     let key: &[u8] = key;
     let end = match &range_end[..] {

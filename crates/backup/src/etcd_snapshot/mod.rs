@@ -52,10 +52,11 @@ const AUTH_ENABLED: &[u8] = b"authEnabled";
 const AUTH_REVISION: &[u8] = b"authRevision";
 
 const SHA256_BYTES: u64 = 32;
+/// The length of a key in the bucket `key`, without the tombstone.
 const REVISION_BYTES: usize = 17;
 const TOMBSTONE: u8 = b't';
 
-/// By default, neither server accepts a write above this size.
+/// By default, neither etcd nor raftkv accepts a write above this size.
 const DEFAULT_VALUE_BYTES_MAX: usize = 3 << 19;
 
 /// A lease as etcd stores it.
@@ -69,11 +70,14 @@ struct Lease {
 
 /// Returns whether a file starts like a snapshot of etcd.
 pub fn is_snapshot(path: &Path) -> bool {
-    let mut magic = [0; 4];
     // Opening a pipe would block, or disconnect its writer.
-    path.is_file()
-        && File::open(path).and_then(|file| file.read_exact_at(&mut magic, bolt::HEADER_BYTES as u64)).is_ok()
-        && magic == bolt::MAGIC
+    if !path.is_file() {
+        return false;
+    }
+    let Ok(file) = File::open(path) else { return false };
+    let mut magic = [0; 4];
+    let read = file.read_exact_at(&mut magic, bolt::HEADER_BYTES as u64);
+    read.is_ok() && magic == bolt::MAGIC
 }
 
 /// Returns the revision of a snapshot, and its current keys that `is_wanted`, in order.
@@ -191,6 +195,8 @@ fn sha256(mut file: &File, database_bytes: u64) -> io::Result<[u8; SHA256_BYTES 
 /// Returns a warning if clients could not write a value again unless the server has `flag`.
 fn warn_of_large_values(state: &State, flag: &str) -> Option<String> {
     let largest = state.iter().map(|(_, found)| found.value.len()).max()?;
-    (largest > DEFAULT_VALUE_BYTES_MAX)
-        .then(|| format!("the largest value has {largest} bytes; to let clients write such values, raise {flag}"))
+    if largest <= DEFAULT_VALUE_BYTES_MAX {
+        return None;
+    }
+    Some(format!("the largest value has {largest} bytes; to let clients write such values, raise {flag}"))
 }

@@ -1,10 +1,11 @@
-//! Checks a member's database against its WAL.
+//! Checks the database of an etcd member against that member's WAL, before `raftkv restore` uses
+//! the database.
 //!
-//! etcd acknowledges a write once it is in the WAL, and saves the database up to 100 ms later. So the
-//! database of a killed member can lack acknowledged writes.
+//! etcd acknowledges a write once it is in the WAL, and saves the database up to 100 ms later. So
+//! the database of a killed member can lack acknowledged writes.
 //!
-//! A WAL file is a sequence of frames: a little-endian u64, a [`Record`], and padding to 8 bytes. The
-//! lower 56 bits of the number are the length of the record. Zeros follow the last frame.
+//! A WAL file is a sequence of frames: a little-endian u64, a [`Record`], and padding to 8 bytes.
+//! The lower 56 bits of the number are the length of the record. Zeros follow the last frame.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +17,7 @@ const LENGTH_MASK: u64 = (1 << 56) - 1;
 const ENTRY_RECORD: u64 = 2;
 const STATE_RECORD: u64 = 3;
 
-/// The newest file may have just begun.
+/// The last two WAL files are read, because etcd may have just started the newest.
 const FILES_READ: usize = 2;
 
 #[derive(Message)]
@@ -41,7 +42,7 @@ struct Entry {
     data: Vec<u8>,
 }
 
-/// The header of any request, and the fields that mark a write to keys.
+/// The header of any request, and the fields that indicate a write to keys.
 #[derive(Message)]
 struct Request {
     #[prost(message, optional, tag = "4")]
@@ -59,8 +60,8 @@ struct Request {
 pub struct Unapplied {
     /// These changed keys, and are certainly missing.
     pub committed: usize,
-    /// These may be missing. etcd saves its commit index lazily, and 3.4 saves its applied index only
-    /// after a write to keys.
+    /// These may be missing. etcd saves its commit index lazily, and 3.4 saves its applied index
+    /// only after a write to keys.
     pub pending: usize,
 }
 
@@ -69,7 +70,9 @@ pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
     let mut paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "wal"));
     paths.sort();
-    let (mut writes, mut commit) = (BTreeMap::new(), 0);
+
+    let mut writes = BTreeMap::new();
+    let mut commit = 0;
     for path in &paths[paths.len().saturating_sub(FILES_READ)..] {
         let bytes = fs::read(path)?;
         let mut rest = &bytes[..];
@@ -89,7 +92,8 @@ pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
             }
         }
     }
-    let changes_keys = |request: &Request| request.put.or(request.delete).or(request.txn).is_some();
+
+    let changes_keys = |request: &Request| request.put.is_some() || request.delete.is_some() || request.txn.is_some();
     let committed = writes.range(..=commit).filter(|(_, request)| changes_keys(request)).count();
     Ok(Unapplied { committed, pending: writes.len() - committed })
 }
@@ -98,6 +102,9 @@ pub fn unapplied_writes(dir: &Path, applied: u64) -> io::Result<Unapplied> {
 fn next_record(rest: &mut &[u8]) -> Option<Record> {
     let (length, frame) = rest.split_first_chunk()?;
     let length = (u64::from_le_bytes(*length) & LENGTH_MASK) as usize;
-    *rest = frame.get(length.next_multiple_of(8)..).filter(|_| length > 0)?;
+    if length == 0 {
+        return None;
+    }
+    *rest = frame.get(length.next_multiple_of(8)..)?;
     Record::decode(&frame[..length]).ok()
 }

@@ -65,15 +65,17 @@ pub fn write(state: &State, root_password: Option<&PasswordHash>, file: &File) -
 }
 
 fn write_keys(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
-    let (mut last, mut position) = (1, 0);
+    let mut last = 1;
+    let mut position = 0;
     state.visit_versions(|revision, key, version| {
         position = if revision == last { position + 1 } else { 0 };
         last = revision;
         let mut change = KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
         if let Some(after) = version.read() {
-            let revisions = after.revisions;
-            [change.create_revision, change.mod_revision, change.version, change.lease] =
-                [revisions.create, revisions.modify, revisions.version, revisions.lease].map(u64::cast_signed);
+            change.create_revision = after.revisions.create.cast_signed();
+            change.mod_revision = after.revisions.modify.cast_signed();
+            change.version = after.revisions.version.cast_signed();
+            change.lease = after.revisions.lease.cast_signed();
             change.value = after.value;
         }
         out.put(change_name(revision, position, !version.exists()), change.encode_to_vec())
@@ -86,17 +88,22 @@ fn write_keys(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
     out.end_bucket(KEYS)
 }
 
+/// Returns the key of a change in the bucket `key`. `position` counts the changes of one revision.
 pub(super) fn change_name(revision: u64, position: u64, is_deletion: bool) -> Vec<u8> {
     let mut name = [&revision.to_be_bytes()[..], b"_", &position.to_be_bytes()].concat();
-    name.extend(is_deletion.then_some(TOMBSTONE));
+    if is_deletion {
+        name.push(TOMBSTONE);
+    }
     name
 }
 
 fn write_meta(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
-    // etcd recognizes the format of 3.5 by `confState` and `term`. A restore has its own raft state.
+    // etcd recognizes the format of 3.5 by `confState` and `term`. A restore has its own raft
+    // state.
     out.put("confState", r#"{"voters":[1]}"#)?;
     out.put("consistent_index", 1_u64.to_be_bytes())?;
-    // etcd lets a watcher start at the compacted revision, so all changes of that one must be there.
+    // etcd lets a watcher start at the compacted revision, so all changes of that one must be
+    // there.
     let compacted = state.first_complete_revision();
     if compacted > 1 {
         for name in COMPACTIONS {
@@ -108,7 +115,9 @@ fn write_meta(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
 }
 
 fn write_leases(state: &State, out: &mut Writer<'_>, warnings: &mut Vec<String>) -> io::Result<()> {
-    let (mut of_keys, mut rounded, mut negative) = (0, 0, 0);
+    let mut of_keys = 0;
+    let mut rounded = 0;
+    let mut negative = 0;
     for (id, lease) in state.leases().iter() {
         let left_millis = lease.deadline_millis.saturating_sub(state.time().clock_millis);
         let ttl_millis = if lease.is_of_key { left_millis } else { lease.ttl_millis };
@@ -139,7 +148,10 @@ fn write_users(
     warnings: &mut Vec<String>,
 ) -> io::Result<()> {
     for (name, user) in auth.users() {
-        let hash = root_password.filter(|_| name == ROOT).or(user.password.as_ref());
+        let hash = match root_password {
+            Some(hash) if name == ROOT => Some(hash),
+            Some(_) | None => user.password.as_ref(),
+        };
         let password = match hash {
             Some(hash) if hash.bcrypt_cost().is_some() => Bytes::from(hash.0.clone()),
             Some(_) => {

@@ -115,11 +115,11 @@ pub async fn verify_file(leader: &Leader<'_>, target: &Target, file: ListedFile)
         (None, Some(Damage::Corrupt)) => {
             warn!(url, "marking a backup as corrupt");
             leader.scheduler.check_room(target, Space { bytes: 0, files: 1 }).await?;
-            target.mark(file.name, Marker::Corrupt).await?;
+            target.add_marker(file.name, Marker::Corrupt).await?;
         }
         (Some(_), None) => {
             info!(url, "a corrupt backup was repaired");
-            target.unmark(file.name, Marker::Corrupt).await?;
+            target.remove_marker(file.name, Marker::Corrupt).await?;
         }
         // A file that has disappeared may have expired. The next check decides that.
         (None, None | Some(Damage::Missing | Damage::WrongSize)) | (Some(_), Some(_)) => {}

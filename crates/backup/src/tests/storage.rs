@@ -19,7 +19,7 @@ async fn markers_show_what_has_happened_to_a_file() {
     let checksum = files.target.put(name, 0, stream::iter([Ok(Bytes::from("content"))])).await.unwrap();
     let condition = async || listed(&files).await[0].condition;
     assert_eq!((listed(&files).await[0].checksum, condition().await), (Some(checksum), Condition::Usable));
-    files.target.mark(name, Marker::Corrupt).await.unwrap();
+    files.target.add_marker(name, Marker::Corrupt).await.unwrap();
     assert_eq!(condition().await, Condition::Damaged(Damage::Corrupt));
     files.write(name, "cut");
     assert_eq!(condition().await, Condition::Damaged(Damage::WrongSize));
@@ -29,7 +29,7 @@ async fn markers_show_what_has_happened_to_a_file() {
     assert_eq!(listed(&files).await, []);
 
     files.add_backup(name);
-    files.target.mark(name, Marker::Checksum(checksum)).await.unwrap();
+    files.target.add_marker(name, Marker::Checksum(checksum)).await.unwrap();
     assert_eq!((listed(&files).await[0].checksum, condition().await), (None, Condition::Usable));
     files.write(Marker::Partial.path(name), "");
     assert_eq!(condition().await, Condition::Unfinished);
@@ -73,11 +73,11 @@ async fn vanished_directory_is_unreachable_at_first() {
     assert_eq!(files.target.size(name).await.unwrap(), Some(6));
     fs::remove_dir_all(&files.directory).unwrap();
     assert!(files.target.size(name).await.is_err() && files.scan().list(Some).await.is_err());
-    assert!(files.target.mark(name, Marker::Corrupt).await.is_err());
+    assert!(files.target.add_marker(name, Marker::Corrupt).await.is_err());
 
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(20)).await;
     tokio::time::resume();
     assert_eq!(files.target.size(name).await.unwrap(), None);
-    files.target.mark(name, Marker::Corrupt).await.unwrap();
+    files.target.add_marker(name, Marker::Corrupt).await.unwrap();
 }
