@@ -1,4 +1,11 @@
 //! Chooses a cluster and a timeline in a target, and lists as few of its files as a command needs.
+//!
+//! A target may hold millions of files, but most restores need only the last hours. So a
+//! [`Catalog`] starts with the recent files, and the command extends it backward until it finds
+//! what it needs.
+//!
+//! A [timeline](super::timeline) is one history of a cluster. Its writer keeps a [`Claim`] in the
+//! target, which says where the timeline's oldest and newest files are.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -163,6 +170,9 @@ impl<'a> Catalog<'a> {
     }
 
     /// Lists older files, too.
+    ///
+    /// It lists the recent hours again, because where a segment ends depends on the files before
+    /// it. Each range is [`GROWTH`] times as long as the last, so the repeated part is small.
     pub(crate) async fn extend(&mut self) -> Result<(), Error> {
         self.scan.since = Time(self.scan.since.0.saturating_sub(self.step_millis));
         self.step_millis = self.step_millis.saturating_mul(GROWTH);
@@ -205,17 +215,24 @@ impl<'a> Catalog<'a> {
 
     /// Returns what the retained files can restore. The listing must be complete.
     pub(crate) fn coverage(&self) -> Coverage {
-        let first = self.listing.scheduled_backups().next();
-        let oldest = match self.selection.claim(&self.timelines) {
-            // The first claim precedes the first backup.
-            Some(claim) => claim.oldest_backup().or(first),
-            // A leader that runs 0.1 leaves markers behind, so only a remaining file proves a loss.
-            None => first.filter(|first| {
-                let mut earlier = self.listing.unusable().filter(|segment| segment.first.precedes(first));
-                earlier.all(|segment| segment.last.damage() == Some(Damage::Missing))
-            }),
-        };
-        Coverage::of(&self.listing, oldest)
+        Coverage::of(&self.listing, self.oldest_retained())
+    }
+
+    /// Returns the backup from which all moments should be restorable, or `None` if all files
+    /// count.
+    fn oldest_retained(&self) -> Option<Name> {
+        let first_listed = self.listing.scheduled_backups().next();
+        if let Some(claim) = self.selection.claim(&self.timelines) {
+            // A cluster's first claim names no backup yet.
+            return claim.oldest_backup().or(first_listed);
+        }
+
+        // Version 0.1 writes no claim, and leaves the markers of expired files behind. So an
+        // earlier file proves a loss only if more than its marker is left.
+        let first = first_listed?;
+        let mut earlier = self.listing.unusable().filter(|segment| segment.first.precedes(&first));
+        let has_loss = earlier.any(|segment| segment.last.damage() != Some(Damage::Missing));
+        if has_loss { None } else { Some(first) }
     }
 
     /// Returns a line with the `flag` that selects this catalog, and with its last moment.
@@ -245,7 +262,8 @@ impl Selection {
     }
 }
 
-/// Treats unreadable claims as missing. A command then lists all files, and asks in case of doubt.
+/// Treats unreadable claims as missing. A command then lists all files, and requires `--timeline`
+/// if it finds several timelines.
 async fn read_claims(target: &Target, cluster_id: ClusterId) -> Result<Timelines, Error> {
     match Timelines::read(target, cluster_id).await {
         Err(error) if error.is_refusal() => Ok(Timelines::default()),

@@ -1,5 +1,8 @@
-//! The moments that can be restored, and the gaps between them. The status and `raftkv inspect`
-//! both get them from the [`Listing`] that plans a restore.
+//! Computes which moments the files in a target can restore.
+//!
+//! A [`Span`] is a period that a full backup and its archive files cover, and a [`Gap`] is a period
+//! that no files cover. The status and `raftkv inspect` compute both from the same [`Listing`] that
+//! a restore uses, so they agree with the restore.
 
 use std::fmt;
 
@@ -9,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::segment::Segment;
 use super::{Damage, Kind, Listing, Name};
 
-/// The record is in the log and in every snapshot, so it has at most this many gaps.
+/// The replicated [`Record`](super::Record) is in the log and in every snapshot, so it has at most
+/// this many gaps.
 const GAPS_MAX: usize = 16;
 
 const FILES_MISSING: &str = "the target lacks the files for this time";
@@ -34,7 +38,7 @@ impl fmt::Display for RestorePoint {
     }
 }
 
-/// Two moments that can be restored, as can all between them.
+/// A period in which every moment can be restored, including both ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub from: RestorePoint,
@@ -69,7 +73,7 @@ impl fmt::Display for Span {
 /// Moments that cannot be restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
-    /// The last restorable moment before it, or `None` if no earlier moment is known to be.
+    /// The last restorable moment before the gap, or `None` if none is known.
     pub after: Option<RestorePoint>,
     /// The full backup that has ended it, or `None` while the gap is open.
     pub until: Option<RestorePoint>,
@@ -82,7 +86,12 @@ impl Gap {
     }
 
     pub(super) fn contains(&self, other: &Gap) -> bool {
-        self.after <= other.after && (self.is_open() || !other.is_open() && self.until >= other.until)
+        let ends_no_earlier = match (self.until, other.until) {
+            (None, _) => true,
+            (Some(_), None) => false,
+            (Some(own_end), Some(other_end)) => own_end >= other_end,
+        };
+        self.after <= other.after && ends_no_earlier
     }
 
     /// Takes the reason from an earlier report of this gap, unless a damaged file explains it.
@@ -97,10 +106,12 @@ impl Gap {
     pub(super) fn limit(gaps: &mut Vec<Gap>) {
         let millis = |point: Option<RestorePoint>| point.map_or(0, |point| point.time.0);
         let distance = |nth: &usize| millis(gaps[*nth].after).saturating_sub(millis(gaps[nth - 1].until));
+        // Select the gaps that are merged into their predecessors.
         let mut merged = Vec::from_iter((1..gaps.len()).filter(|nth| !gaps[*nth].is_open()));
         merged.sort_by_key(distance);
         merged.truncate(gaps.len().saturating_sub(GAPS_MAX));
         merged.sort_unstable();
+
         for nth in merged.into_iter().rev() {
             let Gap { after, until, .. } = gaps.remove(nth);
             gaps[nth - 1] = Gap { after: gaps[nth - 1].after.min(after), until, reason: MERGED.to_owned() };
@@ -110,13 +121,13 @@ impl Gap {
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let reason = &self.reason;
         match (self.after, self.until) {
-            (Some(after), Some(until)) => write!(f, "gap between {after} and {until}"),
-            (Some(after), None) => write!(f, "gap after {after}"),
-            (None, Some(until)) => write!(f, "gap before {until}"),
-            (None, None) => write!(f, "gap up to now"),
-        }?;
-        write!(f, ": {}", self.reason)
+            (Some(after), Some(until)) => write!(f, "gap between {after} and {until}: {reason}"),
+            (Some(after), None) => write!(f, "gap after {after}: {reason}"),
+            (None, Some(until)) => write!(f, "gap before {until}: {reason}"),
+            (None, None) => write!(f, "gap up to now: {reason}"),
+        }
     }
 }
 
@@ -148,7 +159,8 @@ impl fmt::Display for DamagedFiles {
 pub struct Coverage {
     pub spans: Vec<Span>,
     pub gaps: Vec<Gap>,
-    /// Not each of these causes a gap. The archive can replace a full backup, for example.
+    /// A damaged file need not cause a gap. For example, an earlier backup and the archive can
+    /// stand in for a damaged backup.
     pub damaged: Vec<DamagedFiles>,
 }
 
@@ -224,10 +236,12 @@ fn find_spans(listing: &Listing, backups: &[Name]) -> Vec<Span> {
 /// one.
 fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<RestorePoint>) -> Gap {
     let point_of = |name: Name| Some(RestorePoint::end_of(name));
-    let next = listing.damaged.get(listing.damaged.partition_point(|segment| point_of(segment.first) <= after));
-    let reason = match next.map(|segment| (segment.first, segment.last.damage())) {
-        Some((name, Some(damage))) if until.is_none() || point_of(name) <= until => format!("{name} {damage}"),
-        _ => FILES_MISSING.to_owned(),
-    };
-    Gap { after, until, reason }
+    let next = listing.damaged.partition_point(|segment| point_of(segment.first) <= after);
+    if let Some(segment) = listing.damaged.get(next)
+        && let Some(damage) = segment.last.damage()
+        && (until.is_none() || point_of(segment.first) <= until)
+    {
+        return Gap { after, until, reason: format!("{} {damage}", segment.first) };
+    }
+    Gap { after, until, reason: FILES_MISSING.to_owned() }
 }

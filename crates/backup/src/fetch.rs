@@ -1,4 +1,9 @@
 //! Selects, downloads and decrypts the files that restore a given time or revision.
+//!
+//! The commands that read backups, such as `raftkv restore`, start with [`Fetch::run`]. It lists
+//! the target in a [`Catalog`], and makes a [`Plan`]: a full backup, called the *base*, and the
+//! chain of archive files that leads from there to the wanted *moment*. If a file turns out to be
+//! damaged, it plans again without that file.
 
 mod download;
 mod history;
@@ -134,7 +139,6 @@ impl Fetch<'_> {
 
     /// Returns `None` if the files that are listed so far do not cover the moment.
     async fn try_listed_files(&self, catalog: &Catalog<'_>) -> Result<Option<LocalBackup>, Error> {
-        let Catalog { scan, listing, .. } = catalog;
         let plan = match self.until {
             Some(Moment::UnixMillis(millis)) => self.plan_to_time(catalog, millis).await?,
             Some(Moment::Revision(_)) | None => self.plan_to_revision(catalog).await?,
@@ -146,6 +150,13 @@ impl Fetch<'_> {
             self.check_nothing_missing(catalog, base).await?;
         }
 
+        self.report_base(catalog, base);
+        self.download_plan(catalog, plan).await.map(Some)
+    }
+
+    /// Tells the operator which backup was chosen, and which other files may have later writes.
+    fn report_base(&self, catalog: &Catalog<'_>, base: Name) {
+        let Catalog { scan, listing, .. } = catalog;
         let end = listing.end(&base);
         (self.notify)(format!("starting from {}; the last covered moment is {end}", scan.target.url_of(base)));
         let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
@@ -160,7 +171,6 @@ impl Fetch<'_> {
                 scan.target.url_of(other)
             ));
         }
-        self.download_plan(catalog, plan).await.map(Some)
     }
 
     /// Plans the restore of a revision, or of the newest state.
@@ -168,7 +178,8 @@ impl Fetch<'_> {
         let Some(base) = catalog.listing.base(self.until) else { return Ok(None) };
         let reaches = |name: Name| matches!(self.until, Some(Moment::Revision(revision)) if name.revision >= revision);
         if reaches(base) {
-            // An earlier backup with its archive is more exact, if there is one.
+            // An earlier backup with its archive is more exact (see `Listing::base`). So use this
+            // backup alone only if no older files are left to list.
             return Ok(catalog.is_complete().then_some(Plan { base, archives: Vec::new() }));
         }
         // A file is named after its last change, so the one that passes the moment is needed, too.
@@ -179,7 +190,8 @@ impl Fetch<'_> {
 
     async fn download_plan(&self, catalog: &Catalog<'_>, Plan { base, archives }: Plan) -> Result<LocalBackup, Error> {
         let target = catalog.scan.target;
-        let file = self.decrypt(self.download(target, &[catalog.listing.backup(base)]).await?.remove(0))?;
+        let stored = self.download_one(target, catalog.listing.backup(base)).await?;
+        let file = self.decrypt(stored)?;
         let files = self.download(target, &archives).await?;
         let archives = archives.iter().map(|file| file.name).zip(files).collect();
         Ok(LocalBackup { file, name: Some(base), archives, until: self.until, identities: self.identities.clone() })
@@ -221,14 +233,17 @@ impl Fetch<'_> {
             |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
         let (earlier, later): (Vec<_>, Vec<_>) = listing.backup_names().partition(starts_before);
         let Some(base) = earlier.into_iter().max_by_key(|name| listing.end(name).index.max(name.index)) else {
-            let mut damaged =
-                listing.damaged.iter().filter_map(|segment| Some((segment.first, segment.last.damage()?)));
-            return Ok(match (damaged.rfind(|(name, _)| !name.is_archive() && starts_before(name)), later.first()) {
-                (Some((name, damage)), _) => format!("{} {damage}", catalog.scan.target.url_of(name)),
-                (None, Some(oldest)) => {
-                    format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision)
+            for segment in listing.damaged.iter().rev() {
+                if let Some(damage) = segment.last.damage()
+                    && !segment.first.is_archive()
+                    && starts_before(&segment.first)
+                {
+                    return Ok(format!("{} {damage}", catalog.scan.target.url_of(segment.first)));
                 }
-                (None, None) => "it has no usable full backup".to_owned(),
+            }
+            return Ok(match later.first() {
+                Some(oldest) => format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision),
+                None => "it has no usable full backup".to_owned(),
             });
         };
         self.check_nothing_missing(catalog, base).await?;
@@ -249,10 +264,11 @@ impl Fetch<'_> {
         Ok(format!("the archive has a gap or lacks a file before {}", catalog.scan.target.url_of(backup)))
     }
 
-    /// Returns the URL of the archive file before a segment, or `None` if the segment began its chain.
+    /// Returns the URL of the archive file before a segment, or `None` if the segment began its
+    /// chain.
     async fn find_predecessor(&self, catalog: &Catalog<'_>, segment: Segment) -> Result<Option<String>, Error> {
         let first = catalog.scan.files_of(&[segment]).await?.remove(0);
-        let file = self.download(catalog.scan.target, &[first]).await?.remove(0);
+        let file = self.download_one(catalog.scan.target, first).await?;
         let content = file.read(&self.identities)?;
         let (header, _) = archive::decode(&first.name, &content).map_err(|why| file.unusable(why))?;
         Ok(header.previous.map(|previous| catalog.scan.target.url(&previous)))

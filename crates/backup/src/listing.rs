@@ -10,6 +10,9 @@
 //!
 //! Two files have the same predecessor if two members have uploaded the same changes, or if the
 //! cluster was rolled back. The log index orders such branches, because Unix time may step back.
+//!
+//! Consecutive archive files are summarized as one [`Segment`]. A file whose predecessor is missing
+//! is an *orphan*.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,10 +36,18 @@ pub struct Listing {
     pub damaged: Vec<Segment>,
     /// Files that are being written, or were abandoned before they were verified.
     pub unfinished: Vec<Segment>,
-    /// By hash: the end of the branch that ends last, and the position of its start in `archives`.
-    successors: BTreeMap<Hash, (End, usize)>,
+    /// For each hash, the branch from there that ends last.
+    successors: BTreeMap<Hash, Branch>,
     /// By hash: when the last backup with that hash was taken.
     taken: BTreeMap<Hash, Time>,
+}
+
+/// A chain of archive files. Branches are ordered by their ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Branch {
+    end: End,
+    /// The position of its first segment in [`Listing::archives`].
+    start: usize,
 }
 
 /// The last moment that a backup covers. Ends are ordered by their log index.
@@ -78,7 +89,7 @@ impl Listing {
         listing.taken = listing.backups.iter().filter_map(|file| Some((file.name.hash()?, file.name.time))).collect();
         // From new to old, because the end of a branch depends on the later files.
         for (position, segment) in listing.archives.iter().enumerate().rev() {
-            let branch = (listing.end(&segment.last.name), position);
+            let branch = Branch { end: listing.end(&segment.last.name), start: position };
             let last = listing.successors.entry(segment.previous().expect("it is an archive file")).or_insert(branch);
             *last = branch.max(*last);
         }
@@ -140,8 +151,8 @@ impl Listing {
 
     /// Returns the archive files that follow a file, on the branch that ends last.
     pub(super) fn chain(&self, file: &Name) -> impl Iterator<Item = Segment> {
-        let successor = |hash: Option<Hash>| self.successors.get(&hash?).map(|(_, position)| self.archives[*position]);
-        // Only renamed files can form a cycle.
+        let successor = |hash: Option<Hash>| self.successors.get(&hash?).map(|branch| self.archives[branch.start]);
+        // The limit stops a cycle, which renamed files could form.
         iter::successors(successor(file.hash()), move |segment| successor(segment.hash())).take(self.archives.len())
     }
 
@@ -211,11 +222,13 @@ impl Listing {
     pub(super) fn is_ahead_of(&self, archived: Hash, revision: u64, backup_index: u64) -> bool {
         let mut unreleased = self.archives.iter().filter(|segment| segment.previous() == Some(archived));
         let is_continued = |segment: &Segment| self.chain(&segment.last.name).next().is_some() || segment.files > 1;
-        unreleased.any(is_continued)
-            || self.names().any(|name| {
-                let is_later = name.index > backup_index || name.previous() == Some(archived);
-                is_later && name.revision > revision
-            })
+        if unreleased.any(is_continued) {
+            return true;
+        }
+        self.names().any(|name| {
+            let is_later = name.index > backup_index || name.previous() == Some(archived);
+            is_later && name.revision > revision
+        })
     }
 
     /// Returns the last moment that a file and its successors cover.
@@ -226,7 +239,7 @@ impl Listing {
         if let Some(&taken) = self.taken.get(&hash) {
             end.time = end.time.max(taken);
         }
-        self.successors.get(&hash).map_or(end, |(last, _)| *last)
+        self.successors.get(&hash).map_or(end, |branch| branch.end)
     }
 
     /// Whether a backup proves that nothing has changed from the end of a file until a time.
@@ -287,13 +300,17 @@ impl Listing {
             let is_abandoned = name.index <= base.index && name.time < end.time;
             let has_same_state = end_hash.is_some() && name.hash() == end_hash;
             let continues = end_hash.is_some() && name.previous() == end_hash;
-            let is_newer = name.revision > end.revision || name.revision == end.revision && name.index > end.index;
-            continues || is_newer && !is_abandoned && !has_same_state
+            let is_newer = (name.revision, name.index) > (end.revision, end.index);
+            continues || (is_newer && !is_abandoned && !has_same_state)
         };
+
         let later = self.unusable().filter(|segment| is_later(&segment.last.name) || is_later(&segment.first));
         let next = later.min_by_key(|segment| segment.first.index)?;
         let next_backup = self.scheduled_backups().find(is_later);
-        next_backup.is_none_or(|backup| backup.index >= next.first.index).then_some(next)
+        match next_backup {
+            Some(backup) if backup.index < next.first.index => None,
+            Some(_) | None => Some(next),
+        }
     }
 }
 

@@ -1,4 +1,7 @@
 //! A backup and its archive files on this machine, and the state that they lead to.
+//!
+//! [`Fetch`](super::fetch::Fetch) returns a [`LocalBackup`]. A command then loads the full backup,
+//! and replays the archive files on it up to the wanted *moment*, which is a revision or a time.
 
 use std::fmt::Display;
 use std::fs;
@@ -27,10 +30,18 @@ pub struct LocalBackup {
     pub(super) identities: Identities,
 }
 
+/// A backup or an archive file that can be read on this machine.
 pub(super) struct LocalFile {
     pub(super) url: PathBuf,
-    /// A download or a plaintext, as a range of an unnamed file. Only archive files share one.
-    pub(super) copy: Option<(Arc<NamedTempFile>, Range<u64>)>,
+    /// `None` if the file is read in place, at `url`.
+    pub(super) copy: Option<TemporaryCopy>,
+}
+
+/// A downloaded or decrypted file, as a range of an unnamed temporary file. Archive files share a
+/// temporary file, but a backup has its own.
+pub(super) struct TemporaryCopy {
+    pub(super) file: Arc<NamedTempFile>,
+    pub(super) range: Range<u64>,
 }
 
 impl LocalBackup {
@@ -100,8 +111,10 @@ impl LocalBackup {
             };
             let content = file.read(&self.identities)?;
             let (header, records) = archive::decode(name, &content).map_err(unusable)?;
-            // The moment is in the last file. Earlier ones may have later times, from a wrong clock.
-            let until = self.until.filter(|_| nth + 1 == self.archives.len());
+            // The moment is in the last file. Earlier ones may have later times, from a wrong
+            // clock.
+            let is_last = nth + 1 == self.archives.len();
+            let until = if is_last { self.until } else { None };
             let replayed = state.replay([header.start, header.end], records, until, is_wanted, &mut changes);
             replayed.map_err(|why| file.unusable(why))?;
         }
@@ -123,7 +136,7 @@ impl LocalBackup {
 
 impl LocalFile {
     pub fn path(&self) -> &Path {
-        self.copy.as_ref().map_or(self.url.as_path(), |(file, _)| file.path())
+        self.copy.as_ref().map_or(self.url.as_path(), |copy| copy.file.path())
     }
 
     fn name(&self) -> Option<Name> {
@@ -148,7 +161,7 @@ impl LocalFile {
     /// Returns the plaintext.
     pub fn read(&self, identities: &Identities) -> Result<Vec<u8>, Error> {
         let stored = match &self.copy {
-            Some((file, range)) => {
+            Some(TemporaryCopy { file, range }) => {
                 let mut stored = vec![0; (range.end - range.start) as usize];
                 file.as_file().read_exact_at(&mut stored, range.start).map(|()| stored)
             }

@@ -1,5 +1,8 @@
 //! Creates a new cluster from a backup (restore) or from a member's data directory (disaster
 //! recovery). No running member may use the files.
+//!
+//! Clients of the lost cluster may have seen later revisions than the data has. So the new cluster
+//! *bumps* its revision past any that the lost cluster can have reached.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -26,7 +29,8 @@ const SHORT_REVISION_MAX: u64 = 10_u64.pow(14) - 1;
 /// How long a cluster may keep writing at the highest rate after an export to etcd.
 const EXPORT_MARGIN: Duration = Duration::from_secs(3600);
 
-/// The least default increase for a snapshot of etcd. Copying the file resets its time, so its age is unknown.
+/// The least default increase for a snapshot of etcd. Copying the file resets its time, so its age
+/// is unknown.
 const ETCD_BUMP_MIN: u64 = 1_000_000_000;
 
 /// The command format of version 0.1, whose restores jumped to the Unix time in microseconds.
@@ -99,10 +103,10 @@ pub enum Error {
 impl Error {
     /// Drops the advice that only applies to the files of a data directory.
     pub(super) fn in_backup(error: WalError) -> Self {
-        match error {
-            WalError::Corrupt { file, offset, why } => Error::CorruptBackup { file, offset, why },
-            other => other.into(),
+        if let WalError::Corrupt { file, offset, why } = error {
+            return Error::CorruptBackup { file, offset, why };
         }
+        error.into()
     }
 }
 
@@ -165,12 +169,14 @@ pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
 /// Returns the state in a backup.
 pub fn read_backup(path: &Path) -> Result<State, Error> {
     let backup = offline::open_snapshot(path, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
-    let read = read_snapshot(backup.data);
-    if read.is_err() {
-        // If the file is corrupt, this error says where.
-        verify_backup(path)?;
+    match read_snapshot(backup.data) {
+        Ok(state) => Ok(state),
+        Err(error) => {
+            // If the file is corrupt, this error says where.
+            verify_backup(path)?;
+            Err(error.into())
+        }
     }
-    Ok(read?)
 }
 
 /// Creates the data directory of a new cluster from a backup. `own` becomes the only member.
@@ -263,7 +269,8 @@ fn revision_from_clock(last: u64, written: Duration, now: Duration) -> u64 {
         u64::try_from(elapsed.as_micros() * REVISIONS_PER_SECOND / 1_000_000).unwrap_or(u64::MAX)
     };
     let revision = revisions_since(CLOCK_MIN).max(last.saturating_add(revisions_since(written)));
-    // Long revisions keep the rule of version 0.1, which may have restored the same data.
+    // Above 14 digits, use the Unix time in microseconds. Version 0.1 does so, and may have
+    // restored the same data.
     let unix_micros = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
     if revision > SHORT_REVISION_MAX && unix_micros > last && now >= CLOCK_MIN { unix_micros } else { revision }
 }
@@ -280,8 +287,9 @@ impl Survivor {
         if !data_dir.exists() {
             return Err(Error::Missing(data_dir.to_owned()));
         }
-        if let Ok(file) =
-            data_dir.join(offline::IDENTITY).metadata().or_else(|_| data_dir.join(offline::LOG_DIR).metadata())
+        let identity = data_dir.join(offline::IDENTITY).metadata();
+        let identity_or_log = identity.or_else(|_| data_dir.join(offline::LOG_DIR).metadata());
+        if let Ok(file) = identity_or_log
             && file.uid() != rustix::process::geteuid().as_raw()
         {
             return Err(Error::OtherUser { data_dir: data_dir.to_owned(), uid: file.uid() });
@@ -342,9 +350,10 @@ impl Survivor {
         let own = members.iter().find(|member| member.id == self.directory.member());
         let own_urls = own.map(|own| own.urls.as_slice()).unwrap_or_default();
         let mut urls = BTreeSet::from_iter(members.iter().flat_map(|member| member.urls.clone()));
-        // Any unrelated node may use this member's port on loopback.
+        // An unrelated process may use this member's port on loopback.
         urls.retain(|url| !(url.is_loopback() && own_urls.contains(url)));
-        // The log lacks the members that joined after a corruption, but they keep calling this one.
+        // The log lacks the members that joined after a corruption, but they keep dialing this
+        // member.
         if !self.salvaged.corruption.is_empty()
             && let Some(port) = own_urls.first().map(PeerUrl::port)
         {

@@ -1,4 +1,6 @@
-//! Lists a target as a stream, with the files of one hour in memory.
+//! Lists the backups and archive files in a target as a stream, with the files of one hour in
+//! memory. [`Scan::list`] summarizes them as [`Segment`]s, which are runs of consecutive archive
+//! files.
 //!
 //! A path starts with the cluster ID and the time. So a range of paths has the files of one cluster
 //! from some hour on, and a target can list it without the older ones.
@@ -21,8 +23,8 @@ const HOUR_MILLIS: u64 = 3_600_000;
 /// A background scan reads at most 20,000 names per second.
 const PAUSE_PER_FILE: Duration = Duration::from_micros(50);
 
-/// A background scan fails rather than use more memory than this many extra segments take. A healthy
-/// target has up to [`USUAL_SEGMENTS`] for each hour and for each backup.
+/// A background scan fails rather than use more memory than this many extra segments take. A
+/// healthy target has up to [`USUAL_SEGMENTS`] for each hour and for each backup.
 const EXTRA_SEGMENTS_MAX: usize = 50_000;
 const USUAL_SEGMENTS: usize = 3;
 
@@ -73,7 +75,8 @@ impl<'a> Scan<'a> {
         self.list_split(&[], select).await
     }
 
-    /// Like [`Scan::list`], for a caller that looks for these hashes. No segment hides one.
+    /// Like [`Scan::list`], but ends a segment at each of these hashes, so that the caller can find
+    /// them in the listing.
     pub(crate) async fn list_split(
         self,
         hashes: &[Hash],
@@ -112,8 +115,10 @@ impl<'a> Scan<'a> {
     /// Lists the hours of some segments again, and returns the segments' files in the same order.
     pub async fn files_of(self, segments: &[Segment]) -> Result<Vec<ListedFile>, Error> {
         let hour_of = |name: Name| name.time.0 / HOUR_MILLIS;
+        // A segment of one file already has that file's name.
         let long = segments.iter().filter(|segment| segment.files > 1);
         let wanted = Vec::from_iter(BTreeSet::from_iter(long.map(|segment| hour_of(segment.first))));
+
         let mut by_hour = BTreeMap::<u64, Vec<ListedFile>>::new();
         for adjacent in Vec::from_iter(wanted.chunk_by(|hour, next| hour + 1 == *next)) {
             let since = Time(adjacent[0] * HOUR_MILLIS);
@@ -124,6 +129,7 @@ impl<'a> Scan<'a> {
                 }
             }
         }
+
         let mut files = Vec::new();
         for segment in segments {
             let found = segment.find_files(by_hour.entry(hour_of(segment.first)).or_default());

@@ -1,7 +1,8 @@
 //! Summarizes consecutive archive files, so that a listing does not grow with their number.
 //!
 //! A segment ends at a backup, at a branch, at a damaged file and at the end of an hour. So it can
-//! stand for its files in the chain. These six files are the segments `a-c`, `c-e` and `e-f`:
+//! stand for its files in the chain. Each file is named after the hashes at its start and its end.
+//! These five archive files form the segments `a-c`, `c-e` and `e-f`:
 //!
 //! ```text
 //! a-b ◀── b-c ◀────── c-d ◀── d-e ◀── e-f
@@ -35,6 +36,7 @@ impl Segment {
 
     /// Summarizes the files of one hour. No segment continues past a hash in `boundaries`.
     pub(super) fn summarize(files: &[ListedFile], boundaries: &BTreeSet<Hash>) -> Vec<Segment> {
+        // How many files start and end at each hash. More than one means a branch or a backup.
         let mut starts = BTreeMap::<Option<Hash>, usize>::new();
         let mut ends = BTreeMap::<Option<Hash>, usize>::new();
         for file in files {
@@ -81,7 +83,7 @@ impl Segment {
             files.push(*by_hash.get(&previous)?);
         }
         files.reverse();
-        (files[0].name.previous() == self.previous()).then_some(files)
+        if files[0].name.previous() == self.previous() { Some(files) } else { None }
     }
 
     /// Returns the hash at which the segment starts, or `None` for a backup.

@@ -1,4 +1,4 @@
-//! Verifies files, and makes them readable on this machine.
+//! Downloads, verifies and decrypts the files that a [`Fetch`] has selected.
 
 use std::fs::File;
 use std::io::{self, BufReader, Seek};
@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tempfile::NamedTempFile;
 
 use super::Fetch;
-use crate::local::LocalFile;
+use crate::local::{LocalFile, TemporaryCopy};
 use crate::partial_file::unnamed_file;
 use crate::target::Content;
 use crate::{Bucket, Damage, Error, ListedFile, Target, verify};
@@ -39,6 +39,12 @@ impl Fetch<'_> {
         stream::iter(files.iter().copied()).map(download).buffered(DOWNLOADS_MAX).try_collect().await
     }
 
+    /// Like [`Fetch::download`], for one file.
+    pub(super) async fn download_one(&self, target: &Target, file: ListedFile) -> Result<LocalFile, Error> {
+        let mut files = self.download(target, &[file]).await?;
+        Ok(files.remove(0))
+    }
+
     async fn download_file(
         &self,
         target: &Target,
@@ -53,7 +59,7 @@ impl Fetch<'_> {
         if let Some(shared) = shared {
             let range = self.allocate(shared, bytes)?;
             content = self.tee(content, shared, range.start);
-            copy = Some((Arc::clone(shared), range));
+            copy = Some(TemporaryCopy { file: Arc::clone(shared), range });
         }
         if !verify::is_intact(file, content, &self.identities).await? {
             return Err(damaged(Damage::Corrupt));
@@ -70,13 +76,16 @@ impl Fetch<'_> {
         while let Some(part) = content.try_next().await? {
             progress.inc(part.len() as u64);
         }
-        Ok(LocalFile { url: bucket.url(key).into(), copy: Some((Arc::clone(&copy), 0..bytes)) })
+        Ok(LocalFile {
+            url: bucket.url(key).into(),
+            copy: Some(TemporaryCopy { file: Arc::clone(&copy), range: 0..bytes }),
+        })
     }
 
     /// Extends a temporary file, and returns the new range.
     fn allocate(&self, copy: &NamedTempFile, bytes: u64) -> Result<Range<u64>, Error> {
-        let start = copy.as_file().metadata().map_err(|error| self.not_written(error))?.len();
-        copy.as_file().set_len(start + bytes).map_err(|error| self.not_written(error))?;
+        let start = copy.as_file().metadata().map_err(|error| self.write_error(error))?.len();
+        copy.as_file().set_len(start + bytes).map_err(|error| self.write_error(error))?;
         Ok(start..start + bytes)
     }
 
@@ -84,13 +93,13 @@ impl Fetch<'_> {
     fn tee<'a>(&'a self, content: Content<'a>, copy: &'a NamedTempFile, mut offset: u64) -> Content<'a> {
         Box::pin(content.map(move |part| {
             let part = part?;
-            copy.as_file().write_all_at(&part, offset).map_err(|error| self.not_written(error))?;
+            copy.as_file().write_all_at(&part, offset).map_err(|error| self.write_error(error))?;
             offset += part.len() as u64;
             Ok(part)
         }))
     }
 
-    fn not_written(&self, error: io::Error) -> Error {
+    fn write_error(&self, error: io::Error) -> Error {
         Error::file("write to", self.directory, error)
     }
 
@@ -106,11 +115,11 @@ impl Fetch<'_> {
         let copy = self.temporary_file()?;
         let bytes = io::copy(&mut plaintext, &mut copy.as_file()).map_err(failed)?;
         copy.as_file().rewind().map_err(failed)?;
-        Ok(LocalFile { copy: Some((copy, 0..bytes)), ..file })
+        Ok(LocalFile { copy: Some(TemporaryCopy { file: copy, range: 0..bytes }), ..file })
     }
 
     fn temporary_file(&self) -> Result<Arc<NamedTempFile>, Error> {
-        unnamed_file(self.directory).map(Arc::new).map_err(|error| self.not_written(error))
+        unnamed_file(self.directory).map(Arc::new).map_err(|error| self.write_error(error))
     }
 }
 

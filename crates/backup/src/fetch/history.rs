@@ -1,4 +1,8 @@
-//! Reads the archive as a history: the revision at a time, and the changes of keys.
+//! Searches the archive files: for the revision that the store had at a time, and for the changes
+//! of keys. A restore to a time needs the first, and `raftkv history` the second.
+//!
+//! The times in the archive do not always ascend, because a leader may set a wrong clock back. So a
+//! time means the last revision that was written at or before it.
 
 use futures_util::Stream;
 use raftkv_kv::backup::{Journal, PastChange};
@@ -47,10 +51,15 @@ impl Fetch<'_> {
             let newest = listing.archives_in_order().pop();
             let revisions = newest.iter().chain(listing.damaged.last()).map(|segment| segment.last.name.revision);
             let mut next = revisions.max().unwrap_or(0);
+            // The hashes of the backups whose chains are done. An older chain stops at them.
             let mut replayed = Vec::new();
+
             for base in listing.backup_names().rev() {
                 if base.kind == Kind::Manual {
-                    next = if replayed.is_empty() { next.max(base.revision) } else { next };
+                    // A manual backup has no archive, but proves that its revision has existed.
+                    if replayed.is_empty() {
+                        next = next.max(base.revision);
+                    }
                     continue;
                 }
                 let chain = listing.chain(&base).take_while(|segment| !replayed.contains(&segment.previous()));
@@ -75,12 +84,14 @@ impl Fetch<'_> {
         }
     }
 
-    /// Extends the catalog until it has a backup from before a moment. Returns that moment's revision.
+    /// Extends the catalog until it has a backup from before a moment. Returns that moment's
+    /// revision.
     async fn list_since(&self, catalog: &mut Catalog<'_>, since: Moment) -> Result<u64, Error> {
         loop {
             let revision = match since {
                 Moment::Revision(revision) => revision,
                 Moment::UnixMillis(millis) => match self.locate(catalog, millis).await {
+                    // No backup has revision 0, so the catalog is extended.
                     Err(Error::AmbiguousTime(_)) if !catalog.is_complete() => 0,
                     located => located?.map_or(1, |stop| stop.revision),
                 },
@@ -88,7 +99,7 @@ impl Fetch<'_> {
             let has_base = catalog.listing.scheduled_backups().any(|backup| backup.revision <= revision);
             // The files from a clock that was behind may not be listed yet.
             let is_unbroken = catalog.listing.orphans().all(|orphan| orphan.first.revision <= revision);
-            if has_base && is_unbroken || catalog.is_complete() {
+            if (has_base && is_unbroken) || catalog.is_complete() {
                 return Ok(revision);
             }
             catalog.extend().await?;
@@ -104,9 +115,10 @@ impl Fetch<'_> {
             && backup.is_none_or(|backup| backup.index < last.index)
         {
             let reaches_time = last.time.max(listing.end(&segment.last.name).time).0 >= millis;
-            let chain = listing.chain_to(segment).filter(|_| reaches_time);
+            let chain = if reaches_time { listing.chain_to(segment) } else { None };
             // If `last` ends before the time, a missing file after it may have the moment.
-            if (chain.is_none() || last.time.0 < millis && !listing.has_backup_after(&last, millis))
+            let may_end_early = last.time.0 < millis && !listing.has_backup_after(&last, millis);
+            if (chain.is_none() || may_end_early)
                 && let Some(base) = listing.backup_names().rfind(|base| base.index < last.index)
             {
                 self.check_nothing_missing(catalog, base).await?;
@@ -125,11 +137,14 @@ impl Fetch<'_> {
     /// that entry the names are in order, so most files need no download.
     async fn locate(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Stop>, Error> {
         let mut segments = catalog.listing.archives_in_order();
+        // The log index from which the times are known to ascend.
         let mut ordered_from = u64::MAX;
+        // Whether the name of a file's predecessor proves that the file starts after the time.
         let starts_later = |name: Name, before: Option<Name>, ordered_from: u64| {
-            let previous = before.filter(|before| before.hash() == name.previous());
-            previous.is_some_and(|previous| previous.index >= ordered_from && previous.time.0 > millis)
+            let Some(before) = before else { return false };
+            before.hash() == name.previous() && before.index >= ordered_from && before.time.0 > millis
         };
+
         while let Some(segment) = segments.pop() {
             let before_segment = segments.last().map(|earlier| earlier.last.name);
             if starts_later(segment.first, before_segment, ordered_from) {
@@ -142,14 +157,19 @@ impl Fetch<'_> {
                 if starts_later(name, before, ordered_from) {
                     continue;
                 }
-                let file = self.download(catalog.scan.target, &[listed]).await?.remove(0);
+                let file = self.download_one(catalog.scan.target, listed).await?;
                 let content = file.read(&self.identities)?;
                 let (header, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
-                let start = header.start;
-                let at_start = (start.unix_millis.max(start.revision_millis) <= millis).then_some(start.revision);
-                if let Some(revision) = Journal::revision_at(records, millis).or(at_start) {
+                if let Some(revision) = Journal::revision_at(records, millis) {
                     return Ok(Some(Stop { segment, file: name, revision }));
                 }
+                let start = header.start;
+                if start.unix_millis.max(start.revision_millis) <= millis {
+                    return Ok(Some(Stop { segment, file: name, revision: start.revision }));
+                }
+
+                // If the clock stepped back to before the time in a missing file, that file may
+                // have the revision.
                 let (step_index, step_millis) = start.step_back;
                 if step_millis <= millis && before.is_some_and(|earlier| earlier.index < step_index) {
                     let missing = header.previous.unwrap_or_else(|| format!("the gap before {name}"));
