@@ -93,7 +93,9 @@ impl LocalBackup {
             return Err(self.file.unusable("it was renamed or replaced, and has the content of another backup"));
         }
         if self.archives.is_empty() && matches!(self.until, Some(Moment::UnixMillis(at)) if at < end.revision_millis) {
-            return Err(self.file.unusable("its timestamp is wrong, and it has later changes; give a revision"));
+            return Err(self
+                .file
+                .unusable("its timestamp is wrong, and it contains later changes; restore by revision"));
         }
         Ok(())
     }
