@@ -11,9 +11,12 @@ use raftkv_kv::settings::{
 /// How often the cluster takes backups, and how long it keeps them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Policy {
-    /// Whole seconds. It is shared because a short one would push out old backups under `keep`.
+    /// The time between full backups, in whole seconds. Voters share it, because a leader with a
+    /// short interval would soon reach `keep`, and delete older backups.
     pub interval: Duration,
+    /// How long a moment stays restorable.
     pub retention: Duration,
+    /// The maximum number of full backups, if there is one.
     pub keep: Option<usize>,
     /// Whether a member without recipients may end the encryption of the backups.
     pub allows_plaintext: bool,

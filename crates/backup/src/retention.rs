@@ -1,7 +1,8 @@
 //! Decides which scheduled backups and archive files may be deleted.
 //!
-//! A name proves neither who wrote a file nor when. So the record has [`Receipt`]s for the backups
-//! that the cluster has taken, and a file expires only if it precedes such a backup.
+//! File names cannot be trusted for this: another cluster or a wrong clock may have produced them.
+//! So the replicated [`Record`](super::Record) has [`Receipt`]s for the backups that this cluster
+//! has taken, and a file expires only if it precedes such a backup.
 
 use std::collections::BTreeSet;
 
@@ -38,21 +39,33 @@ impl Receipt {
         let has_changed = |last: &Receipt| last.name().is_none_or(|last| last.hash() != name.hash());
         let number = receipts.last().map_or(0, |last| last.number + u64::from(has_changed(last)));
         receipts.push(Receipt { name: name.to_string(), clock_millis, number });
-        if let [.., before, _, after] = &receipts[..receipts.len().saturating_sub(RECENT_RECEIPTS)]
-            && after.clock_millis <= before.clock_millis + policy.retention.as_millis() as u64 / STEPS
-            && policy.keep.is_none_or(|keep| after.number <= before.number + keep as u64 / STEPS)
+
+        // Of the last three older receipts, drop the middle one if its neighbors are close
+        // together.
+        let older = receipts.len().saturating_sub(RECENT_RECEIPTS);
+        if let [.., before, _, after] = &receipts[..older]
+            && before.is_within_step_of(after, policy)
         {
-            receipts.remove(receipts.len() - RECENT_RECEIPTS - 2);
+            receipts.remove(older - 2);
         } else if receipts.len() > RECEIPTS_MAX {
             receipts.remove(0);
         }
+    }
+
+    /// Whether a `later` receipt follows within one of the [`STEPS`], both in time and in number.
+    fn is_within_step_of(&self, later: &Receipt, policy: &Policy) -> bool {
+        let step_millis = policy.retention.as_millis() as u64 / STEPS;
+        let is_close_in_time = later.clock_millis <= self.clock_millis + step_millis;
+        let is_close_in_number = policy.keep.is_none_or(|keep| later.number <= self.number + keep as u64 / STEPS);
+        is_close_in_time && is_close_in_number
     }
 
     pub fn name(&self) -> Option<Name> {
         Name::parse(&self.name)
     }
 
-    /// Whether both clocks say that the backup is older than the retention.
+    /// Whether both the monotonic clock and Unix time say that the backup is older than the
+    /// retention.
     fn is_expired(&self, policy: &Policy, now: Time, clock_millis: u64) -> bool {
         let retention_millis = policy.retention.as_millis() as u64;
         self.clock_millis + retention_millis <= clock_millis
@@ -78,8 +91,8 @@ impl<'a> Retention<'a> {
         receipt.name().filter(|name| self.backups.contains(name))
     }
 
-    /// Returns the newest backup whose predecessors the policy no longer needs, and drops their
-    /// receipts.
+    /// Returns the first backup to keep, and drops the receipts before it. Returns `None` if the
+    /// policy lets no file expire yet.
     pub fn expire(&self, receipts: &mut Vec<Receipt>, policy: &Policy, now: Time, clock_millis: u64) -> Option<Name> {
         let count = receipts.last()?.number + 1;
         let first_kept = receipts.iter().rposition(|receipt| {
@@ -90,12 +103,15 @@ impl<'a> Retention<'a> {
         self.find(&receipts[0])
     }
 
-    /// Returns the oldest files that must go to give the log its room, but never the newest backup.
+    /// Returns the oldest files to delete so that the log has room on a shared disk. The newest
+    /// backup always stays.
     ///
-    /// If all of them are not enough for the log's peak, something else fills the disk. Then only
-    /// those go without which the log would stop.
+    /// If deleting all older files would not make room for the log's peak size, something else is
+    /// filling the disk. Then this frees only the space that the log needs urgently.
     pub fn files_to_free(&self, room: &Room, receipts: &[Receipt]) -> Vec<Segment> {
-        // A former leader's own directory may be older than all receipts. A newer file is foreign.
+        // Find the newest backup that is known to be this cluster's. The local directory of a
+        // former leader may only have backups from before all receipts. A backup after the last
+        // receipt may be another cluster's.
         let Some(last) = receipts.last().and_then(Receipt::name) else { return Vec::new() };
         let unrecorded = self.backups.iter().copied().rfind(|name| name.index < last.index);
         let recorded = receipts.iter().rev().find_map(|receipt| self.find(receipt));

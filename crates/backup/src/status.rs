@@ -1,4 +1,7 @@
 //! The outcome of scheduled backups, as the leader replicates it and as `/status` shows it.
+//!
+//! The leader keeps a [`Record`] in the store. So every member can report on the backups, and a new
+//! leader continues where the last one stopped.
 
 use std::fmt;
 
@@ -18,6 +21,7 @@ const NAMED_MAX: usize = 8;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
+    /// The last full backup.
     pub last: Option<Success>,
     /// The last failure, unless an attempt has succeeded since.
     pub error: Option<FailedAttempt>,
@@ -36,7 +40,7 @@ pub struct Record {
     pub checked: Option<Time>,
     /// When the leader last finished reading all files.
     pub verified: Option<Time>,
-    /// Why the leader cannot go on with that.
+    /// Why the leader's last attempt to read the files has failed.
     pub verify_error: Option<FailedAttempt>,
     /// The number of files whose content only their private key can verify.
     pub unverifiable_files: u64,
@@ -49,7 +53,7 @@ pub struct Record {
     pub other_timelines: Vec<OtherTimeline>,
 
     // The status omits the following fields.
-    /// From old to new.
+    /// The proofs of this cluster's backups, from old to new. The retention needs them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) receipts: Vec<Receipt>,
     #[serde(skip_serializing_if = "Tokens::is_empty")]
@@ -61,7 +65,7 @@ pub struct Record {
     pub(super) has_diverged: bool,
 }
 
-/// The last round in which the leader has read files again.
+/// The last finished round of the periodic verification. Each round reads a share of the files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Round {
     pub number: u64,
@@ -90,6 +94,7 @@ impl fmt::Display for OtherTimeline {
     }
 }
 
+/// A backup or an archive file that the leader has written and verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Success {
     /// The file has all changes up to this time.
@@ -133,9 +138,14 @@ impl Record {
     /// Parses a record of any version. An unreadable one counts as empty.
     pub fn parse(json: &str) -> Record {
         let mut record: Record = serde_json::from_str(json).unwrap_or_default();
-        if let Some(LastGap { until, reason, .. }) = record.gap.clone().filter(|_| record.gaps.is_empty()) {
-            // Until the next check finds its revisions, the gap may be anywhere before the last backup.
-            let until = until.and(record.last_backup()).map(RestorePoint::end_of);
+        // Version 0.1 writes only `gap`.
+        if record.gaps.is_empty()
+            && let Some(LastGap { until, reason, .. }) = record.gap.clone()
+        {
+            // Until the next check finds its revisions, the gap may be anywhere before the last
+            // backup.
+            let is_closed = until.is_some();
+            let until = if is_closed { record.last_backup().map(RestorePoint::end_of) } else { None };
             record.gaps.push(Gap { after: None, until, reason });
         }
         record
@@ -155,8 +165,8 @@ impl Record {
         Span { from, to }.without(&self.gaps)
     }
 
-    /// Adds an open gap, unless one is open, or the cluster has never had a backup. Returns whether
-    /// it has.
+    /// Adds an open gap, unless one is open already, or the cluster has never had a backup. Returns
+    /// whether it has added the gap.
     pub(super) fn open_gap(&mut self, after: Option<RestorePoint>, reason: &str) -> bool {
         let is_new = self.last.is_some() && !self.has_open_gap();
         if is_new {
@@ -183,15 +193,19 @@ impl Record {
         });
     }
 
-    /// Takes over the result of a check that began when the record was `before`. So a gap
-    /// disappears if its files are back. Returns a sentence for each new loss.
+    /// Replaces the gaps and the damaged files by those that a check of the target has found. So a
+    /// gap disappears if its files are back. Returns a sentence for each new loss.
+    ///
+    /// `before` is the record as of the start of the check.
     pub(super) fn apply_check(
         &mut self,
         before: &Record,
         Coverage { spans, mut gaps, damaged }: Coverage,
     ) -> Vec<String> {
         let mut losses = self.set_damaged(damaged);
-        // The check has not seen the end of these.
+
+        // Keep the gaps that are open or have changed during the check, which cannot have seen
+        // their end.
         let mut later = self.gaps.clone();
         later.retain(|gap| gap.is_open() || !before.gaps.contains(gap));
         if let Some(next) = later.first_mut()
@@ -199,6 +213,7 @@ impl Record {
         {
             next.after = open.after;
         }
+
         for gap in &mut gaps {
             match self.gaps.iter().find(|known| known.contains(gap)) {
                 Some(known) => gap.inherit_reason(known),

@@ -108,7 +108,8 @@ impl Timeline {
     }
 }
 
-/// Proves who writes a timeline. The leader replicates a token before it writes it to the target.
+/// Identifies the cluster that writes a timeline. The leader replicates a token before it writes it
+/// to the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
     number: u64,
@@ -127,8 +128,9 @@ impl Tokens {
         token
     }
 
-    /// Whether another cluster has issued a token. One that is too old to tell is a leftover, as
-    /// in the local directory of a former leader.
+    /// Whether another cluster has issued a token. A token that is older than all remembered tokens
+    /// counts as this cluster's own, because the local directory of a former leader may still have
+    /// it.
     pub fn is_foreign(&self, token: Token) -> bool {
         let is_too_old = self.0.first().is_some_and(|oldest| token.number < oldest.number);
         !is_too_old && !self.0.contains(&token)
@@ -139,7 +141,8 @@ impl Tokens {
     }
 }
 
-/// What the writer of a timeline has last said about it.
+/// A timeline's entry in `raftkv-ID.timelines`: who writes the timeline, and where its files begin
+/// and end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     pub timeline: Timeline,
@@ -175,7 +178,9 @@ impl Timelines {
     /// Reads the file. A missing or corrupt one has no claims, and the leader writes it again.
     pub async fn read(target: &Target, cluster_id: ClusterId) -> Result<Self, Error> {
         let mut json = Vec::new();
-        if let Some((..=FILE_BYTES_MAX, mut content)) = target.get(&path(cluster_id)).await? {
+        if let Some((size_bytes, mut content)) = target.get(&path(cluster_id)).await?
+            && size_bytes <= FILE_BYTES_MAX
+        {
             while let Some(part) = content.try_next().await? {
                 json.extend_from_slice(&part);
             }

@@ -1,4 +1,8 @@
-//! Uploads the journal as archive files, and releases what is verified.
+//! The leader's task that uploads the store's changes as archive files.
+//!
+//! The changes wait in the *journal*, a queue in the replicated state. Every few seconds, the
+//! leader writes the journal to the target and reads the file back. Then it *releases* those
+//! changes: it proposes a command that removes them from the journal on all members.
 
 use std::time::Duration;
 
@@ -24,7 +28,8 @@ use crate::target::{SINGLE_PUT_BYTES_MAX, Target};
 use crate::timeline::Timelines;
 use crate::{Checksum, Error, archive};
 
-/// The time between two files. It leaves half of the promised 10 s for an election and the upload.
+/// The time between two files. A write should be archived within 10 s, which leaves 5 s for an
+/// election and the upload.
 const INTERVAL: Duration = Duration::from_secs(5);
 
 /// A journal of this size is uploaded early, so that it stays far below its limit.
@@ -64,7 +69,8 @@ impl<'a> Archiver<'a> {
         let mut poller = Poller::new();
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut upload_at = Instant::now();
-        // Without changes, an attempt still checks the claim and the newest file.
+        // Without changes, an attempt still renews the claim on the timeline, and checks that the
+        // newest file exists.
         let mut attempt_at = Instant::now();
         loop {
             poller.until(|| self.needs_upload(upload_at) || Instant::now() >= attempt_at).await;
@@ -89,7 +95,7 @@ impl<'a> Archiver<'a> {
 
     fn needs_upload(&self, due: Instant) -> bool {
         let bytes = self.leader.scheduler.source.journal().size_bytes();
-        bytes >= FILE_BYTES || bytes > 0 && Instant::now() >= due
+        bytes >= FILE_BYTES || (bytes > 0 && Instant::now() >= due)
     }
 
     /// Waits for the current upload, and keeps [`Archiver::run`] from starting another.
@@ -109,9 +115,11 @@ impl<'a> Archiver<'a> {
         if lacks_predecessor(target, &record, &journal).await? && self.leader.record.lock().last == record.last {
             self.leader.report_lost_files();
         }
+
         let has_changes = journal.size_bytes() > 0;
         if has_changes {
-            // Only the next full backup can make archive files obsolete, so they must leave room for it.
+            // Only the next full backup can make archive files obsolete, so they must leave room
+            // for it.
             let bytes = journal.size_bytes() + scheduler.source.size_bytes();
             scheduler.check_room(target, Space { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
         }
@@ -122,7 +130,8 @@ impl<'a> Archiver<'a> {
     /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
     /// contains the journal, so a failing target could otherwise fill the disk and stop writes.
     ///
-    /// It does the same if uploads fail, and the journal has become too large for the voters' memory.
+    /// It does the same if uploads fail, and the journal has become too large for the voters'
+    /// memory.
     pub async fn discard_stuck_journal(&self) {
         let Scheduler { source, log, .. } = self.leader.scheduler;
         let mut poller = Poller::new();
@@ -133,13 +142,22 @@ impl<'a> Archiver<'a> {
             while self.leader.archive_error.lock().is_none() && Instant::now() < deadline {
                 poller.tick().await;
             }
-            let (log, state_bytes) = (log.clone(), self.leader.scheduler.snapshot_bytes());
+
+            let log = log.clone();
+            let state_bytes = self.leader.scheduler.snapshot_bytes();
             let room = blocking::run(move || Room::measure(log.data_dir(), &log, state_bytes)).await;
-            let reason = match room {
-                _ if source.journal().start() != start => continue,
-                Ok(room) if room.shortage(Space::default()).bytes > 0 => DISK_SHORT,
-                _ if source.is_journal_too_large() && self.leader.archive_error.lock().is_some() => TOO_LARGE,
-                _ => continue,
+            let has_progressed = source.journal().start() != start;
+            if has_progressed {
+                continue;
+            }
+
+            let is_disk_short = room.is_ok_and(|room| room.shortage(Space::default()).bytes > 0);
+            let reason = if is_disk_short {
+                DISK_SHORT
+            } else if source.is_journal_too_large() && self.leader.archive_error.lock().is_some() {
+                TOO_LARGE
+            } else {
+                continue;
             };
             self.leader.open_gap(reason);
             match self.leader.replicate(JOURNAL_OFF).await {
@@ -170,10 +188,13 @@ impl<'a> Archiver<'a> {
 /// Uploads the journal of a member that stops, without releasing it. Followers do so too, because
 /// they cannot know whether a leader will outlive them.
 pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
-    let (journal, record) = (scheduler.source.journal(), scheduler.read_record());
-    let Some(cluster_id) = scheduler.source.known_cluster_id().filter(|_| journal.size_bytes() > 0) else {
+    let journal = scheduler.source.journal();
+    if journal.size_bytes() == 0 {
         return Ok(());
-    };
+    }
+    let Some(cluster_id) = scheduler.source.known_cluster_id() else { return Ok(()) };
+
+    let record = scheduler.read_record();
     let target = scheduler.target().await?;
     let file = ArchiveFile::new(scheduler, target, cluster_id, &record, &journal).await?;
     let attempt = || async {
@@ -183,11 +204,12 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
             warn!(bytes = journal.size_bytes(), "cannot archive the last writes in time; they stay in the log");
         } else if target.size(file.name).await?.is_none() {
             scheduler.check_room(target, Space { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
-            announce(target, file.name).await?;
+            extend_claim_to(target, file.name).await?;
             file.put(scheduler, target).await?;
         }
         Ok::<(), Error>(())
     };
+
     for _ in 0..STOP_RETRIES {
         let Err(error) = attempt().await else { return Ok(()) };
         debug!(%error, "cannot archive the last writes; retrying");
@@ -197,11 +219,15 @@ pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
     attempt().await
 }
 
-/// Makes sure that a restore lists a file, even if the clock has just stepped back.
-async fn announce(target: &Target, name: Name) -> Result<(), Error> {
+/// Lowers `newest_since` in the timeline's claim to the time of a new file. A restore starts
+/// listing near that time, and could otherwise miss the file if the clock has just stepped back.
+async fn extend_claim_to(target: &Target, name: Name) -> Result<(), Error> {
     let mut timelines = Timelines::read(target, name.cluster_id).await?;
     let own = timelines.claims.iter_mut().find(|claim| claim.timeline.id == name.timeline);
-    let Some(claim) = own.filter(|claim| claim.newest_since > name.time) else { return Ok(()) };
+    let Some(claim) = own else { return Ok(()) };
+    if claim.newest_since <= name.time {
+        return Ok(());
+    }
     claim.newest_since = name.time;
     timelines.write(target, name.cluster_id).await
 }
@@ -223,11 +249,11 @@ impl ArchiveFile {
         journal: &Journal,
     ) -> Result<Self, Error> {
         let are_all_upgraded = scheduler.are_all_upgraded();
-        let is_long = scheduler.policy().retention > FLAT_RETENTION_MAX;
+        let has_long_retention = scheduler.policy().retention > FLAT_RETENTION_MAX;
         let mut name = Name {
             is_encrypted: scheduler.requires_encryption(),
             timeline: record.timeline.id,
-            is_nested: are_all_upgraded && is_long && matches!(target, Target::Directory(_)),
+            is_nested: are_all_upgraded && has_long_retention && matches!(target, Target::Directory(_)),
             ..archive::name(cluster_id, journal.start(), journal.end())
         };
         let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
@@ -290,7 +316,7 @@ mod tests {
 
         for (millis, expected) in [(3000, [2000, 2000]), (1000, [2000, 1000])] {
             let name = Name { timeline: ids[1], ..Name::new(cluster_id, Time(millis), 1, 1, Kind::Manual) };
-            announce(&target, name).await.unwrap();
+            extend_claim_to(&target, name).await.unwrap();
             let timelines = Timelines::read(&target, cluster_id).await.unwrap();
             assert_eq!(ids.map(|id| timelines.get(id).unwrap().newest_since.0), expected);
         }

@@ -1,9 +1,13 @@
-//! Lists the target, records what it can restore, and applies the retention.
+//! The leader's task that checks the target and deletes expired backups.
+//!
+//! A *check* lists all files without reading them. It compares them with the replicated [`Record`]
+//! of the backups, records the gaps and the damaged files that it finds, and then applies the
+//! retention.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftkv_kv::backup::{Journal, JournalChange};
+use raftkv_kv::backup::JournalChange;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -23,8 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
-/// The checks list this many files per backup interval, or per hour if that is shorter. The default
-/// retention has about 125,000.
+/// Limits the rate of checks: they list this many files per backup interval, or per hour if that is
+/// shorter. The default retention has about 125,000.
 const FILES_PER_INTERVAL: f64 = 150_000.0;
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
@@ -34,7 +38,7 @@ pub struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// Checks periodically, so also while uploads fail. A new backup or policy starts a check as
+    /// Checks periodically, even while uploads fail. A new backup or policy starts a check as
     /// soon as the rate allows, and a sign of damage starts one at once.
     pub async fn run(&self) {
         let leader = self.leader;
@@ -48,7 +52,9 @@ impl Checker<'_> {
             scheduler.needs_check.clear();
             let mut files = 0;
             let outcome = self.check(&mut files).await;
+
             let interval = scheduler.policy().interval.min(INTERVAL_MAX);
+            // `earliest` is the rate limit, and `due` is the next periodic check.
             let mut earliest = began + interval.mul_f64(files as f64 / FILES_PER_INTERVAL);
             let mut due = began + interval.min(CHECK_INTERVAL);
             if let Err(error) = &outcome {
@@ -60,6 +66,7 @@ impl Checker<'_> {
                 due = due.min(settles_at);
             }
             *leader.check_error.lock() = outcome.err().map(|error| leader.failure(&error));
+
             let is_due = || Instant::now() >= earliest && (Instant::now() >= due || changes() != seen);
             poller.until(|| scheduler.needs_check.is_set() || is_due()).await;
         }
@@ -73,33 +80,36 @@ impl Checker<'_> {
         self.writer.examine(target).await?;
 
         // A listing is not atomic. It may have a later file without its predecessor, so it ignores
-        // all files after the head.
+        // all files after the head, which is the newest file that the leader has verified so far.
         let before = leader.record.lock().clone();
         let head = leader.head();
-        let archived = Some(source.journal()).filter(Journal::is_recording).map(|journal| Hash::of(journal.start()));
+        let journal = source.journal();
+        let archived = if journal.is_recording() { Some(Hash::of(journal.start())) } else { None };
+        drop(journal);
         let time = leader.now();
-        let mut without_files =
+        let mut empty_timelines =
             BTreeSet::from_iter(before.other_timelines.iter().filter(|other| !other.is_live).map(|other| other.id));
         let select = |file: ListedFile| {
             *files += 1;
             if file.name.kind == Kind::Manual {
                 return None;
             }
-            without_files.remove(&file.name.timeline);
+            empty_timelines.remove(&file.name.timeline);
             let is_own = head.includes(&file.name) || before.timeline.inherits(&file.name);
             (is_own || file.condition == Condition::Unfinished).then_some(file)
         };
         let listing = leader.scan(target).list_split(archived.as_slice(), select).await?;
-        self.writer.forget(without_files).await;
+        self.writer.forget(empty_timelines).await;
         // A later leader may have deleted files.
         leader.confirm().await?;
         if leader.timeline_id() != head.id {
             return Ok(());
         }
 
-        // Nothing expires until the policies of all voters are known.
+        // Nothing expires until a previous writer of the timeline has had time to notice this
+        // leader, and the policies of all voters are known.
         let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
-        let policy = source.read_settings(Policy::agreed).filter(|_| is_settled);
+        let policy = if is_settled { source.read_settings(Policy::agreed) } else { None };
         let retention = Retention::new(&listing, head.id);
         let first_kept = policy.and_then(|policy| {
             retention.expire(&mut leader.record.lock().receipts, &policy, source.now(), source.clock_millis())
@@ -112,8 +122,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Records what a listing can restore. When it began, the record was `before`, and the archive
-    /// had to reach the hash `archived`.
+    /// Records what a listing can restore. When the listing began, the record was `before`, and the
+    /// archive had to reach the hash `archived`.
     fn record_coverage(&self, listing: &Listing, before: &Record, archived: Option<Hash>) {
         let leader = self.leader;
         let mut record = leader.record.lock();
@@ -124,7 +134,8 @@ impl Checker<'_> {
         if before.has_open_gap() || archived.is_some_and(|hash| !listing.leads_to(&backups, hash)) {
             coverage.open_gap(listing);
         }
-        // Without its checksum, an encrypted backup could rot unnoticed.
+        // An encrypted backup without a checksum counts as lost, because the leader cannot verify
+        // it.
         let newest = backups.last().copied().filter(|backup| !listing.backup(*backup).needs_key());
         if newest != before.last_backup() {
             leader.needs_backup.set();
@@ -148,7 +159,8 @@ impl Checker<'_> {
         if segments.is_empty() {
             return Ok(());
         }
-        // Neither the status, the next leader nor `raftkv inspect` may count on a deleted file.
+        // Update the record and the claim first. Otherwise the status, the next leader or `raftkv
+        // inspect` would report the deleted files as lost.
         leader.replicate(JournalChange::None).await?;
         if let Err(error) = self.writer.claim(target).await {
             warn!(%error, "cannot write to the target; deleting old backups anyway, because it may be full");

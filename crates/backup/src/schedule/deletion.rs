@@ -1,4 +1,9 @@
-//! Deletes old files, and does so before the retention ends if the log needs their space.
+//! Deletes old backups and archive files.
+//!
+//! The checker calls [`delete`] for the files that have left the retention. In addition, every
+//! member runs [`keep_room_for_log`], which deletes files early if they share a disk with the log
+//! and the log needs their space. It keeps the files that another [timeline](crate::timeline), such
+//! as a clone of this cluster, still needs.
 
 use std::time::Duration;
 
@@ -27,7 +32,7 @@ pub async fn keep_room_for_log(scheduler: &Scheduler) {
     }
     let mut took = Duration::ZERO;
     loop {
-        // On a disk that stays short, this pause keeps the listings from taking a whole core.
+        // On a disk that stays nearly full, this pause keeps the listings from taking a whole core.
         sleep(SPACE_CHECK_INTERVAL + took).await;
         let began = Instant::now();
         if let Some(cluster_id) = scheduler.source.known_cluster_id()
@@ -45,14 +50,17 @@ async fn make_room_for_log(scheduler: &Scheduler, cluster_id: ClusterId) -> Resu
     if measure().await?.shortage(Space::default()).is_zero() {
         return Ok(());
     }
+
     let timelines = Timelines::read(target, cluster_id).await?;
     let record = scheduler.read_record();
     if timelines.is_taken(record.timeline.id, &record.tokens) {
         return Ok(());
     }
+
     let is_own = |name: &Name| name.timeline == record.timeline.id && !timelines.is_inherited(name);
     let scan = Scan { is_background: true, ..Scan::all(target, cluster_id) };
     let listing = scan.list(|file| is_own(&file.name).then_some(file)).await?;
+
     // The listing may have taken minutes, in which a clone may have started from one of these
     // files.
     let room = measure().await?;
@@ -62,6 +70,7 @@ async fn make_room_for_log(scheduler: &Scheduler, cluster_id: ClusterId) -> Resu
     if segments.is_empty() || timelines.is_taken(record.timeline.id, &scheduler.read_record().tokens) {
         return Ok(());
     }
+
     warn!(files = count_files(&segments), "the disk of the log is short of space: deleting the oldest backups early");
     let outcome = delete(scan, &segments).await;
     scheduler.metrics.early_deletions.inc();
@@ -70,11 +79,15 @@ async fn make_room_for_log(scheduler: &Scheduler, cluster_id: ClusterId) -> Resu
 }
 
 /// Deletes files, from the last to the first. One failure does not stop the deletion of the others.
+/// Returns the first error.
 pub async fn delete(scan: Scan<'_>, segments: &[Segment]) -> Result<(), Error> {
     let mut outcome = Ok(());
     for batch in segments.rchunks(BATCH_SEGMENTS) {
         for file in scan.files_of(batch).await?.into_iter().rev() {
-            outcome = outcome.and(scan.target.delete(file).await);
+            let deleted = scan.target.delete(file).await;
+            if outcome.is_ok() {
+                outcome = deleted;
+            }
         }
     }
     outcome

@@ -1,4 +1,8 @@
-//! Takes one full backup per interval and one after each gap.
+//! The leader's task that takes full backups: one per interval, and one after each gap.
+//!
+//! Between backups, the [`Archiver`] uploads the store's *journal* of changes as a chain of archive
+//! files. A *gap* opens when changes or files are lost. No later moment can be restored until a
+//! full backup closes the gap.
 
 use std::io;
 use std::time::Duration;
@@ -108,6 +112,7 @@ impl FullBackups<'_> {
         leader.confirm().await?;
         self.discard_unfinished(target, &listing).await?;
 
+        // The newest backup is usable if this cluster took it, and its chain reaches the journal.
         let newest = listing.scheduled_backups().rfind(|name| name.timeline == record.timeline.id);
         let usable = newest.filter(|name| record.last_backup() == Some(*name) && listing.leads_to(&[*name], archived));
         let reused = match usable {
@@ -144,9 +149,10 @@ impl FullBackups<'_> {
         Ok(())
     }
 
-    /// Returns the last backup, which is this `file`, if no new one is needed. It must have the current
-    /// public keys, be verifiable, and have no gap after it. If the store has changed, it must be from
-    /// this interval.
+    /// Returns the last backup, which is this `file`, if no new backup is needed.
+    ///
+    /// That backup must be encrypted for the current public keys, be verifiable, and have no gap
+    /// after it. If the store has changed since, the backup must also be from the current interval.
     async fn reuse(&self, target: &Target, file: ListedFile) -> Result<Option<Success>, Error> {
         let leader = self.leader;
         let Scheduler { schedule, source, .. } = leader.scheduler;
@@ -210,13 +216,17 @@ impl FullBackups<'_> {
             leader.record.lock().close_gap(name);
         }
         let success = leader.success(target, name, checksum);
-        let Success { url, size_bytes, revision, .. } = &success;
-        info!(url, size_bytes, revision, "scheduled backup is complete");
+        info!(
+            url = success.url,
+            size_bytes = success.size_bytes,
+            revision = success.revision,
+            "scheduled backup is complete"
+        );
         Ok(success)
     }
 
     /// Takes a snapshot of the store, and ends an archive file exactly there. The next archive file
-    /// then continues both.
+    /// then continues both the backup and that file.
     async fn snapshot(&self, target: &Target) -> Result<Snapshot, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
@@ -235,12 +245,12 @@ impl FullBackups<'_> {
 
         let (parts, journal) = match source.snapshot().await {
             Ok(snapshot) => snapshot,
-            Err(ServiceError::BackupRuns) => return Err(leader.not_taken(LeaderError::ClientDownloads)),
-            Err(error) => return Err(leader.not_taken(error)),
+            Err(ServiceError::BackupRuns) => return Err(leader.backup_error(LeaderError::ClientDownloads)),
+            Err(error) => return Err(leader.backup_error(error)),
         };
         let time = leader.now();
         if !journal.is_recording() {
-            return Err(leader.not_taken(LeaderError::JournalStopped));
+            return Err(leader.backup_error(LeaderError::JournalStopped));
         }
         if starts_chain {
             // No file precedes these records, and the backup has their effects.

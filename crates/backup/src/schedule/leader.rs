@@ -1,4 +1,8 @@
-//! What the leader's backup tasks share during one term: the record, and the proof of leadership.
+//! What the leader's backup tasks share during one term.
+//!
+//! The tasks update the leader's copy of the [`Record`], which is the status of the backups, and
+//! [`Leader::replicate_record`] writes each change to the log. Before a step that a deposed leader
+//! must not take, a task calls [`Leader::confirm`].
 
 use parking_lot::Mutex;
 use raftkv_kv::backup::JournalChange;
@@ -23,7 +27,8 @@ pub struct Leader<'a> {
     pub scheduler: &'a Scheduler,
     pub cluster_id: ClusterId,
     term: u64,
-    /// Its `error` is that of the last full backup.
+    /// The leader's working copy. Its `error` covers only full backups, because the archiver and
+    /// the checker have the next two fields.
     pub record: Mutex<Record>,
     pub archive_error: Mutex<Option<FailedAttempt>>,
     pub check_error: Mutex<Option<FailedAttempt>>,
@@ -56,15 +61,15 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Returns the cluster's time, which the changes in the archive have, too.
+    /// Returns the cluster's time. The changes in the archive use the same clock.
     pub fn now(&self) -> Time {
         self.scheduler.source.now()
     }
 
     /// Confirms with a quorum that this member still leads in its term.
     pub async fn confirm(&self) -> Result<(), Error> {
-        let leads = self.scheduler.source.leads(self.term).await.map_err(|error| self.not_taken(error))?;
-        if leads { Ok(()) } else { Err(self.not_taken(LeaderError::Deposed)) }
+        let leads = self.scheduler.source.leads(self.term).await.map_err(|error| self.backup_error(error))?;
+        if leads { Ok(()) } else { Err(self.backup_error(LeaderError::Deposed)) }
     }
 
     pub fn timeline_id(&self) -> TimelineId {
@@ -101,7 +106,7 @@ impl<'a> Leader<'a> {
     pub async fn replicate(&self, change: JournalChange) -> Result<(), Error> {
         let json = self.public_record().to_json();
         let replicated = self.scheduler.source.replicate(self.term, &json, change).await;
-        replicated.map_err(|error| self.not_taken(error))
+        replicated.map_err(|error| self.backup_error(error))
     }
 
     /// Returns the record with the first error of the full backups, the archive and the checks.
@@ -160,12 +165,14 @@ impl<'a> Leader<'a> {
         FailedAttempt { time: self.now(), member: self.scheduler.source.member(), message }
     }
 
-    pub fn not_taken(&self, why: impl Into<LeaderError>) -> Error {
+    /// Adds the target's location to an error.
+    pub fn backup_error(&self, why: impl Into<LeaderError>) -> Error {
         Error::Leader { location: self.scheduler.schedule.location.to_string(), source: why.into() }
     }
 }
 
-/// An unfinished file that remains must not prevent a new one. The next full backup removes it.
+/// Logs a failure to remove an unfinished file. The failure must not prevent new files, and the
+/// next full backup tries again.
 pub fn warn_if_not_discarded(discarded: Result<(), Error>) {
     if let Err(error) = discarded {
         warn!(%error, "cannot remove an unfinished backup");

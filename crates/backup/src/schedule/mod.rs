@@ -47,7 +47,7 @@ use super::status::{BackupStatus, FailedAttempt, Record};
 use super::timeline::Tokens;
 use super::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Target};
 
-/// The limit for archiving at a clean stop. It leaves part of the promised 5 s for the exit.
+/// The limit for archiving at a clean stop. The whole stop may take 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// How often a leader without a schedule checks that the journal is off.
@@ -77,8 +77,8 @@ impl Schedule {
     /// Runs the schedule on a thread and a runtime of its own, so that hashing, encryption and a
     /// hung target never hold up clients. Awaiting the returned future stops the schedule.
     ///
-    /// Dropping the future ends the thread without archiving the last writes, because the member may
-    /// have stopped for a corrupt state.
+    /// Dropping the future ends the thread without archiving the last writes, because the member
+    /// may have stopped for a corrupt state.
     pub fn start(
         self,
         source: BackupSource,
@@ -86,18 +86,24 @@ impl Schedule {
         metrics: Arc<Metrics>,
     ) -> io::Result<impl Future<Output = ()> + use<>> {
         metrics.show(self.status(&source, &metrics, Record::default()));
-        let (stop, stopped) = (CancellationToken::new(), CancellationToken::new());
+
+        // `stop` asks for a clean stop, `abort` ends the thread at once, and `stopped` reports its
+        // end.
+        let stop = CancellationToken::new();
         let abort = CancellationToken::new();
+        let stopped = CancellationToken::new();
         // Boxed, because copies of this large future would overflow the stack of a debug build.
         let run = Box::pin(self.run(source, log, metrics, stop.clone()));
         let run = abort.clone().run_until_cancelled_owned(run);
         let running = stopped.clone().drop_guard();
+
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
             runtime.block_on(run);
             // This comes first, because dropping the runtime waits for a hung disk.
             drop(running);
         })?;
+
         let abort = abort.drop_guard();
         Ok(async move {
             stop.cancel();
@@ -142,7 +148,8 @@ impl Schedule {
 }
 
 /// Runs on a member without a schedule. While it leads, it turns the journal off if no voter has a
-/// schedule. Otherwise the journal keeps the changes, up to its limit, for a later leader to archive.
+/// schedule. Otherwise the journal keeps the changes, up to its limit, for a later leader to
+/// archive.
 pub async fn run_without_schedule(source: BackupSource) {
     source.while_leading(|term| lead_without_schedule(&source, term)).await;
 }
@@ -153,12 +160,14 @@ async fn lead_without_schedule(source: &BackupSource, term: u64) {
             debug!(%error, "cannot record that this member takes no backups; retrying");
         }
         sleep(JOURNAL_CHECK_INTERVAL).await;
+
         let journal = source.journal();
         let is_off = !journal.is_recording() && journal.size_bytes() == 0;
         // The read barrier makes the settings current.
         if is_off || source.leads(term).await != Ok(true) {
             continue;
         }
+
         let reason = if source.read_settings(|settings| settings.agreed(BACKUP_TO)) == Some(0) {
             "no voter has --backup-to"
         } else if source.is_journal_too_large() {
@@ -192,6 +201,7 @@ async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), S
     source.replicate(term, &record.to_json(), JournalChange::None).await
 }
 
+/// A running [`Schedule`], with what its tasks share across terms.
 struct Scheduler {
     schedule: Schedule,
     source: BackupSource,
@@ -227,17 +237,23 @@ impl Scheduler {
     }
 
     /// Whether no member runs 0.1, which cannot read names with a timeline or a checksum. Until
-    /// then, the voters share no settings.
+    /// all are upgraded, the voters announce no shared settings, so any announcement proves it.
     fn are_all_upgraded(&self) -> bool {
         self.source.read_settings(|settings| settings.by_voter(BACKUP_TO).next().is_some())
     }
 
-    /// Returns the start of the first hour in which the newest files or the next one may be listed.
+    /// Returns the hour from which a listing includes the last backup, the newest archive file and
+    /// the next archive file.
     fn newest_since(&self, record: &Record) -> Time {
+        let mut earliest = self.source.now();
+        for name in record.newest_files() {
+            earliest = earliest.min(name.time);
+        }
         let journal = self.source.journal();
-        let next = (journal.size_bytes() > 0).then(|| Time(journal.end().unix_millis));
-        let times = record.newest_files().into_iter().map(|name| name.time).chain(next);
-        start_of_hour(times.fold(self.source.now(), Time::min))
+        if journal.size_bytes() > 0 {
+            earliest = earliest.min(Time(journal.end().unix_millis));
+        }
+        start_of_hour(earliest)
     }
 
     fn policy(&self) -> Policy {

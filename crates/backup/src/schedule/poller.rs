@@ -1,4 +1,5 @@
-//! How the tasks of the schedule wait for the clock, the record and the journal.
+//! Lets the tasks of the backup schedule wait for a condition, such as a deadline or new changes to
+//! archive, by polling it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Reads the retained files again, and marks those that the target has corrupted.
+//! The leader's task that periodically reads all retained files to detect corruption. It adds a
+//! [`Marker::Corrupt`] beside each corrupt file, which the next check of the target then reports.
 //!
 //! The hash of its name assigns each file to one of [`ROUNDS`] rounds. So the reads spread over the
 //! interval, and a new leader needs only the number of the next round.
@@ -34,10 +35,11 @@ pub async fn run(leader: &Leader<'_>) {
         VerifyInterval::Every(interval) => interval / ROUNDS as u32,
         VerifyInterval::Never => Duration::MAX,
     };
-    if pause() == Duration::MAX {
+    if scheduler.schedule.verify_interval == VerifyInterval::Never {
         leader.record.lock().verify_error = None;
         return;
     }
+
     let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     let mut poller = Poller::new();
     poller.until(|| leader.record.lock().last.is_some()).await;
@@ -66,7 +68,7 @@ pub async fn run(leader: &Leader<'_>) {
     }
 }
 
-/// Verifies the files of one round, and those that are marked.
+/// Verifies the files of one round, and the corrupt files, which the operator may have repaired.
 async fn verify_round(leader: &Leader<'_>, round: u64) -> Result<(), Error> {
     let target = leader.scheduler.target().await?;
     let timeline = leader.record.lock().timeline.clone();
@@ -76,8 +78,10 @@ async fn verify_round(leader: &Leader<'_>, round: u64) -> Result<(), Error> {
         files.retain(|file| timeline.includes(&file.name) && is_due(file, round));
         for file in files {
             let was_intact = file.condition == Condition::Usable;
-            if verify_file(leader, target, file).await? != was_intact {
-                // A bad disk must not cause a listing for each file.
+            let is_intact = verify_file(leader, target, file).await?;
+            if is_intact != was_intact {
+                // Request a check at the first change and after the round, so that a bad disk does
+                // not cause a listing for each file.
                 if changes == 0 {
                     leader.scheduler.needs_check.set();
                 }
@@ -107,7 +111,7 @@ pub async fn verify_file(leader: &Leader<'_>, target: &Target, file: ListedFile)
     let no_keys = Identities::default();
     let mut damage = verify::find_damage(target, file, &no_keys).await?;
     if damage != file.damage() {
-        // The network may have changed it.
+        // Read the file again, in case the network has corrupted the download.
         damage = verify::find_damage(target, file, &no_keys).await?;
     }
     let url = target.url_of(file.name);

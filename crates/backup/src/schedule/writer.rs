@@ -1,5 +1,10 @@
 //! Makes sure that this cluster is the only writer of its [timeline](crate::timeline), and notices
 //! the writers of other timelines.
+//!
+//! A clone of this cluster, or this cluster before a rollback, may write to the same target. So the
+//! leader replicates a new [`Token`], and writes it to the target in a [`Claim`]. Before each
+//! upload, it reads the claims again. If its timeline has a token that this cluster has not issued,
+//! another cluster has taken over, and the leader *diverges*: it continues on a new timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,11 +22,12 @@ use crate::status::OtherTimeline;
 use crate::timeline::{Claim, TimelineId, Timelines, Token};
 use crate::{Error, Scan, Target};
 
-/// A leader that archives changes replaces its token this often. A clone of a running machine has
-/// the current token, too.
+/// A leader that archives changes replaces its token this often, because a clone of a running
+/// machine has the current token, too.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
 
-/// Two live writers renew their claims in turn, every 5 s.
+/// Another timeline counts as live for this long after its claim has changed. Two live writers
+/// renew their claims in turn, every 5 s.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The previous writer of a timeline notices a new token within this time, if it still runs.
@@ -36,8 +42,7 @@ pub struct Writer<'a> {
 
 #[derive(Default)]
 struct State {
-    /// When the leader last compared the files with its journal, and the journal's offset then.
-    compared: Option<(Instant, u64)>,
+    compared: Option<Comparison>,
     /// The current token, once it is replicated. There is none while a member runs 0.1.
     token: Option<Token>,
     /// The claims at the last read.
@@ -48,6 +53,14 @@ struct State {
     deleted: BTreeSet<TimelineId>,
     /// Until then, the writer from before this term may not have noticed the takeover.
     settles_at: Option<Instant>,
+}
+
+/// When the leader last compared the files in the target with its journal.
+#[derive(Clone, Copy)]
+struct Comparison {
+    time: Instant,
+    /// The end of the journal at that time.
+    offset: u64,
 }
 
 impl<'a> Writer<'a> {
@@ -76,9 +89,11 @@ impl<'a> Writer<'a> {
             newest_since: self.leader.scheduler.newest_since(&record),
             timeline: record.timeline,
         };
+        // Nothing needs to be written if this claim is unchanged, and is the most recent of all.
         if stored.get(claim.timeline.id) == Some(&claim) && state.deleted.is_empty() {
             return Ok(());
         }
+
         claim.renewed = stored.next_sequence().max(claim.timeline.began);
         let mut timelines = stored;
         timelines.claims.retain(|claim| !state.deleted.contains(&claim.timeline.id));
@@ -105,22 +120,24 @@ impl<'a> Writer<'a> {
         let id = leader.timeline_id();
         let is_taken = timelines.is_taken(id, &leader.record.lock().tokens);
         let offset = leader.scheduler.source.journal().end().offset;
-        let is_due = state.compared.is_none_or(|(time, then)| time.elapsed() >= TOKEN_LIFETIME && then != offset);
+        let is_due = state.compared.is_none_or(|last| last.time.elapsed() >= TOKEN_LIFETIME && last.offset != offset);
         if is_taken || is_due {
             if is_taken || self.is_archive_ahead(target).await? {
-                // A deposed leader would take its successor for a clone.
+                // A deposed leader would mistake its successor for a clone.
                 leader.confirm().await?;
                 self.diverge(&timelines);
             }
-            state.compared = Some((Instant::now(), offset));
+            state.compared = Some(Comparison { time: Instant::now(), offset });
             state.token = None;
         }
+
         if state.token.is_none() && leader.scheduler.are_all_upgraded() {
             let token = leader.record.lock().tokens.issue(self.nonce());
             leader.replicate(JournalChange::None).await?;
             leader.confirm().await?;
             state.token = Some(token);
         }
+
         if state.seen.is_none() && timelines.get(leader.timeline_id()).is_some() {
             state.settles_at = Some(Instant::now() + TAKEOVER_DELAY);
         }
