@@ -1,7 +1,9 @@
-//! Tests the listing, the retention and the plans of restores, on made-up files in a real directory.
+//! Tests the listing, the retention and the plans of restores, on made-up files in a real
+//! directory.
 
 mod chain;
 mod coverage;
+mod json;
 mod restores;
 mod retention;
 mod storage;
