@@ -132,10 +132,29 @@ impl<'a> Catalog<'a> {
 
     /// Returns the catalog of one timeline, with the past that it shares with others.
     pub async fn select(&self, id: TimelineId) -> Result<Self, Error> {
-        let claimed = self.timelines.get(id).map(|claim| claim.timeline.clone());
-        let timeline = claimed.unwrap_or(Timeline { id, ..Timeline::default() });
-        let selection = Selection::Timeline { timeline, has_manual_backups: self.timeline_ids().len() <= 1 };
-        Catalog::list_recent(self.scan, self.timelines.clone(), selection).await
+        Catalog::list_recent(self.scan, self.timelines.clone(), self.selection_of(id)).await
+    }
+
+    /// Whether all claims and all listed files of the schedule belong to this timeline.
+    pub(crate) fn has_only(&self, id: TimelineId) -> bool {
+        let mut ids = self.timeline_ids();
+        ids.extend(self.listing.unfinished.iter().map(|segment| segment.first.timeline));
+        ids == BTreeSet::from([id])
+    }
+
+    /// Like [`Catalog::select`] for a catalog that [has only](Catalog::has_only) this timeline, and
+    /// so needs no new listing. Later extensions leave out the files of other timelines.
+    pub(crate) fn select_only(self, id: TimelineId) -> Self {
+        let selection = self.selection_of(id);
+        Catalog { selection, ..self }
+    }
+
+    fn selection_of(&self, id: TimelineId) -> Selection {
+        let timeline = match self.timelines.get(id) {
+            Some(claim) => claim.timeline.clone(),
+            None => Timeline { id, ..Timeline::default() },
+        };
+        Selection::Timeline { timeline, has_manual_backups: self.timeline_ids().len() <= 1 }
     }
 
     /// Returns the newest manual backup that a selection from this catalog leaves out.
@@ -200,8 +219,8 @@ impl<'a> Catalog<'a> {
 
     /// Returns a file as this catalog lists it, or `None` if it is from another timeline.
     pub(crate) fn view(&self, mut file: ListedFile) -> Option<ListedFile> {
-        // The operator may have repaired a file since the leader marked it, and commands verify
-        // what they read.
+        // The operator may have repaired a file since the leader found it corrupt, and commands
+        // verify what they read.
         if file.condition == Condition::Damaged(Damage::Corrupt) {
             file.condition = Condition::Usable;
         }

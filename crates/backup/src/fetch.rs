@@ -89,6 +89,10 @@ impl Fetch<'_> {
             (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url_of(segment.first)));
         }
         let Choice { timeline, abandoned } = catalog.choose_timeline(self.timeline).await?;
+        if catalog.has_only(timeline) {
+            return Ok(catalog.select_only(timeline));
+        }
+
         if !abandoned.is_empty() {
             (self.notify)(format!(
                 "the cluster was rolled back or cloned, and is now on timeline {timeline}. These flags select the \
