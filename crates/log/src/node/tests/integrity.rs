@@ -10,6 +10,7 @@ use crate::node::integrity::IntegrityReport;
 use crate::status::FindingKind::{self, File, Log, Memory, State};
 use crate::transport::Hashes;
 use crate::wal::disk::Disk;
+use crate::wal::mark::Mark;
 
 impl TestNode {
     /// Sends a report to the node, and returns the node's.
