@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::integrity::IntegrityReport;
+use super::integrity_report::IntegrityReport;
 use super::logged_change::LoggedChange;
 use crate::transport::Peers;
 

@@ -47,6 +47,7 @@ pub mod fuzzing;
 mod group_commit;
 mod hung_disk;
 mod integrity;
+mod integrity_report;
 mod iteration;
 mod leader_failures;
 mod liveness_check;

@@ -7,29 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft::eraftpb::{Message, MessageType};
-use serde::{Deserialize, Serialize};
 
 use crate::node::core::Core;
+use crate::node::integrity_report::{Comparison, is_quorum};
 use crate::node::memory_log::extend_hash;
 use crate::state_checks::StateChecks;
 use crate::status::FindingKind;
 use crate::transport::{Hashes, Header};
-
-/// The result of comparing two members.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Comparison {
-    /// The last index at which they have agreed, or the first one at which they have not.
-    pub index: u64,
-    /// [`FindingKind::Log`], [`FindingKind::State`], or `None` if they agree.
-    pub difference: Option<FindingKind>,
-}
-
-impl Comparison {
-    /// Whether the members have agreed at `index` or later.
-    pub fn agrees_at(&self, index: u64) -> bool {
-        self.difference.is_none() && self.index >= index
-    }
-}
 
 /// How a peer differs from this member.
 #[derive(Debug, Clone, Copy)]
@@ -150,10 +134,6 @@ impl Comparisons {
     pub fn differences(&self) -> impl Iterator<Item = Difference> {
         self.peers.keys().filter_map(|peer| self.difference(*peer))
     }
-}
-
-pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
-    voters.iter().filter(|id| group.contains(id)).count() > voters.len() / 2
 }
 
 #[cfg(test)]

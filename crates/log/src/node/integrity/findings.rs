@@ -9,10 +9,8 @@ use tracing::{error, info};
 
 use crate::clock::Clock;
 use crate::metrics::{Kind, Metrics};
+use crate::node::integrity_report::Faults;
 use crate::status::{Finding, FindingKind};
-
-/// The open findings of one member, each with its details.
-pub type Faults = BTreeMap<FindingKind, String>;
 
 /// The last finding of each member and kind.
 pub struct Findings {

@@ -24,12 +24,12 @@ use raft::eraftpb::MessageType;
 use tokio::sync::oneshot;
 
 use self::comparisons::{Comparisons, Difference};
-use self::findings::{Faults, Findings};
-pub use self::reports::IntegrityReport;
+use self::findings::Findings;
 use self::reports::Reports;
 use self::verifier::Verifier;
 use super::call::{Call, to_json};
 use super::core::Core;
+use super::integrity_report::{Faults, IntegrityReport};
 use super::members::Members;
 use super::{NodeIo, Settings, Stopped, timer};
 use crate::channel;

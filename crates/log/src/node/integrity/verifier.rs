@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use super::findings::Faults;
 use crate::cluster::LogPosition;
 use crate::node::commits::Commits;
+use crate::node::integrity_report::Faults;
 use crate::status::FindingKind;
 use crate::wal::{ScrubError, Scrubber};
 

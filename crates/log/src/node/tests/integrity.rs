@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::*;
 use crate::node::call::{Call, to_json};
-use crate::node::integrity::IntegrityReport;
+use crate::node::integrity_report::IntegrityReport;
 use crate::status::FindingKind::{self, File, Log, Memory, State};
 use crate::transport::Hashes;
 use crate::wal::disk::Disk;

@@ -8,7 +8,7 @@ use crate::channel::{ChangeFailure, JoinRequest};
 use crate::discovery::Report;
 use crate::node::call::Call;
 use crate::node::changes::LeaderResponse;
-use crate::node::integrity::IntegrityReport;
+use crate::node::integrity_report::IntegrityReport;
 use crate::node::notice::Notice;
 use crate::status::{Lags, Position};
 

@@ -1,0 +1,136 @@
+//! The report that members exchange while an integrity check has failed, as the peers send it.
+//!
+//! `call` carries the reports, and `integrity` acts on them. A member is *sound* if it has no open
+//! finding, and its disk is neither full nor hung.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::status::FindingKind;
+use crate::transport::Header;
+
+/// What a member knows about its own integrity. It is both the request and the response.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct IntegrityReport {
+    pub member: u64,
+    /// The sender's boot number and tick. Requests and responses can overtake each other.
+    pub sent_at: (u64, u64),
+    pub header: Header,
+    pub voters: Vec<u64>,
+    pub faults: Faults,
+    /// How the sender compares with each peer.
+    pub comparisons: BTreeMap<u64, Comparison>,
+    /// Asks the receiver to verify itself. The number increases with each new request.
+    pub request: Option<u64>,
+    /// The last request of each member that the sender has served.
+    pub served: BTreeMap<u64, u64>,
+    /// Whether the sender's last attempt could not read its files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cannot_verify: bool,
+}
+
+impl IntegrityReport {
+    /// Whether the sender has verified itself since a member's request.
+    pub fn has_served(&self, member: u64, request: u64) -> bool {
+        self.served.get(&member).is_some_and(|served| *served >= request)
+    }
+
+    fn is_sound(&self) -> bool {
+        self.faults.is_empty() && !self.header.health.is_full && !self.header.health.is_hung
+    }
+
+    /// Whether the sender and the members that have agreed with it at `index` are a sound quorum.
+    /// `reports` includes the sender's.
+    pub fn has_quorum(&self, index: u64, reports: &[&IntegrityReport], voters: &[u64]) -> bool {
+        let applied = |report: &IntegrityReport| report.header.hashes.map(|hashes| hashes.index);
+        let agrees = |other: &IntegrityReport| {
+            // An idle cluster may never apply that entry. If one of the two has, both must.
+            let index = applied(self).max(applied(other)).map_or(index, |applied| applied.min(index));
+            self.comparisons.get(&other.member).is_some_and(|comparison| comparison.agrees_at(index))
+                && other.comparisons.get(&self.member).is_some_and(|comparison| comparison.difference.is_none())
+        };
+        let group = reports.iter().filter(|other| other.is_sound() && (other.member == self.member || agrees(other)));
+        let group: Vec<u64> = group.map(|report| report.member).collect();
+        // Different logs may list different voters. Each side could otherwise outvote the other.
+        self.is_sound() && is_quorum(&group, voters) && is_quorum(&group, &self.voters)
+    }
+}
+
+/// The open findings of one member, each with its details.
+pub type Faults = BTreeMap<FindingKind, String>;
+
+/// The result of comparing two members.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Comparison {
+    /// The last index at which they have agreed, or the first one at which they have not.
+    pub index: u64,
+    /// [`FindingKind::Log`], [`FindingKind::State`], or `None` if they agree.
+    pub difference: Option<FindingKind>,
+}
+
+impl Comparison {
+    /// Whether the members have agreed at `index` or later.
+    pub fn agrees_at(&self, index: u64) -> bool {
+        self.difference.is_none() && self.index >= index
+    }
+}
+
+pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
+    voters.iter().filter(|id| group.contains(id)).count() > voters.len() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::Hashes;
+
+    /// Returns the reports of members 2 and 3, which have agreed at entry 5.
+    fn pair() -> [IntegrityReport; 2] {
+        [(2, 3), (3, 2)].map(|(member, other)| IntegrityReport {
+            member,
+            voters: vec![1, 2, 3],
+            comparisons: [(other, Comparison { index: 5, difference: None })].into(),
+            ..IntegrityReport::default()
+        })
+    }
+
+    #[test]
+    fn quorum_needs_sound_members_that_agree() {
+        let flaws: [fn(&mut IntegrityReport); 5] = [
+            |report| report.header.health.is_full = true,
+            |report| report.header.health.is_hung = true,
+            |report| report.faults = [(FindingKind::File, String::new())].into(),
+            |report| report.comparisons.clear(),
+            |report| report.comparisons.values_mut().for_each(|result| result.difference = Some(FindingKind::State)),
+        ];
+        for flaw in flaws {
+            for flawed in 0..2 {
+                let mut reports = pair();
+                flaw(&mut reports[flawed]);
+                assert!(!reports[0].has_quorum(5, &reports.each_ref(), &[1, 2, 3]), "{reports:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn quorum_holds_at_the_entry_in_both_memberships() {
+        for case in
+            [(5, 9, 3, 3, true), (6, 9, 3, 3, false), (6, 5, 3, 3, true), (5, 9, 4, 3, false), (5, 9, 3, 4, false)]
+        {
+            let (index, applied, own_voters, their_voters, expected) = case;
+            let [mut two, three] = pair();
+            two.header.hashes = Some(Hashes { index: applied, log: 0, state: 0 });
+            two.voters = (1..=their_voters).collect();
+            assert_eq!(two.has_quorum(index, &[&two, &three], &Vec::from_iter(1..=own_voters)), expected, "{case:?}");
+        }
+    }
+
+    #[test]
+    fn member_stuck_before_the_entry_has_no_quorum() {
+        let [mut two, mut three] = pair();
+        two.header.hashes = Some(Hashes { index: 5, log: 0, state: 0 });
+        three.header.hashes = Some(Hashes { index: 6, log: 0, state: 0 });
+        assert!(!two.has_quorum(6, &[&two, &three], &[1, 2, 3]));
+    }
+}
