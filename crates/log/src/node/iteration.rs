@@ -105,9 +105,9 @@ impl<A: Send + 'static> Node<A> {
             } else if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
                 self.changes.on_change_ignored();
             }
-            self.snapshotter.count_published(entry_writes(&entry));
+            self.snapshotter.taker.count_published(entry_writes(&entry));
             if self.wal.is_full() && self.rules.may_free_space(&entry) {
-                self.snapshotter.note_free_space();
+                self.snapshotter.taker.note_free_space();
             }
             // A diverged state gives wrong results. Without them, the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();

@@ -66,7 +66,7 @@ impl<A: Send + 'static> Node<A> {
         Health {
             is_hung: self.hung_disk.is_left_behind(),
             is_full: self.wal.is_full(),
-            is_congested: self.commits.backlog_bytes() as u64 > self.snapshotter.in_flight_bytes_max(),
+            is_congested: self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
             is_corrupt: self.integrity.is_corrupt(),
             is_on_probation: self.succession.is_on_probation(self.now),
             priority: self.settings.leader_priority,
@@ -86,7 +86,7 @@ impl<A: Send + 'static> Node<A> {
             Event::PartialMessage { peer } => return self.on_partial_message(peer),
             Event::Snapshot { message } => self.snapshotter.open(message),
             Event::SnapshotSent { peer, delivered } => {
-                self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
+                self.snapshotter.sender.on_sent(peer, delivered, &mut self.core, self.now);
             }
             Event::SnapshotRejected => self.integrity.verifier.expedite(),
             Event::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
@@ -343,8 +343,8 @@ impl<A: Send + 'static> Node<A> {
         // The committed entries that wait to be applied may take all of the log's memory, because
         // they pile up while a snapshot is installed.
         let queued_bytes = self.wal.queued_bytes();
-        let has_memory = queued_bytes <= self.snapshotter.in_flight_bytes_max()
-            && queued_bytes + self.commits.backlog_bytes() as u64 <= self.snapshotter.memory_bytes_max();
+        let has_memory = queued_bytes <= self.snapshotter.policy().in_flight_bytes_max()
+            && queued_bytes + self.commits.backlog_bytes() as u64 <= self.snapshotter.policy().memory_bytes_max;
         if !has_memory {
             return false;
         }
@@ -355,7 +355,10 @@ impl<A: Send + 'static> Node<A> {
     pub(super) fn on_received(&mut self, message: Message, received: Received) -> Result<(), Stopped> {
         // If this member's log contradicts the sender's, it may hold the only copy of acknowledged
         // writes, so the snapshot must not replace it.
-        if self.snapshotter.is_installing() || self.integrity.has_loss() || self.integrity.contradicts(message.from) {
+        if self.snapshotter.receiver.is_installing()
+            || self.integrity.has_loss()
+            || self.integrity.contradicts(message.from)
+        {
             return Ok(());
         }
         if !received.matches(&message) {
@@ -364,7 +367,7 @@ impl<A: Send + 'static> Node<A> {
         }
         match admit(&message, &self.core) {
             Ok(()) => {
-                self.snapshotter.install(received);
+                self.snapshotter.receiver.install(received);
                 self.core.step(message);
                 Ok(())
             }

@@ -374,7 +374,7 @@ impl<A: Send + 'static> Node<A> {
         if let Some(dead) = self.dead_voters.find(&self.core, &self.members, &self.peer_table, self.now) {
             self.changes.demote(dead, &mut self.core, &self.peer_table, self.now);
         }
-        self.snapshotter.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
+        self.snapshotter.sender.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
         self.metrics.raft_voters.set(self.core.conf_state().voters.len() as i64);
         self.metrics.raft_learners.set(self.core.conf_state().learners.len() as i64);
         self.metrics.raft_is_learner.set((!self.core.conf_state().voters.contains(&self.settings.id)).into());
@@ -408,10 +408,10 @@ impl<A: Send + 'static> Node<A> {
         if self.integrity.verifier.collect(self.now) {
             self.metrics.integrity_verifications.inc();
             if self.integrity.needs_new_files() {
-                return self.snapshotter.replace_files(&self.core, &self.wal);
+                return self.snapshotter.taker.repair.begin(&self.core, &self.wal);
             }
         }
-        if let Some(snapshot) = self.snapshotter.settled() {
+        if let Some(snapshot) = self.snapshotter.taker.snapshot_to_verify() {
             self.integrity.verifier.start_if_due(&mut self.commits, snapshot, self.now);
         }
     }
@@ -503,7 +503,7 @@ impl<A: Send + 'static> Node<A> {
             Some(Rejection::DiskFull)
         } else if self.hung_disk.hangs() {
             Some(Rejection::DiskHung)
-        } else if self.in_flight_bytes() > self.snapshotter.in_flight_bytes_max() {
+        } else if self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max() {
             Some(Rejection::Busy)
         } else {
             None
@@ -530,7 +530,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Finished::Copied(message, snapshot) => self.peers.send_snapshot(*message, snapshot),
             Finished::Removed(removed) => {
-                self.snapshotter.on_removed();
+                self.snapshotter.receiver.on_removed();
                 if let Err(error) = removed {
                     warn!(%error, "cannot remove unused snapshots; retrying after the next snapshot");
                 }

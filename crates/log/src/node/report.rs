@@ -51,7 +51,7 @@ impl<A: Send + 'static> Node<A> {
             members: members.collect(),
             size: self.members.size(),
             upgrade_waits_for: self.outdated_members(),
-            snapshot: self.snapshotter.status(),
+            snapshot: self.snapshotter.taker.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
             queues: Queues {
                 proposals: self.proposals.pending.len(),

@@ -1,17 +1,21 @@
-
+use std::collections::BTreeMap;
+use std::io;
 use std::time::Duration;
 
 use raft::eraftpb::{Entry, HardState};
 
 use super::super::core::{Start, bootstrap};
-use super::super::retention::Policy;
+use super::super::retention::{Growth, Retention};
 use super::super::tests::{new_core, new_log, settle};
+use super::sending::FailedTransfers;
+use super::taking::Attempt;
 use super::*;
 use crate::channel;
-use crate::cluster::{Member, PeerUrl};
+use crate::cluster::{BOOTSTRAP, Member, PeerUrl};
 use crate::wal::FreeSpace;
 use crate::wal::disk::DiskError;
 use crate::wal::disk_memory::MemoryDisk;
+use crate::wal::snapshot::Meta;
 use crate::wal::writer::Event;
 
 /// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
@@ -35,7 +39,7 @@ fn next_start(snapshotter: &mut Snapshotter, core: &Core, wal: &DurableLog, now:
     let mut commits = Commits::<()>::new(channel::commits().0, 72);
     (now..now + 200).find(|tick| {
         snapshotter.take_if_due(core, &members, &mut commits, wal, *tick);
-        snapshotter.taking.is_some()
+        snapshotter.taker.running.is_some()
     })
 }
 
@@ -82,11 +86,14 @@ fn delivered_snapshot_resets_backoff() {
     let mut snapshotter = new_snapshotter(1, 5, 0);
     let mut core = leader();
     for start in [100, 200] {
-        snapshotter.on_sent(3, false, &mut core, start);
-        snapshotter.on_sent(3, false, &mut core, start + 9);
-        assert_eq!(snapshotter.failed, BTreeMap::from([(3, FailedTransfers { failures: 2, report_at: start + 19 })]));
-        snapshotter.on_sent(3, true, &mut core, start + 20);
-        assert!(snapshotter.failed.is_empty());
+        snapshotter.sender.on_sent(3, false, &mut core, start);
+        snapshotter.sender.on_sent(3, false, &mut core, start + 9);
+        assert_eq!(
+            snapshotter.sender.failed,
+            BTreeMap::from([(3, FailedTransfers { failures: 2, report_at: start + 19 })])
+        );
+        snapshotter.sender.on_sent(3, true, &mut core, start + 20);
+        assert!(snapshotter.sender.failed.is_empty());
     }
 }
 
@@ -103,14 +110,14 @@ async fn failed_snapshot_is_retried_after_a_pause() {
         let (mut wal, _disk) = new_log(16 << 10, 100);
         wal.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
         let mut snapshotter = new_snapshotter(1, 1, 0);
-        snapshotter.retry_at = Some(4);
+        snapshotter.taker.retry_at = Some(4);
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 4), Some(4));
         let error = DiskError { operation: "write", path: "/data".into(), source: io::Error::other("bad sector") };
         snapshotter.on_taken(Err(error.into()), &core, &wal, 7);
-        assert!(snapshotter.status().error.is_some());
+        assert!(snapshotter.taker.status().error.is_some());
         if is_due {
-            snapshotter.count_published(Policy::default().writes);
-            snapshotter.note_free_space();
+            snapshotter.taker.count_published(Policy::default().writes);
+            snapshotter.taker.note_free_space();
         }
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 7), Some(expected), "{free_space:?}, due: {is_due}");
     }
@@ -120,14 +127,14 @@ async fn failed_snapshot_is_retried_after_a_pause() {
 async fn full_log_is_compacted_before_next_snapshot() {
     let ((mut wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
     let mut snapshotter = new_snapshotter(1, 1, 0);
-    snapshotter.retry_at = Some(0);
+    snapshotter.taker.retry_at = Some(0);
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), Some(0));
-    snapshotter.on_taken(Ok((meta_at(30).position(), 100)), &core, &wal, 0);
+    snapshotter.on_taken(Ok(Taken { position: meta_at(30).position(), size_bytes: 100 }), &core, &wal, 0);
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
-    assert_eq!(snapshotter.status().log_from, 2);
+    assert_eq!(snapshotter.taker.status().log_from, 2);
     wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
     assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(210));
-    assert_eq!(snapshotter.status().log_from, 31);
+    assert_eq!(snapshotter.taker.status().log_from, 31);
 }
 
 #[tokio::test]
@@ -135,10 +142,10 @@ async fn large_snapshots_are_staggered_by_member_id() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), leader());
     for (id, due_mib) in [(1, 32), (2, 36), (3, 40)] {
         let mut snapshotter = new_snapshotter(id, 1, 2 << 20);
-        snapshotter.count_published(Policy::default().writes);
-        snapshotter.recovered_bytes = (due_mib << 20) - core.appended_bytes() - 1;
+        snapshotter.taker.count_published(Policy::default().writes);
+        snapshotter.taker.recovered_bytes = (due_mib << 20) - core.appended_bytes() - 1;
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None, "member {id}");
-        snapshotter.recovered_bytes += 1;
+        snapshotter.taker.recovered_bytes += 1;
         assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(200), "member {id}");
     }
 }
@@ -147,9 +154,9 @@ async fn large_snapshots_are_staggered_by_member_id() {
 fn own_snapshot_does_not_replace_a_newer_one() {
     let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
     let mut snapshotter = new_snapshotter(1, 30, 0);
-    snapshotter.taking = Some((Growth::default(), 0));
-    snapshotter.on_taken(Ok((meta_at(29).position(), 100)), &core, &wal, 0);
-    assert_eq!(snapshotter.status().index, 30);
+    snapshotter.taker.running = Some(Attempt::default());
+    snapshotter.on_taken(Ok(Taken { position: meta_at(29).position(), size_bytes: 100 }), &core, &wal, 0);
+    assert_eq!(snapshotter.taker.status().index, 30);
 }
 
 #[test]
@@ -182,13 +189,17 @@ async fn snapshot_is_not_opened_during_a_removal() {
     for _ in 0..2 {
         snapshotter.open(message.clone());
         assert!(matches!(snapshotter.done().await, Some(Ok(Finished::Opened(..)))));
-        snapshotter.install(Received { meta: Box::new(meta_at(5)), size_bytes: 0, data: Box::new(io::empty()) });
-        assert!(snapshotter.is_installing());
+        snapshotter.receiver.install(Received {
+            meta: Box::new(meta_at(5)),
+            size_bytes: 0,
+            data: Box::new(io::empty()),
+        });
+        assert!(snapshotter.receiver.is_installing());
         snapshotter.drop_unused(&new_core(&[1], &[]));
-        assert!(!snapshotter.is_installing());
+        assert!(!snapshotter.receiver.is_installing());
         snapshotter.open(message.clone());
         assert!(matches!(snapshotter.done().await, Some(Ok(Finished::Removed(_)))));
         assert!(snapshotter.done().await.is_none());
-        snapshotter.on_removed();
+        snapshotter.receiver.on_removed();
     }
 }

@@ -1,0 +1,84 @@
+//! The leader's side of snapshot transfers: retries, and snapshots for stuck followers.
+//!
+//! Raft asks for a transfer when a follower needs an entry that is no longer in memory. It then sends
+//! that follower no entries until the node reports how the transfer has ended.
+
+use std::collections::BTreeMap;
+
+use raftkv_base::rare_paths::count_reached;
+use tracing::info;
+
+use crate::node::core::Core;
+use crate::node::members::Members;
+use crate::node::peer_table::PeerTable;
+
+/// Election timeouts after which a live member that accepts no entries gets a snapshot instead.
+const STUCK_TIMEOUTS: u64 = 30;
+
+/// Backoff after a failed transfer. It grows linearly up to the maximum.
+const FAILURE_TICKS: u64 = 5;
+const FAILURE_TICKS_MAX: u64 = 50;
+
+/// Reports the results of transfers to raft.
+#[derive(Default)]
+pub struct Sender {
+    /// The followers whose last transfer failed.
+    pub(super) failed: BTreeMap<u64, FailedTransfers>,
+}
+
+/// Consecutive failed transfers to a follower.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct FailedTransfers {
+    pub failures: u64,
+    /// The tick at which raft learns of the last failure.
+    pub report_at: u64,
+}
+
+impl Sender {
+    /// Handles the result of a transfer. Raft retries as soon as it learns of a failure, so
+    /// failures are reported after a backoff.
+    pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: u64) {
+        if delivered {
+            self.failed.remove(&peer);
+            core.report_snapshot(peer, true);
+            return;
+        }
+
+        count_reached("snapshot: a transfer fails");
+        let failed = self.failed.entry(peer).or_default();
+        failed.failures += 1;
+        failed.report_at = now + (failed.failures * FAILURE_TICKS).min(FAILURE_TICKS_MAX);
+    }
+
+    /// Retries the transfers whose backoff ends now, and starts transfers to stuck followers.
+    pub fn tick(&self, core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
+        for (peer, failed) in &self.failed {
+            if failed.report_at == now {
+                core.report_snapshot(*peer, false);
+            }
+        }
+        snapshot_stuck_members(core, members, table, now);
+    }
+}
+
+/// Makes raft send a snapshot to each member that is up but accepts no entries.
+///
+/// The disk of such a member may be full, and deletions may since have shrunk the state enough for a
+/// snapshot to fit.
+fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
+    for id in members.iter().map(|member| member.id) {
+        let is_stuck = table.stalled_ticks(id, now) >= STUCK_TIMEOUTS * table.timeout_ticks();
+        // A stuck member still responds to empty appends. A member that does not respond is
+        // merely behind a slow link.
+        let responds = now - table.get(id).append_response_at <= table.timeout_ticks();
+        if is_stuck
+            && responds
+            && let Some(reached) = core.reached(id)
+        {
+            info!(member = id, "the member is not accepting entries: sending a snapshot");
+            // Without the next entry, raft has nothing else to send.
+            core.shrink(reached + 1, 0);
+            table.reset_stall(id);
+        }
+    }
+}
