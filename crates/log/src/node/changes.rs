@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{debug, info, warn};
 
+use super::attempts::Attempts;
 use super::call::{Call, to_json};
 use super::core::Core;
 use super::decision::{Decision, voters_after};
@@ -26,7 +27,7 @@ use super::members::Members;
 use super::notice::Notice;
 use super::peer_table::PeerTable;
 use super::succession::{Succession, preferred_to};
-use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, JoinRequest, Rejection, RequestId};
+use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
 use crate::status::{Progress, ProgressState};
 use crate::transport::{ForwardError, Peers};
 
@@ -64,24 +65,17 @@ struct Waiting {
     requester: Requester,
     /// The tick at which the request times out.
     deadline: u64,
-    /// Whether the change may be in some member's log, or the leadership transfer has begun.
-    proposed: bool,
-    /// Forwarded requests in flight. Each may still add the change to a log.
-    open_requests: u32,
+    /// A leadership transfer that has begun also counts as an open attempt.
+    attempts: Attempts,
     /// The earliest tick for the next forwarding attempt.
     retry_at: u64,
 }
 
 impl Waiting {
-    /// Whether the change may be in some log, or may still get into one.
-    fn is_in_doubt(&self) -> bool {
-        self.proposed || self.open_requests > 0
-    }
-
-    /// Rejects the change, unless an earlier attempt may still take effect. Then only that or the
-    /// deadline can resolve it, and it keeps waiting.
+    /// Rejects the change, unless an earlier attempt may still take effect. In that case, returns
+    /// the change, which keeps waiting for its commit or its deadline.
     fn reject(self, failure: ChangeFailure) -> Option<Waiting> {
-        if self.is_in_doubt() {
+        if self.attempts.may_take_effect() {
             debug!(%failure, "retried membership change rejected");
             return Some(self);
         }
@@ -89,10 +83,11 @@ impl Waiting {
         None
     }
 
-    /// Records that the change may take effect, and tells a member so. A client keeps waiting.
+    /// Tells a forwarding member that the leader has accepted the change. Returns a local client's
+    /// change, which keeps waiting until it takes effect.
     fn acknowledge(self) -> Option<Waiting> {
         match self.requester {
-            Requester::Client(_) => Some(Waiting { proposed: true, ..self }),
+            Requester::Client(_) => Some(self),
             Requester::Member(reply) => {
                 respond(reply, &LeaderResponse::Accepted);
                 None
@@ -181,7 +176,7 @@ impl Changes {
         if self.waiting.len() >= CHANGES_MAX {
             return requester.reject(ChangeFailure::Rejected(Rejection::Busy));
         }
-        self.waiting.push_back(Waiting { logged, requester, deadline, proposed: false, open_requests: 0, retry_at: 0 });
+        self.waiting.push_back(Waiting { logged, requester, deadline, attempts: Attempts::default(), retry_at: 0 });
     }
 
     /// Proposes waiting changes and promotions if this member leads, or forwards changes to the
@@ -224,7 +219,7 @@ impl Changes {
                 continue;
             }
             waiting.retry_at = now + RETRY_TICKS;
-            waiting.open_requests += 1;
+            waiting.attempts.open();
             let request = waiting.logged.request;
             let response = peers.call(leader, to_json(&Call::Change(waiting.logged.clone())));
             self.forwards.spawn(async move { (request, response.await) });
@@ -235,7 +230,7 @@ impl Changes {
     /// committed.
     fn propose_one(
         &mut self,
-        waiting: Waiting,
+        mut waiting: Waiting,
         core: &mut Core,
         members: &Members,
         table: &PeerTable,
@@ -298,7 +293,10 @@ impl Changes {
                     return waiting.reject(Conflict::LowerPriority { member: to, preferred }.into());
                 }
                 match succession.transfer_for_operator(core, table, now, to) {
-                    true => waiting.acknowledge(),
+                    true => {
+                        waiting.attempts.open();
+                        waiting.acknowledge()
+                    }
                     false => waiting.reject(Conflict::DoesNotTakeOver(to).into()),
                 }
             }
@@ -313,6 +311,7 @@ impl Changes {
                 }
                 info!(change = %waiting.logged.change, "membership change proposed");
                 self.in_flight = Some(request);
+                waiting.attempts.open();
                 waiting.acknowledge()
             }
         }
@@ -323,20 +322,27 @@ impl Changes {
         let Some(mut waiting) = self.remove(request) else {
             return;
         };
-        waiting.open_requests -= 1;
+
         match response.map(|body| serde_json::from_slice(&body)) {
-            Ok(Ok(LeaderResponse::Accepted)) => waiting.proposed = true,
+            Ok(Ok(LeaderResponse::Accepted)) => {}
             Ok(Ok(LeaderResponse::Applied(member))) => return waiting.requester.confirm(member),
-            Ok(Ok(LeaderResponse::Rejected(failure))) => return self.waiting.extend(waiting.reject(failure)),
-            Ok(Ok(LeaderResponse::NotLeader)) => waiting.retry_at = now + 1,
+            Ok(Ok(LeaderResponse::Rejected(failure))) => {
+                waiting.attempts.close();
+                let still_waiting = waiting.reject(failure);
+                self.waiting.extend(still_waiting);
+                return;
+            }
+            Ok(Ok(LeaderResponse::NotLeader)) => {
+                waiting.attempts.close();
+                waiting.retry_at = now + 1;
+            }
             Err(ForwardError::NotSent(why)) => {
                 debug!(why, "change not forwarded");
+                waiting.attempts.close();
                 waiting.retry_at = now + 1;
             }
-            Ok(Err(_)) | Err(ForwardError::Unknown(_)) => {
-                waiting.proposed = true;
-                waiting.retry_at = now + 1;
-            }
+            // The response is unreadable or lost, so the attempt stays open.
+            Ok(Err(_)) | Err(ForwardError::Unknown(_)) => waiting.retry_at = now + 1,
         }
         self.waiting.push_back(waiting);
     }
@@ -378,8 +384,10 @@ impl Changes {
     pub fn tick(&mut self, core: &mut Core, members: &Members, now: u64) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
-            let no_leader = ChangeFailure::Rejected(Rejection::NoLeader);
-            let failure = if waiting.is_in_doubt() { ChangeFailure::Unknown } else { no_leader };
+            let failure = match waiting.attempts.failure(Rejection::NoLeader) {
+                Failure::Rejected(rejection) => ChangeFailure::Rejected(rejection),
+                Failure::Unknown => ChangeFailure::Unknown,
+            };
             waiting.requester.reject(failure);
         }
         // With other voters, one of them must first reach this member at its new URL.

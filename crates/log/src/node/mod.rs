@@ -30,6 +30,7 @@
 //! service about its commands. `ARCHITECTURE.md` follows a write through these files.
 
 mod admit;
+mod attempts;
 mod call;
 mod changes;
 mod commit_notifier;

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::attempts::Attempts;
 use crate::channel::{self, Failure, Rejection, RequestId, Responder};
 
 /// Maximum number of pending writes. Further writes are rejected as busy.
@@ -38,8 +39,7 @@ struct PendingWrite<A> {
     reply: Responder<A>,
     /// The tick at which the write times out.
     deadline: u64,
-    /// Attempts whose outcome is unknown. If any remain at the deadline, the client gets `Unknown`.
-    open_attempts: u32,
+    attempts: Attempts,
     /// Whether the write is in `waiting`.
     is_waiting: bool,
 }
@@ -89,8 +89,14 @@ impl<A> Pending<A> {
         self.last_counter += 1;
         self.bytes += command.len();
         self.waiting.push_back(self.last_counter);
-        let write =
-            PendingWrite { counter: self.last_counter, command, reply, deadline, open_attempts: 0, is_waiting: true };
+        let write = PendingWrite {
+            counter: self.last_counter,
+            command,
+            reply,
+            deadline,
+            attempts: Attempts::default(),
+            is_waiting: true,
+        };
         self.writes.push_back(write);
     }
 
@@ -116,7 +122,7 @@ impl<A> Pending<A> {
             }
             let request = RequestId { node, boot, counter };
             taken.push((request, write.command.clone()));
-            write.open_attempts += 1;
+            write.attempts.open();
             write.is_waiting = false;
             self.waiting.pop_front();
         }
@@ -127,7 +133,7 @@ impl<A> Pending<A> {
     pub fn not_proposed(&mut self, proposed: &[Proposed]) {
         for (request, _) in proposed.iter().rev() {
             if let Some(write) = self.find(request.counter) {
-                write.open_attempts -= 1;
+                write.attempts.close();
             }
             self.wait_again(request.counter);
         }
@@ -141,8 +147,8 @@ impl<A> Pending<A> {
         let Some(write) = self.find(counter) else {
             return;
         };
-        write.open_attempts -= 1;
-        if write.open_attempts > 0 {
+        write.attempts.close();
+        if write.attempts.may_take_effect() {
             self.wait_again(counter);
         } else {
             self.reject(counter, rejection);
@@ -152,7 +158,7 @@ impl<A> Pending<A> {
     /// Rejects all waiting writes, except for those that may already be in a log.
     pub fn reject_waiting(&mut self, rejection: Rejection) {
         for counter in std::mem::take(&mut self.waiting) {
-            if self.find(counter).is_some_and(|write| write.open_attempts > 0) {
+            if self.find(counter).is_some_and(|write| write.attempts.may_take_effect()) {
                 self.waiting.push_back(counter);
             } else {
                 self.reject(counter, rejection);
@@ -170,7 +176,9 @@ impl<A> Pending<A> {
     /// Requeues all writes, oldest first. The new leader may lack what the previous one accepted.
     pub fn leader_changed(&mut self) {
         self.waiting = self.writes.iter().map(|write| write.counter).collect();
-        self.writes.iter_mut().for_each(|write| write.is_waiting = true);
+        for write in &mut self.writes {
+            write.is_waiting = true;
+        }
     }
 
     fn wait_again(&mut self, counter: u64) {
@@ -194,21 +202,19 @@ impl<A> Pending<A> {
     ///
     /// `rejection` is the reason for those that reached no log.
     pub fn expire(&mut self, now: u64, rejection: Rejection) -> Expired {
-        let (mut rejected, mut unknown) = (0, 0);
+        let mut expired = Expired { rejected: 0, unknown: 0 };
         while let Some(write) = self.writes.pop_front_if(|write| write.deadline <= now) {
             self.bytes -= write.command.len();
-            let failure = if write.open_attempts > 0 {
-                unknown += 1;
-                Failure::Unknown
-            } else {
-                rejected += 1;
-                Failure::Rejected(rejection)
-            };
+            let failure = write.attempts.failure(rejection);
+            match failure {
+                Failure::Rejected(_) => expired.rejected += 1,
+                Failure::Unknown => expired.unknown += 1,
+            }
             channel::respond(write.reply, Err(failure));
         }
         // Without a leader, nothing else removes them from the queue.
         while self.waiting.pop_front_if(|counter| position(&self.writes, *counter).is_none()).is_some() {}
-        Expired { rejected, unknown }
+        expired
     }
 
     fn reject(&mut self, counter: u64, rejection: Rejection) {
