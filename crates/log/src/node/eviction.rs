@@ -6,6 +6,7 @@
 //! writes. Peers accept no messages from a removed member, so the handshake itself carries a summary
 //! of the log.
 
+use super::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use super::{Node, Stopped};
 use crate::cluster::LogSummary;
 use crate::transport::{PeerCheck, PeerRejection};
@@ -44,11 +45,18 @@ impl<A: Send + 'static> Node<A> {
 
     /// Compares the log of an evicted peer with the entries that are still in memory.
     fn is_contradicted_by(&self, log: LogSummary) -> bool {
-        let differs = |index, hash| self.core.log_hash(index).is_some_and(|own| own != hash);
         // With the same log, a peer that is ahead would have applied its eviction and stopped.
-        let is_ahead = log.applied > self.commits.published();
-        // A later leader may overwrite an uncommitted entry, but only with one of another term.
-        let has_same_term = self.core.term_at(log.last) == Some(log.last_term);
-        is_ahead || differs(log.applied, log.applied_hash) || has_same_term && differs(log.last, log.last_hash)
+        if log.applied > self.commits.published() {
+            return true;
+        }
+
+        let applied = PeerEntry { index: log.applied, term: None, log_hash: log.applied_hash };
+        if compare_logs(&self.core, applied, log.applied) == LogComparison::Contradictory {
+            return true;
+        }
+
+        // The peer's last entry may be uncommitted, so it must match only if the terms are equal.
+        let last = PeerEntry { index: log.last, term: Some(log.last_term), log_hash: log.last_hash };
+        compare_logs(&self.core, last, 0) == LogComparison::Contradictory
     }
 }

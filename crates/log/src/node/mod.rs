@@ -52,6 +52,7 @@ mod integrity_report;
 mod iteration;
 mod leader_failures;
 mod liveness_check;
+mod log_comparison;
 mod logged_change;
 mod logger;
 mod members;

@@ -1,7 +1,7 @@
-//! Compares this member's log and state with each peer's.
+//! Compares this member's log and state with each peer's, and remembers the results.
 //!
-//! Raft assumes that two entries with the same index and term are equal. After a rollback, a
-//! cluster can use a term twice, so this module also compares the hashes of the logs.
+//! Each message header has the sender's log hash and state hash at its applied index. A mismatch is
+//! a *difference*. It does not show which of the two members is wrong: a quorum decides that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::node::core::Core;
 use crate::node::integrity_report::{Comparison, is_quorum};
+use crate::node::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use crate::node::memory_log::extend_hash;
 use crate::state_checks::StateChecks;
 use crate::status::FindingKind;
@@ -53,34 +54,36 @@ impl Comparisons {
         let status = core.status();
         // A leader has every entry that was committed up to its term (Raft paper, §5.4).
         let is_complete = core.is_leader() && header.term <= status.term;
-        let difference = match core.log_hash(index) {
-            None if is_complete && index > status.last => Some(FindingKind::Log),
-            Some(own) if own != log && (is_complete || index <= status.commit) => Some(FindingKind::Log),
-            Some(_) => match self.checks.hash_at(index) {
-                Some(own) => (own != state).then_some(FindingKind::State),
-                None => return,
-            },
-            None => return,
+        let must_match_through = if is_complete { u64::MAX } else { status.commit };
+
+        let applied = PeerEntry { index, term: None, log_hash: log };
+        let difference = match compare_logs(core, applied, must_match_through) {
+            LogComparison::Inconclusive => return,
+            LogComparison::Contradictory => Some(FindingKind::Log),
+            LogComparison::Equal => {
+                let Some(own_state) = self.checks.hash_at(index) else { return };
+                if own_state == state { None } else { Some(FindingKind::State) }
+            }
         };
         self.record(peer, Comparison { index: index.min(status.last + 1), difference }, now);
     }
 
     /// Checks the part of an append that overlaps the log. `hash` is that of the leader's log before
     /// the entries.
-    pub fn compare_append(&mut self, append: &Message, mut hash: u64, core: &Core, now: u64) {
+    pub fn compare_append(&mut self, append: &Message, hash: u64, core: &Core, now: u64) {
         let status = core.status();
         if append.get_msg_type() != MessageType::MsgAppend || append.term < status.term {
             return;
         }
-        let (mut index, mut term) = (append.index, append.log_term);
+
+        let mut theirs = PeerEntry { index: append.index, term: Some(append.log_term), log_hash: hash };
         let mut overlapping = append.entries.iter().take_while(|entry| entry.index <= status.last);
-        // Raft replaces only an entry that is not committed and has another term.
-        let stays = |index, term| index <= status.commit || core.term_at(index) == Some(term);
-        while core.log_hash(index).is_none_or(|own| own == hash) || !stays(index, term) {
+        while compare_logs(core, theirs, status.commit) != LogComparison::Contradictory {
             let Some(entry) = overlapping.next() else { return };
-            (index, term, hash) = (entry.index, entry.term, extend_hash(hash, entry));
+            let log_hash = extend_hash(theirs.log_hash, entry);
+            theirs = PeerEntry { index: entry.index, term: Some(entry.term), log_hash };
         }
-        self.record(append.from, Comparison { index, difference: Some(FindingKind::Log) }, now);
+        self.record(append.from, Comparison { index: theirs.index, difference: Some(FindingKind::Log) }, now);
     }
 
     /// Takes over the peer's own result if it is newer. Often only one of the two can compare.
