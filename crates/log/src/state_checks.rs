@@ -35,8 +35,6 @@ pub struct StateChecks {
     pub is_unconfirmed: AtomicBool,
     /// The state contradicts the cluster's, so that no client may see it.
     pub has_diverged: AtomicBool,
-    /// Clients wait for changes of the state.
-    pub has_watchers: AtomicBool,
     /// The directories with files that the member has set aside.
     pub set_aside: Mutex<Vec<PathBuf>>,
 }

@@ -1,6 +1,7 @@
 //! Constructors and methods of the log's types that only tests need.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_net::Tls;
@@ -44,13 +45,14 @@ impl<S: StateMachine> Handle<S> {
             view,
             own_urls: own_urls.into(),
             tls: Tls::default(),
+            has_watchers: Arc::default(),
             in_flight_bytes_max,
         }
     }
 
     /// Returns the value of the last [`Handle::report_watchers`].
     pub fn has_watchers(&self) -> bool {
-        self.view.checks.has_watchers.load(std::sync::atomic::Ordering::Relaxed)
+        self.has_watchers.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Returns a handle that sees only this shared setting.

@@ -48,7 +48,7 @@ impl<A: Send + 'static> Node<A> {
             return;
         }
         let header = self.header();
-        let has_watchers = self.integrity.checks.has_watchers.load(Ordering::Relaxed);
+        let has_watchers = self.has_watchers.load(Ordering::Relaxed);
         let add_header = |mut message: Message| {
             self.succession.tag_transfer(&mut message);
             if has_watchers && message.get_msg_type() == MessageType::MsgAppendResponse {

@@ -76,7 +76,7 @@ mod tests;
 mod timer;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftkv_base::blocking;
@@ -156,6 +156,8 @@ pub struct Settings {
 /// The node's connections to the service, the disk and its peers.
 pub struct NodeIo<A> {
     pub requests: mpsc::Receiver<Request<A>>,
+    /// Whether clients wait for changes of this member's state. The handles set it.
+    pub has_watchers: Arc<AtomicBool>,
     pub commits: CommitSender<A>,
     pub rules: Rules,
     pub leadership: watch::Sender<Leadership>,
@@ -184,6 +186,8 @@ pub struct Node<A> {
     last_index_at_start: Option<u64>,
 
     requests: mpsc::Receiver<Request<A>>,
+    /// A follower passes this flag on to the leader, which then announces each commit at once.
+    has_watchers: Arc<AtomicBool>,
     core: Core,
     peer_table: PeerTable,
     election: Election,
@@ -245,6 +249,7 @@ impl<A: Send + 'static> Node<A> {
             snapshotter: Snapshotter::new(id, io.snapshots, origin),
             integrity,
             requests: io.requests,
+            has_watchers: io.has_watchers,
             rules: io.rules,
             clock: io.clock,
             peers: io.peers,

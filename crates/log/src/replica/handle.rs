@@ -5,7 +5,7 @@
 
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,6 +37,8 @@ pub struct Handle<S: StateMachine> {
     pub(crate) view: View<S>,
     pub(crate) own_urls: Arc<[PeerUrl]>,
     pub(crate) tls: Tls,
+    /// Shared with the node. See [`Handle::report_watchers`].
+    pub(crate) has_watchers: Arc<AtomicBool>,
     pub(crate) in_flight_bytes_max: u64,
 }
 
@@ -50,6 +52,7 @@ impl<S: StateMachine> Clone for Handle<S> {
             view: self.view.clone(),
             own_urls: self.own_urls.clone(),
             tls: self.tls.clone(),
+            has_watchers: self.has_watchers.clone(),
             in_flight_bytes_max: self.in_flight_bytes_max,
         }
     }
@@ -187,7 +190,7 @@ impl<S: StateMachine> Handle<S> {
     /// Sets whether clients wait for changes of this member's state. If so, the leader sends each
     /// commit at once. Otherwise it waits up to 5 ms for the next entries, which saves messages.
     pub fn report_watchers(&self, has_watchers: bool) {
-        self.view.checks.has_watchers.store(has_watchers, Ordering::Relaxed);
+        self.has_watchers.store(has_watchers, Ordering::Relaxed);
     }
 
     /// Changes the membership or the leader. Returns the ID of the affected member.

@@ -68,12 +68,14 @@ pub fn wire<S: StateMachine>(
         view,
         own_urls,
         tls,
+        has_watchers: Arc::default(),
         in_flight_bytes_max: replay.policy.in_flight_bytes_max(),
     };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
     let io = NodeIo {
         requests,
+        has_watchers: handle.has_watchers.clone(),
         commits,
         rules,
         leadership,
