@@ -4,10 +4,14 @@
 //! and proposes one change at a time. The client gets its response once its member learns of the
 //! commit. The leader also promotes learners that have caught up, and demotes dead voters.
 //!
+//! Like a write, a change is retried under the same request ID, and `attempts` decides how it may
+//! fail. A duplicate write is skipped when it is applied. But raft applies every change in the log,
+//! so the leader must recognize a duplicate change before it proposes it.
+//!
 //! A leadership transfer takes the same path, but leaves no log entry. Only the new leader confirms
 //! it, because that member must know that an operator has overruled the priorities.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeType, ConfState};
@@ -19,6 +23,7 @@ use tracing::{debug, info, warn};
 
 use super::attempts::Attempts;
 use super::call::{Call, to_json};
+use super::catch_up::CatchUp;
 use super::core::Core;
 use super::decision::{Decision, voters_after};
 use super::liveness_check::{Liveness, LivenessCheck};
@@ -28,7 +33,6 @@ use super::notice::Notice;
 use super::peer_table::PeerTable;
 use super::succession::{Succession, preferred_to};
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
-use crate::status::{Progress, ProgressState};
 use crate::transport::{ForwardError, Peers};
 
 /// Maximum number of pending changes per member.
@@ -44,11 +48,9 @@ const RETRY_TICKS: u64 = 10;
 /// outcome of its request would be unknown.
 const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
 
-/// Election timeouts for which a silent learner delays the replacement of a voter. A new one needs
-/// some time to start.
+/// Election timeouts for which a silent learner delays the replacement of a voter. A new learner
+/// needs some time to start.
 const LEARNER_SILENCE_TIMEOUTS: u64 = 10;
-/// Election timeouts after which a round counts as stuck, for example on a full disk.
-const ROUND_TIMEOUTS_MAX: u64 = 120;
 
 /// The origin of a change request.
 enum Requester {
@@ -109,18 +111,9 @@ pub(super) enum LeaderResponse {
 }
 
 /// A forwarded change and the leader's response.
-type Forwarded = (RequestId, Result<Bytes, ForwardError>);
-
-/// A catch-up round, in which a learner receives everything committed before the round began.
-///
-/// Each round is shorter than the last, because fewer entries were written in the meantime. Once a
-/// round takes less than an election timeout, the learner has caught up (Raft dissertation, 4.2.1).
-struct Round {
-    target: u64,
-    /// The tick at which it began.
-    since: u64,
-    /// Whether the last round was short enough.
-    has_caught_up: bool,
+pub struct Forwarded {
+    request: RequestId,
+    response: Result<Bytes, ForwardError>,
 }
 
 /// The pending membership changes of this member.
@@ -132,17 +125,16 @@ pub struct Changes {
     waiting: VecDeque<Waiting>,
     /// The requested change that this leader has proposed but not applied yet.
     in_flight: Option<RequestId>,
-    /// Recently applied changes, each with the affected member ID.
-    applied: VecDeque<(RequestId, u64)>,
-    /// The current catch-up round of each learner.
-    rounds: BTreeMap<u64, Round>,
+    applied: AppliedChanges,
+    catch_up: CatchUp,
     liveness_check: LivenessCheck,
+    /// The calls to the leader that have no response yet.
     pub forwards: JoinSet<Forwarded>,
 }
 
 impl Changes {
     /// `applied` holds the changes that were replayed at startup.
-    pub fn new(id: u64, boot: u64, applied: VecDeque<(RequestId, u64)>) -> Self {
+    pub fn new(id: u64, boot: u64, applied: AppliedChanges) -> Self {
         Changes { id, boot, applied, ..Changes::default() }
     }
 
@@ -190,30 +182,38 @@ impl Changes {
         peers: &dyn Peers,
         now: u64,
     ) {
-        if core.is_leader() {
-            for _ in 0..self.waiting.len() {
-                let Some(waiting) = self.waiting.pop_front() else { return };
-                if let Some(waiting) = self.propose_one(waiting, core, members, table, succession, now) {
-                    self.waiting.push_back(waiting);
-                }
-            }
-            if !core.conf_state().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
-                self.promote_learner(core, members, table, now);
-            }
-        } else {
+        if !core.is_leader() {
+            self.return_forwarded();
             self.forward(core.status().leader, peers, now);
+            return;
+        }
+
+        // Each change gets one try. The changes that keep waiting stay in their order.
+        for _ in 0..self.waiting.len() {
+            let Some(waiting) = self.waiting.pop_front() else { return };
+            let still_waiting = self.propose_one(waiting, core, members, table, succession, now);
+            self.waiting.extend(still_waiting);
+        }
+
+        if !core.conf_state().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
+            self.promote_learner(core, members, table, now);
         }
     }
 
-    fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
-        // This member is no longer the leader. Forwarding members retry with the next one.
-        while let Some(index) =
-            self.waiting.iter().position(|waiting| matches!(waiting.requester, Requester::Member(_)))
-        {
-            if let Some(Waiting { requester: Requester::Member(reply), .. }) = self.waiting.remove(index) {
-                respond(reply, &LeaderResponse::NotLeader);
+    /// Tells the members whose changes wait here that this member no longer leads. They retry with
+    /// the next leader.
+    fn return_forwarded(&mut self) {
+        for _ in 0..self.waiting.len() {
+            let Some(waiting) = self.waiting.pop_front() else { return };
+            match waiting.requester {
+                Requester::Member(reply) => respond(reply, &LeaderResponse::NotLeader),
+                Requester::Client(_) => self.waiting.push_back(waiting),
             }
         }
+    }
+
+    /// Sends the changes whose next attempt is due to `leader`, which is 0 if no leader is known.
+    fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
         for waiting in &mut self.waiting {
             if leader == 0 || waiting.retry_at > now {
                 continue;
@@ -222,7 +222,7 @@ impl Changes {
             waiting.attempts.open();
             let request = waiting.logged.request;
             let response = peers.call(leader, to_json(&Call::Change(waiting.logged.clone())));
-            self.forwards.spawn(async move { (request, response.await) });
+            self.forwards.spawn(async move { Forwarded { request, response: response.await } });
         }
     }
 
@@ -238,74 +238,59 @@ impl Changes {
         now: u64,
     ) -> Option<Waiting> {
         let request = waiting.logged.request;
-        if let Some((_, member)) = self.applied.iter().find(|(applied, _)| *applied == request) {
-            waiting.requester.confirm(*member);
+        if let Some(member) = self.applied.find(request) {
+            waiting.requester.confirm(member);
             return None;
         }
         if self.in_flight == Some(request) {
             return waiting.acknowledge();
         }
-        // This does not wait for other changes, or two opposite transfers could keep undoing each other.
+
+        // A transfer to this member is confirmed even while another change is in flight. Otherwise
+        // two opposite transfers could keep undoing each other.
         if waiting.logged.change == Change::Lead(self.id) && !core.is_transferring() {
             succession.note_chosen(core.status().term);
             waiting.requester.confirm(self.id);
             return None;
         }
-        let decision = members.validate(&waiting.logged, core.conf_state());
         // Another change or a leadership transfer is in progress.
         if self.in_flight.is_some() || !core.may_change() {
             return Some(waiting);
         }
-        let decision = match (decision, &waiting.logged.change) {
-            (Ok(decision @ Decision::Propose(_)), Change::Join(JoinRequest { replaces: Some(old), .. })) => {
-                self.check_replacement(*old, core, members, table, now).map(|()| decision).map_err(Into::into)
-            }
-            (Ok(Decision::Propose(_)), Change::Promote(id))
-                if !self.rounds.get(id).is_some_and(|round| round.has_caught_up) =>
-            {
-                Err(Conflict::Behind(*id).into())
-            }
-            (decision, _) => decision,
+
+        let decision = match self.validate(&waiting.logged, core, members, table, now) {
+            Ok(decision) => decision,
+            Err(failure) => return waiting.reject(failure),
         };
-        let decision = match decision {
-            Ok(Decision::LeadershipTransfer(_) | Decision::Propose(_)) => {
-                match check_liveness(&mut self.liveness_check, &waiting.logged.change, core, table, now) {
-                    Liveness::Majority => decision,
-                    Liveness::Unknown => return Some(waiting),
-                    Liveness::Silent(silent) => {
-                        Err(Conflict::NoQuorum { change: Box::new(waiting.logged.change.clone()), silent }.into())
-                    }
+        if !matches!(decision, Decision::AlreadyApplied(_)) {
+            match self.check_liveness(&waiting.logged.change, core, table, now) {
+                Liveness::Majority => {}
+                Liveness::Unknown => return Some(waiting),
+                Liveness::Silent(silent) => {
+                    let change = Box::new(waiting.logged.change.clone());
+                    return waiting.reject(Conflict::NoQuorum { change, silent }.into());
                 }
             }
-            _ => decision,
-        };
+        }
+
         match decision {
-            Err(failure) => waiting.reject(failure),
-            Ok(Decision::AlreadyApplied(member)) => {
+            Decision::AlreadyApplied(member) => {
                 waiting.requester.confirm(member);
                 None
             }
-            Ok(Decision::LeadershipTransfer(Some(to))) => {
-                // A member of version 0.1 would hand the leadership back.
-                if !members.shares_settings()
-                    && let Some(preferred) = preferred_to(to, core, table, now)
-                {
-                    return waiting.reject(Conflict::LowerPriority { member: to, preferred }.into());
+            Decision::LeadershipTransfer(Some(to)) => {
+                if let Err(conflict) = begin_transfer(to, core, members, table, succession, now) {
+                    return waiting.reject(conflict.into());
                 }
-                match succession.transfer_for_operator(core, table, now, to) {
-                    true => {
-                        waiting.attempts.open();
-                        waiting.acknowledge()
-                    }
-                    false => waiting.reject(Conflict::DoesNotTakeOver(to).into()),
-                }
+                waiting.attempts.open();
+                waiting.acknowledge()
             }
-            // The next leader removes this one.
-            Ok(Decision::LeadershipTransfer(None)) => {
+            // The change removes this member, so the next leader must propose it.
+            Decision::LeadershipTransfer(None) => {
                 succession.transfer_to_best(core, table, now, |_| true);
                 Some(waiting)
             }
-            Ok(Decision::Propose(change)) => {
+            Decision::Propose(change) => {
                 if core.propose_change(change).is_err() {
                     return Some(waiting);
                 }
@@ -317,8 +302,32 @@ impl Changes {
         }
     }
 
+    /// Validates a change against the membership, and against what this leader has observed.
+    fn validate(
+        &self,
+        logged: &LoggedChange,
+        core: &Core,
+        members: &Members,
+        table: &PeerTable,
+        now: u64,
+    ) -> Result<Decision, ChangeFailure> {
+        let decision = members.validate(logged, core.conf_state())?;
+        if let Decision::Propose(_) = decision {
+            if let Change::Join(JoinRequest { replaces: Some(old), .. }) = logged.change {
+                self.check_replacement(old, core, members, table, now)?;
+            }
+            if let Change::Promote(id) = logged.change
+                && !self.catch_up.has_caught_up(id)
+            {
+                return Err(Conflict::Behind(id).into());
+            }
+        }
+        Ok(decision)
+    }
+
+    /// Handles the leader's response to a forwarded change.
     pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
-        let Some((request, response)) = blocking::outcome(done) else { return };
+        let Some(Forwarded { request, response }) = blocking::outcome(done) else { return };
         let Some(mut waiting) = self.remove(request) else {
             return;
         };
@@ -349,7 +358,7 @@ impl Changes {
 
     /// Records an applied change and responds to its requester.
     pub fn on_applied(&mut self, applied: &LoggedChange) {
-        remember(&mut self.applied, applied);
+        self.applied.record(applied);
         if self.in_flight == Some(applied.request) {
             self.in_flight = None;
         }
@@ -376,12 +385,20 @@ impl Changes {
     pub fn leader_changed(&mut self) {
         self.in_flight = None;
         self.liveness_check.leader_changed();
-        self.rounds.clear();
-        self.waiting.iter_mut().for_each(|waiting| waiting.retry_at = 0);
+        self.catch_up = CatchUp::default();
+        for waiting in &mut self.waiting {
+            waiting.retry_at = 0;
+        }
     }
 
     /// Fails changes that have timed out. The leader also proposes its own address and profiles.
     pub fn tick(&mut self, core: &mut Core, members: &Members, now: u64) {
+        self.expire(now);
+        self.request_own_move(core, members, now);
+        self.propose_profile(core, members);
+    }
+
+    fn expire(&mut self, now: u64) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
             let failure = match waiting.attempts.failure(Rejection::NoLeader) {
@@ -390,6 +407,10 @@ impl Changes {
             };
             waiting.requester.reject(failure);
         }
+    }
+
+    /// Requests that the log lists this member at its new URLs, if it is the only voter.
+    fn request_own_move(&mut self, core: &Core, members: &Members, now: u64) {
         // With other voters, one of them must first reach this member at its new URL.
         let is_only_voter = core.conf_state().voters == [self.id];
         if is_only_voter
@@ -397,26 +418,34 @@ impl Changes {
             && let Some(own) = members.pending_move()
         {
             // The result is ignored, because a later tick retries on failure.
-            self.accept(Change::Move(own), oneshot::channel().0, now + RETRY_TICKS);
+            let (reply, _) = oneshot::channel();
+            self.accept(Change::Move(own), reply, now + RETRY_TICKS);
         }
-        if core.is_settled() && self.in_flight.is_none() {
-            // Replicate each member's directory ID and profile, so that all members can detect a
-            // wiped member even if they never connected to it.
-            if let Some((id, process)) = members.pending_update()
-                && let Err(error) = core.propose_notice(&Notice::Member { id, process })
-            {
-                debug!(%error, "cannot propose a member profile; retrying on the next tick");
-            }
+    }
+
+    /// Replicates the directory ID and profile of a member if the log lacks them. All members can
+    /// then detect a wiped member, even if they never connected to it.
+    fn propose_profile(&self, core: &mut Core, members: &Members) {
+        if !core.is_settled() || self.in_flight.is_some() {
+            return;
+        }
+        let Some((id, process)) = members.pending_update() else { return };
+        if let Err(error) = core.propose_notice(&Notice::Member { id, process }) {
+            debug!(%error, "cannot propose a member profile; retrying on the next tick");
         }
     }
 
     /// Proposes to make a dead voter a learner, once a quorum of the other voters has responded.
     pub fn demote(&mut self, id: u64, core: &mut Core, table: &PeerTable, now: u64) {
         let logged = LoggedChange { request: self.next_request(), change: Change::Demote(id) };
-        if self.in_flight.is_none()
-            && check_liveness(&mut self.liveness_check, &logged.change, core, table, now) == Liveness::Majority
-            && core.propose_change(logged.to_raft(ConfChangeType::AddLearnerNode, id)).is_ok()
-        {
+        if self.in_flight.is_some() {
+            return;
+        }
+        let liveness = self.check_liveness(&logged.change, core, table, now);
+        if liveness != Liveness::Majority {
+            return;
+        }
+        if core.propose_change(logged.to_raft(ConfChangeType::AddLearnerNode, id)).is_ok() {
             warn!(id, "demoting a dead voter, because it has a successor; it votes again if it returns");
         }
     }
@@ -436,13 +465,13 @@ impl Changes {
         if !is_silent(old, 1) {
             return Err(Conflict::AddressInUse { url, id: old });
         }
+
         let ConfState { voters, learners, .. } = core.conf_state();
-        let is_stuck = |round: &Round| now - round.since >= ROUND_TIMEOUTS_MAX * table.timeout_ticks();
         let is_catching_up = |id: &&u64| {
             !members.is_held(**id)
                 && members.check_memory(**id).is_ok()
                 && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
-                && !self.rounds.get(id).is_some_and(is_stuck)
+                && !self.catch_up.is_stuck(**id, table, now)
         };
         match learners.iter().find(is_catching_up) {
             Some(learner) if voters.contains(&old) => Err(Conflict::ReplacementInProgress(*learner)),
@@ -450,36 +479,34 @@ impl Changes {
         }
     }
 
+    /// Proposes to promote the first learner that has caught up and does not wait for an operator.
     fn promote_learner(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
-        let commit = core.status().commit;
         let learners = core.conf_state().learners.clone();
-        self.rounds.retain(|id, _| learners.contains(id));
+        self.catch_up.retain(&learners);
         for id in learners {
-            let round = self.rounds.entry(id).or_insert(Round { target: commit, since: now, has_caught_up: false });
-            let is_short = now - round.since < table.timeout_ticks();
-            // If no writes arrive, raft may keep probing a learner that has everything.
-            let caught_up =
-                |progress: &Progress| progress.matched >= round.target && progress.state != ProgressState::Snapshot;
-            if !table.may_lead(id, now) || !core.progress(id).as_ref().is_some_and(caught_up) {
-                round.has_caught_up &= is_short;
+            let has_caught_up = self.catch_up.advance(id, core, table, now);
+            if !has_caught_up || members.is_held(id) {
                 continue;
             }
-            round.has_caught_up |= is_short;
-            if !is_short {
-                *round = Round { target: commit, since: now, has_caught_up: round.has_caught_up };
-                continue;
-            }
-            if members.is_held(id) {
-                continue;
-            }
+
             let logged = LoggedChange { request: self.next_request(), change: Change::Promote(id) };
-            if let Ok(Decision::Propose(change)) = members.validate(&logged, core.conf_state())
-                && check_liveness(&mut self.liveness_check, &logged.change, core, table, now) == Liveness::Majority
-                && core.propose_change(change).is_ok()
-            {
+            let Ok(Decision::Propose(change)) = members.validate(&logged, core.conf_state()) else { continue };
+            let liveness = self.check_liveness(&logged.change, core, table, now);
+            if liveness != Liveness::Majority {
+                continue;
+            }
+            if core.propose_change(change).is_ok() {
                 info!(id, "the learner has caught up: promoting it to voter");
                 return;
             }
+        }
+    }
+
+    /// Checks that a quorum of voters would be alive after a change.
+    fn check_liveness(&mut self, change: &Change, core: &mut Core, table: &PeerTable, now: u64) -> Liveness {
+        match voters_after(change, core.conf_state()) {
+            Some(voters) => self.liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS),
+            None => Liveness::Majority,
         }
     }
 
@@ -489,24 +516,48 @@ impl Changes {
     }
 }
 
-/// Records an applied change, and drops the oldest one beyond [`APPLIED_MAX`].
-pub(super) fn remember(applied: &mut VecDeque<(RequestId, u64)>, change: &LoggedChange) {
-    applied.push_back((change.request, change.change.member()));
-    if applied.len() > APPLIED_MAX {
-        applied.pop_front();
+/// Begins the leadership transfer that an operator has requested.
+fn begin_transfer(
+    to: u64,
+    core: &mut Core,
+    members: &Members,
+    table: &PeerTable,
+    succession: &mut Succession,
+    now: u64,
+) -> Result<(), Conflict> {
+    // A member of version 0.1 would hand the leadership back to a member with a higher priority.
+    if !members.shares_settings()
+        && let Some(preferred) = preferred_to(to, core, table, now)
+    {
+        return Err(Conflict::LowerPriority { member: to, preferred });
     }
+    let has_begun = succession.transfer_for_operator(core, table, now, to);
+    if has_begun { Ok(()) } else { Err(Conflict::DoesNotTakeOver(to)) }
 }
 
-/// Checks that a quorum of voters would be alive after a change.
-fn check_liveness(
-    liveness_check: &mut LivenessCheck,
-    change: &Change,
-    core: &mut Core,
-    table: &PeerTable,
-    now: u64,
-) -> Liveness {
-    let Some(voters) = voters_after(change, core.conf_state()) else { return Liveness::Majority };
-    liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS)
+/// The last [`APPLIED_MAX`] applied changes, oldest first. With them, a leader recognizes a retry.
+#[derive(Default)]
+pub struct AppliedChanges(VecDeque<AppliedChange>);
+
+struct AppliedChange {
+    request: RequestId,
+    /// The member that the change has affected.
+    member: u64,
+}
+
+impl AppliedChanges {
+    pub fn record(&mut self, logged: &LoggedChange) {
+        self.0.push_back(AppliedChange { request: logged.request, member: logged.change.member() });
+        if self.0.len() > APPLIED_MAX {
+            self.0.pop_front();
+        }
+    }
+
+    /// Returns the affected member if the change with this request ID was applied recently.
+    fn find(&self, request: RequestId) -> Option<u64> {
+        let applied = self.0.iter().find(|applied| applied.request == request)?;
+        Some(applied.member)
+    }
 }
 
 impl Requester {
@@ -531,6 +582,8 @@ fn respond(reply: oneshot::Sender<Bytes>, response: &LeaderResponse) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::super::reach_check::{Question, ask};
     use super::super::tests::{FakePeers, healthy, member, new_core, settle};
     use super::*;
@@ -554,7 +607,8 @@ mod tests {
             table.note_health(1, Health { priority: 2, ..healthy() }, 0);
             table.note_health(2, healthy(), 0);
             table.note_message(2, 0);
-            let (mut changes, (reply, mut outcome)) = (Changes::new(1, 1, VecDeque::new()), oneshot::channel());
+            let (mut changes, (reply, mut outcome)) =
+                (Changes::new(1, 1, AppliedChanges::default()), oneshot::channel());
             changes.accept(Change::Lead(2), reply, 50);
             changes.propose(
                 &mut core,
@@ -572,11 +626,11 @@ mod tests {
 
     #[test]
     fn applied_change_beyond_limit_drops_the_oldest() {
-        let mut applied = VecDeque::new();
+        let mut applied = AppliedChanges::default();
         for counter in 0..=APPLIED_MAX as u64 {
             let request = RequestId { node: 1, boot: 1, counter };
-            remember(&mut applied, &LoggedChange { request, change: Change::Remove(2) });
+            applied.record(&LoggedChange { request, change: Change::Remove(2) });
         }
-        assert_eq!((applied.len(), applied[0].0.counter), (APPLIED_MAX, 1));
+        assert_eq!((applied.0.len(), applied.0[0].request.counter), (APPLIED_MAX, 1));
     }
 }

@@ -1,4 +1,5 @@
-//! Validates membership changes on the leader.
+//! Validates a membership change against the current members. The leader (`changes`) does so
+//! before it proposes the change. Nothing here changes any state.
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
 
@@ -18,6 +19,7 @@ pub enum Decision {
 }
 
 impl Members {
+    /// Decides what the leader does with a change. `conf_state` has the voters and learners.
     pub fn validate(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
         match &logged.change {
             Change::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
@@ -26,27 +28,57 @@ impl Members {
             Change::Evict(_) | Change::Demote(_) => {
                 Err(ChangeFailure::Invalid("only the leader itself demotes a voter".to_owned()))
             }
-            // Raft has nothing to remove, but the entry keeps the machine from rejoining.
-            Change::Remove(id) if self.evicted(*id).is_some() => {
-                Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, *id)))
-            }
-            // Removal is idempotent, because the response to an earlier request may have been lost.
-            Change::Remove(id) if self.is_removed(*id) => Ok(Decision::AlreadyApplied(*id)),
-            Change::Remove(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),
-            Change::Remove(id) if conf_state.voters == [*id] => Err(Conflict::LastVoter(*id).into()),
-            Change::Remove(id) if *id == self.own_id() => Ok(Decision::LeadershipTransfer(None)),
-            Change::Remove(id) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, *id))),
-            Change::Promote(id) if conf_state.voters.contains(id) => Ok(Decision::AlreadyApplied(*id)),
-            Change::Promote(id) if !conf_state.learners.contains(id) => Err(Conflict::NotALearner(*id).into()),
-            Change::Promote(id) => match self.check_memory(*id) {
-                Ok(()) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, *id))),
-                Err(why) => Err(Conflict::TooSmall { id: *id, why }.into()),
-            },
-            Change::Lead(id) if *id == self.own_id() => Ok(Decision::AlreadyApplied(*id)),
-            Change::Lead(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),
-            Change::Lead(id) if !conf_state.voters.contains(id) => Err(Conflict::CannotLead(*id).into()),
-            Change::Lead(id) => Ok(Decision::LeadershipTransfer(Some(*id))),
+            Change::Remove(id) => Ok(self.validate_removal(*id, logged, conf_state)?),
+            Change::Promote(id) => Ok(self.validate_promotion(*id, logged, conf_state)?),
+            Change::Lead(id) => Ok(self.validate_transfer(*id, conf_state)?),
         }
+    }
+
+    fn validate_removal(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
+        // Raft has nothing to remove, but the entry keeps the machine from rejoining.
+        if self.evicted(id).is_some() {
+            return Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, id)));
+        }
+        // Removal is idempotent, because the response to an earlier request may have been lost.
+        if self.is_removed(id) {
+            return Ok(Decision::AlreadyApplied(id));
+        }
+        if self.get(id).is_none() {
+            return Err(Conflict::NoMember(id));
+        }
+        if conf_state.voters == [id] {
+            return Err(Conflict::LastVoter(id));
+        }
+        if id == self.own_id() {
+            return Ok(Decision::LeadershipTransfer(None));
+        }
+        Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, id)))
+    }
+
+    fn validate_promotion(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
+        if conf_state.voters.contains(&id) {
+            return Ok(Decision::AlreadyApplied(id));
+        }
+        if !conf_state.learners.contains(&id) {
+            return Err(Conflict::NotALearner(id));
+        }
+        if let Err(why) = self.check_memory(id) {
+            return Err(Conflict::TooSmall { id, why });
+        }
+        Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, id)))
+    }
+
+    fn validate_transfer(&self, id: u64, conf_state: &ConfState) -> Result<Decision, Conflict> {
+        if id == self.own_id() {
+            return Ok(Decision::AlreadyApplied(id));
+        }
+        if self.get(id).is_none() {
+            return Err(Conflict::NoMember(id));
+        }
+        if !conf_state.voters.contains(&id) {
+            return Err(Conflict::CannotLead(id));
+        }
+        Ok(Decision::LeadershipTransfer(Some(id)))
     }
 
     /// Validates a new member, or new URLs for an existing one.
@@ -66,27 +98,44 @@ impl Members {
         if self.is_removed(id) {
             return Err(Conflict::RemovedId(id).into());
         }
+
+        // Machines can swap their addresses, and a replacement has the address of the old member.
         let may_share_url = matches!(logged.change, Change::Move(_)) || logged.change.removed().is_some();
-        for other in self.iter().filter(|other| other.id != id && !may_share_url) {
-            if let Some(url) = other.urls.iter().find(|url| member.urls.contains(url)) {
-                return Err(Conflict::AddressInUse { url: url.clone(), id: other.id }.into());
-            }
+        if !may_share_url {
+            self.check_urls_unused(member)?;
         }
         self.check_reachable(member)?;
+
         if self.get(id) == Some(member) && !matches!(logged.change, Change::Join(_)) {
             return Ok(Decision::AlreadyApplied(id));
         }
         Ok(Decision::Propose(addition(logged, id, conf_state)))
     }
 
-    /// Checks that the other members can reach this member's URLs.
-    pub fn check_reachable(&self, member: &Member) -> Result<(), Conflict> {
-        // A cluster leaves loopback one member at a time.
-        let leaves_loopback = self.get(member.id).is_some() && !member.urls.iter().all(PeerUrl::is_loopback);
-        match self.iter().filter(|other| other.id != member.id).find_map(|other| separation(other, member)) {
-            Some(reason) if !leaves_loopback => Err(Conflict::Separated(reason)),
-            _ => Ok(()),
+    /// Checks that no other member has one of the URLs of `member`.
+    fn check_urls_unused(&self, member: &Member) -> Result<(), Conflict> {
+        for other in self.iter().filter(|other| other.id != member.id) {
+            if let Some(url) = other.urls.iter().find(|url| member.urls.contains(url)) {
+                return Err(Conflict::AddressInUse { url: url.clone(), id: other.id });
+            }
         }
+        Ok(())
+    }
+
+    /// Checks that the other members can reach the URLs of `member`.
+    pub fn check_reachable(&self, member: &Member) -> Result<(), Conflict> {
+        // A cluster moves from loopback to network addresses one member at a time. So an existing
+        // member may take a network address while the others still have loopback addresses.
+        let leaves_loopback = self.get(member.id).is_some() && !member.urls.iter().all(PeerUrl::is_loopback);
+        if leaves_loopback {
+            return Ok(());
+        }
+        for other in self.iter().filter(|other| other.id != member.id) {
+            if let Some(reason) = separation(other, member) {
+                return Err(Conflict::Separated(reason));
+            }
+        }
+        Ok(())
     }
 
     /// Chooses the ID of a new member.
@@ -100,7 +149,8 @@ impl Members {
         conf_state: &ConfState,
     ) -> Result<Decision, ChangeFailure> {
         if let Some(directory) = join_request.directory {
-            let (newest, used) = (directory.command_format, self.command_format());
+            let newest = directory.command_format;
+            let used = self.command_format();
             if newest < used {
                 return Err(Conflict::TooOld { newest, used }.into());
             }
@@ -110,6 +160,7 @@ impl Members {
                 return self.validate_addition(&member, &moved, conf_state);
             }
         }
+
         let at_address: Vec<_> = self.iter().filter(|member| member.is_at(&join_request.urls)).collect();
         let mut stays_learner = join_request.stays_learner;
         let id = match (&at_address[..], join_request.replaces) {
@@ -122,9 +173,11 @@ impl Members {
                 stays_learner |= self.is_held(old.id);
                 self.unused_id(join_request.id)
             }
+            // An operator adds the same URLs a second time.
             ([member], None) if !self.has_started(member.id) && join_request.directory.is_none() => {
                 return Ok(Decision::AlreadyApplied(member.id));
             }
+            // A listed member starts for the first time. It gets a voter's ID only if it asks for it.
             ([member], None)
                 if !self.has_started(member.id)
                     && (member.id == join_request.id || !conf_state.voters.contains(&member.id)) =>
@@ -133,6 +186,7 @@ impl Members {
             }
             _ => self.unused_id(join_request.id),
         };
+
         let chosen = LoggedChange {
             change: Change::Join(JoinRequest { id, stays_learner, ..join_request.clone() }),
             ..logged.clone()
@@ -143,19 +197,26 @@ impl Members {
 
 /// Builds the raft change that adds a learner, or updates the URLs of an existing member.
 fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChangeV2 {
-    let votes = conf_state.voters.contains(&id);
-    logged.to_raft(if votes { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode }, id)
+    let is_voter = conf_state.voters.contains(&id);
+    let kind = if is_voter { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode };
+    logged.to_raft(kind, id)
 }
 
 /// Returns the voters after a change, or `None` if it does not affect them.
 pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>> {
-    let voters = conf_state.voters.iter().copied();
+    let mut voters = conf_state.voters.clone();
     match change {
-        Change::Promote(id) if !conf_state.voters.contains(id) => Some(voters.chain([*id]).collect()),
-        Change::Demote(id) => Some(voters.filter(|voter| voter != id).collect()),
-        _ => {
-            let removed = change.removed().filter(|id| conf_state.voters.contains(id))?;
-            Some(voters.filter(|voter| *voter != removed).collect())
+        Change::Promote(id) if voters.contains(id) => return None,
+        Change::Promote(id) => voters.push(*id),
+        Change::Demote(id) => voters.retain(|voter| voter != id),
+        Change::Remove(_) | Change::Evict(_) | Change::Join(_) => {
+            let removed = change.removed()?;
+            if !voters.contains(&removed) {
+                return None;
+            }
+            voters.retain(|voter| *voter != removed);
         }
+        Change::Add(_) | Change::Move(_) | Change::Lead(_) => return None,
     }
+    Some(voters)
 }

@@ -1,4 +1,7 @@
 //! The log format of membership changes.
+//!
+//! Raft's `ConfChangeV2` has only member IDs. Its context field carries the rest as JSON: the request
+//! ID, and the full [`Change`] with its URLs.
 
 use std::collections::BTreeMap;
 
@@ -21,17 +24,25 @@ impl LoggedChange {
     pub fn of(change: &ConfChangeV2) -> Option<Self> {
         let logged: LoggedChange = serde_json::from_slice(change.get_context()).ok()?;
         // Raft skips changes of ID 0, and no snapshot could record a member with this ID.
-        (logged.change.member() != 0).then_some(logged)
+        if logged.change.member() == 0 {
+            return None;
+        }
+        Some(logged)
     }
 
     /// Returns the change for raft. A replacement first removes the old member.
     pub fn to_raft(&self, kind: ConfChangeType, id: u64) -> ConfChangeV2 {
         let single = |change_type, node_id| ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
-        let replaced =
-            self.change.removed().filter(|old| *old != id).map(|old| single(ConfChangeType::RemoveNode, old));
-        let changes = replaced.into_iter().chain([single(kind, id)]).collect();
+        let mut changes = Vec::new();
+        if let Some(old) = self.change.removed()
+            && old != id
+        {
+            changes.push(single(ConfChangeType::RemoveNode, old));
+        }
+        changes.push(single(kind, id));
+
         let context = serde_json::to_vec(self).expect("a change is serializable");
-        ConfChangeV2 { changes, context: context.into(), ..ConfChangeV2::default() }
+        ConfChangeV2 { changes: changes.into(), context: context.into(), ..ConfChangeV2::default() }
     }
 }
 
@@ -45,11 +56,13 @@ pub fn members_with<'a>(members: Vec<Member>, entries: impl Iterator<Item = &'a 
         if change.merge_from_bytes(&entry.data).is_err() {
             continue;
         }
-        match LoggedChange::of(&change).map(|logged| logged.change) {
-            Some(Change::Add(member) | Change::Move(member)) => members.insert(member.id, member),
-            Some(Change::Join(JoinRequest { id, urls, .. })) => members.insert(id, Member { id, urls }),
-            _ => None,
+        let Some(logged) = LoggedChange::of(&change) else { continue };
+        let member = match logged.change {
+            Change::Add(member) | Change::Move(member) => member,
+            Change::Join(JoinRequest { id, urls, .. }) => Member { id, urls },
+            Change::Remove(_) | Change::Evict(_) | Change::Demote(_) | Change::Promote(_) | Change::Lead(_) => continue,
         };
+        members.insert(member.id, member);
     }
     members.into_values().collect()
 }

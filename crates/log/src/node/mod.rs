@@ -32,6 +32,7 @@
 mod admit;
 mod attempts;
 mod call;
+mod catch_up;
 mod changes;
 mod commit_notifier;
 mod commits;

@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Entry, EntryType, HardState};
 use tokio::sync::watch;
 
-use super::changes::remember;
+use super::changes::AppliedChanges;
 use super::commits::commit;
 use super::core::{Core, Start};
 use super::logged_change::{LoggedChange, members_with};
@@ -21,7 +21,7 @@ use super::memory_log::{entry_memory_bytes, entry_writes, extend_hash};
 use super::retention::{Growth, Retention};
 use super::snapshotter::{Origin, metadata};
 use super::{Policy, Settings, Stopped};
-use crate::channel::{Commit, Conflict, RequestId};
+use crate::channel::{Commit, Conflict};
 use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
 use crate::settings::SharedSettings;
 use crate::wal::Recovered;
@@ -33,7 +33,7 @@ pub struct Replay {
     id: u64,
     members: Members,
     /// Membership changes applied after the snapshot, oldest first.
-    applied_changes: VecDeque<(RequestId, u64)>,
+    applied_changes: AppliedChanges,
     /// A raft instance without a log, used only to apply membership changes to the snapshot.
     raft: Core,
     hard_state: HardState,
@@ -76,7 +76,7 @@ impl Replay {
         Replay {
             id,
             members: Members::new(id, meta, directory_ids.clone(), fresh),
-            applied_changes: VecDeque::new(),
+            applied_changes: AppliedChanges::default(),
             raft,
             hard_state,
             snapshot: meta.clone(),
@@ -120,7 +120,7 @@ impl Replay {
             && let Some(logged) = self.raft.apply_change(&entry.data).as_ref().and_then(LoggedChange::of)
         {
             self.members.apply(&logged.change, self.raft.conf_state());
-            remember(&mut self.applied_changes, &logged);
+            self.applied_changes.record(&logged);
         }
         commit(entry, &mut self.members, |_| None).map(Some)
     }
@@ -200,7 +200,7 @@ pub(super) struct Replayed {
     pub core: Core,
     pub members: Members,
     /// Membership changes applied after the snapshot, oldest first.
-    pub applied_changes: VecDeque<(RequestId, u64)>,
+    pub applied_changes: AppliedChanges,
     /// Index of the last applied entry.
     pub applied: u64,
     pub origin: Origin,
@@ -217,6 +217,7 @@ mod tests {
     use super::super::core::Effects;
     use super::super::notice::Notice;
     use super::*;
+    use crate::channel::RequestId;
     use crate::channel::{Change, Writes};
     use crate::cluster::Process;
     use crate::wal::disk_memory::MemoryDisk;
