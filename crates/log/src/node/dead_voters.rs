@@ -24,7 +24,8 @@ use crate::settings::{DEAD_VOTER_TIMEOUT, DEAD_VOTER_TIMEOUT_DEFAULT, UNLIMITED}
 /// Fewer voters tolerate no failure.
 const VOTERS_MIN: usize = 3;
 
-/// The shortest timeout, in election timeouts. A voter counts as up for one after its last message.
+/// The shortest dead-voter timeout, in election timeouts. It must exceed 1, because a voter counts as
+/// up for one election timeout after its last message.
 const ELECTION_TIMEOUTS_MIN: u64 = 2;
 
 /// What the leader has observed in its current term. Times are in ticks.
@@ -50,15 +51,23 @@ impl DeadVoters {
 
     /// Proposes a new size once all voters have been up for the timeout. Call it on each tick.
     pub fn record_size(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
-        let Some(size) = members.size().filter(|_| core.is_leader()) else { return };
+        if !core.is_leader() {
+            return;
+        }
+        let Some(size) = members.size() else { return };
+
         let voters = &core.conf_state().voters;
         // A connection that breaks and recovers within an election timeout does not end the period.
         let is_any_silent = voters.iter().any(|id| table.silent_ticks(*id, now) > table.timeout_ticks());
-        self.all_up.take_if(|all_up| is_any_silent || all_up.voters != *voters);
+        let have_voters_changed = self.all_up.as_ref().is_some_and(|all_up| all_up.voters != *voters);
+        if is_any_silent || have_voters_changed {
+            self.all_up = None;
+        }
         if !voters.iter().all(|id| table.is_up(*id, now)) {
             return;
         }
         let since = self.all_up.get_or_insert_with(|| AllUp { voters: voters.clone(), since: now }).since;
+
         // The size must stay current while demotions are off, because an operator may turn them on.
         let timeout_ticks = self.timeout_ticks(members, table).unwrap_or(ticks(DEAD_VOTER_TIMEOUT_DEFAULT, self.tick));
         let count = voters.len();
@@ -76,7 +85,8 @@ impl DeadVoters {
     /// Returns the voter that the leader should demote now. The longest silence goes first.
     pub fn find(&self, core: &Core, members: &Members, table: &PeerTable, now: u64) -> Option<u64> {
         let voters = &core.conf_state().voters;
-        if !core.is_settled() || voters.len() <= members.size()?.max(VOTERS_MIN) {
+        let voters_to_keep = members.size()?.max(VOTERS_MIN);
+        if !core.is_settled() || voters.len() <= voters_to_keep {
             return None;
         }
         let timeout_ticks = self.timeout_ticks(members, table)?;
@@ -84,9 +94,13 @@ impl DeadVoters {
         dead.max_by_key(|id| (table.silent_ticks(*id, now), Reverse(*id)))
     }
 
-    /// Returns the voters' timeout, or `None` if one of them has turned it off or is unknown.
+    /// Returns the dead-voter timeout on which the voters agree. Returns `None` if a voter has turned
+    /// demotions off, or if its setting is unknown.
     fn timeout_ticks(&self, members: &Members, table: &PeerTable) -> Option<u64> {
-        let millis = members.settings().agreed(DEAD_VOTER_TIMEOUT).filter(|millis| *millis != UNLIMITED)?;
+        let millis = members.settings().agreed(DEAD_VOTER_TIMEOUT)?;
+        if millis == UNLIMITED {
+            return None;
+        }
         Some(ticks(Duration::from_millis(millis), self.tick).max(ELECTION_TIMEOUTS_MIN * table.timeout_ticks()))
     }
 }

@@ -19,14 +19,17 @@ impl<A: Send + 'static> Node<A> {
 
     /// Returns why this member stops after a peer has rejected it as evicted.
     pub(super) fn reported_eviction(&self) -> Stopped {
-        // The peer may belong to an older cluster. A removal leaves no mark without a cluster ID.
+        // During a bootstrap, the peer may belong to an older cluster. `Removed` is then the harmless
+        // choice: it writes no mark into a data directory that has no cluster ID.
         let is_bootstrapping = self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none();
         if is_bootstrapping { Stopped::Removed } else { Stopped::Evicted }
     }
 
-    /// Returns `None` while a snapshot is replacing the log.
+    /// Summarizes this member's log for its handshakes. Returns `None` while a snapshot is
+    /// replacing the log.
     pub(super) fn log_summary(&self) -> Option<LogSummary> {
-        let (applied, last) = (self.commits.published(), self.core.last_index());
+        let applied = self.commits.published();
+        let last = self.core.last_index();
         let applied_hash = self.core.log_hash(applied)?;
         let last_hash = self.core.log_hash(last)?;
         Some(LogSummary { applied, applied_hash, last, last_term: self.core.term_at(last)?, last_hash })
@@ -34,8 +37,10 @@ impl<A: Send + 'static> Node<A> {
 
     /// Returns the response to the handshake of a removed peer.
     pub(super) fn check_removed(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
+        if self.members.evicted(peer).is_none() {
+            return Err(PeerRejection::Removed);
+        }
         match log {
-            _ if self.members.evicted(peer).is_none() => Err(PeerRejection::Removed),
             // The peer retries, and has a summary after its first tick.
             None => Err(PeerRejection::NotAMember),
             Some(log) if self.is_contradicted_by(log) => Err(PeerRejection::Diverged),

@@ -1,4 +1,7 @@
 //! The peer URLs that differ from those in the log, because a member has moved.
+//!
+//! Recording a new URL in the log takes a quorum, which may itself need the new URL. Until the log has
+//! the URL, `Members` looks it up here. A `listed` argument holds the members according to the log.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,8 @@ use crate::cluster::{Member, PeerUrl};
 pub struct AddressBook {
     /// The URLs at which this process listens.
     pub advertised: Vec<PeerUrl>,
-    /// Whether the log has not listed those URLs yet. After that, an operator may change them.
+    /// True until the log lists the advertised URLs. It then stays false, so that this member does
+    /// not undo a later change by an operator.
     is_moving: bool,
     /// The peers that discovery found at a URL that the log does not list for them.
     located: BTreeMap<u64, PeerUrl>,
@@ -23,13 +27,15 @@ impl AddressBook {
 
     /// Returns the advertised URLs until the log has listed them.
     pub fn unlisted_urls(&self) -> Option<&[PeerUrl]> {
-        self.is_moving.then_some(&self.advertised)
+        if self.is_moving { Some(&self.advertised) } else { None }
     }
 
     /// Returns a member at the URLs where it can be reached.
     pub fn look_up(&self, member: &Member) -> Member {
-        let urls = self.located.get(&member.id).map_or_else(|| member.urls.clone(), |url| vec![url.clone()]);
-        Member { id: member.id, urls }
+        match self.located.get(&member.id) {
+            Some(url) => Member { id: member.id, urls: vec![url.clone()] },
+            None => member.clone(),
+        }
     }
 
     /// Records where discovery found a peer. Returns whether its address has changed.
@@ -40,8 +46,10 @@ impl AddressBook {
     }
 
     /// Forgets the addresses that the log has caught up with.
-    pub fn settle(&mut self, own_id: u64, listed: &BTreeMap<u64, Member>) {
-        self.is_moving &= listed.get(&own_id).is_none_or(|own| own.urls != self.advertised);
+    pub fn on_members_changed(&mut self, own_id: u64, listed: &BTreeMap<u64, Member>) {
+        if listed.get(&own_id).is_some_and(|own| own.urls == self.advertised) {
+            self.is_moving = false;
+        }
         self.forget_listed(listed);
     }
 

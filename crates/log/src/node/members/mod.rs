@@ -2,6 +2,11 @@
 //!
 //! Each data directory has a random directory ID, and only the first one seen for a member is ever
 //! accepted. The ID of a removed member is never reused.
+//!
+//! A *process* is one start of a member: its directory ID, its boot number, and its *profile* with
+//! its name, its settings and the newest *command format* that it can apply. The node learns of a
+//! process twice: at once from the peer's handshake, and later from the log, where the leader records
+//! it. Snapshots hold only what came from the log, because all members must agree on them.
 
 mod address_book;
 mod vote_guard;
@@ -52,7 +57,7 @@ pub struct Members {
     logged: BTreeMap<u64, Process>,
     /// Directory IDs from handshakes that are not persisted yet.
     unwritten_directory_ids: BTreeMap<u64, u64>,
-    /// The newest command format in the log.
+    /// The newest command format that the log may contain. It is 0 before the bootstrap.
     command_format: u32,
     /// The first command format whose members share their settings.
     shared_settings_format: u32,
@@ -84,6 +89,8 @@ pub enum DirectoryCheck {
 
 impl Members {
     /// Builds the membership from a snapshot and the locally persisted `directory_ids`.
+    ///
+    /// `fresh` says that the data directory has never participated in the cluster.
     pub fn new(id: u64, meta: &Meta, directory_ids: BTreeMap<u64, u64>, fresh: bool) -> Self {
         let process = |directory_id| Process { directory_id, ..Process::default() };
         let mut members = Members {
@@ -101,7 +108,7 @@ impl Members {
     pub fn restore(&mut self, meta: &Meta) {
         self.cluster_id = self.cluster_id.or(meta.cluster_id);
         self.members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
-        self.address_book.settle(self.id, &self.members);
+        self.address_book.on_members_changed(self.id, &self.members);
         self.voters = meta.voters.iter().copied().collect();
         self.held = meta.held.clone();
         self.demoted = meta.demoted.clone();
@@ -181,8 +188,11 @@ impl Members {
 
     /// Returns `preferred` if no member has ever had it, or else the lowest such ID.
     pub fn unused_id(&self, preferred: u64) -> u64 {
-        let is_used = |id: &u64| *id == 0 || self.members.contains_key(id) || self.removed.contains(id);
-        [preferred].into_iter().chain(1..).find(|id| !is_used(id)).expect("there are few members")
+        let is_used = |id: u64| self.members.contains_key(&id) || self.removed.contains(&id);
+        if preferred != 0 && !is_used(preferred) {
+            return preferred;
+        }
+        (1..).find(|id| !is_used(*id)).expect("there are few members")
     }
 
     /// Returns the member that has this directory ID in the log.
@@ -217,13 +227,19 @@ impl Members {
     /// Sets the URLs at which this process listens. Fails if its peers could not reach them.
     pub fn advertise(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
         self.address_book.advertise(urls);
-        self.address_book.settle(self.id, &self.members);
-        self.pending_move().map_or(Ok(()), |own| self.check_reachable(&own))
+        self.address_book.on_members_changed(self.id, &self.members);
+        match self.pending_move() {
+            Some(own) => self.check_reachable(&own),
+            None => Ok(()),
+        }
     }
 
     /// Returns this member at its advertised URLs, if the log still lists it at older ones.
     pub fn pending_move(&self) -> Option<Member> {
-        let urls = self.address_book.unlisted_urls().filter(|_| self.members.contains_key(&self.id))?;
+        if !self.members.contains_key(&self.id) {
+            return None;
+        }
+        let urls = self.address_book.unlisted_urls()?;
         Some(Member { id: self.id, urls: urls.to_vec() })
     }
 
@@ -322,7 +338,7 @@ impl Members {
     }
 
     /// Forgets the directory IDs of the peers that rejected this initial member. Call it once the
-    /// cluster is bootstrapped, which proves that those peers were leftovers.
+    /// cluster is bootstrapped, which proves that those peers belong to an older cluster.
     pub fn forget_older_cluster(&mut self) {
         for (peer, _) in self.unwritten_directory_ids.extract_if(.., |peer, _| self.vote_guard.is_rejected_by(*peer)) {
             match self.logged.get(&peer) {
@@ -351,17 +367,24 @@ impl Members {
 
     /// Records a member's process from the log. Ignores earlier boots and other data directories.
     pub fn learn(&mut self, id: u64, process: Process) {
-        let replaces = |logged: &Process| logged.directory_id == process.directory_id && !logged.supersedes(&process);
-        if self.members.contains_key(&id) && self.logged.get(&id).is_none_or(replaces) {
-            // The first settings in the log follow the bootstrap, or the upgrade of the last member.
-            if !process.profile.settings.is_empty() {
-                self.size.get_or_insert(self.voters.len());
-            }
-            self.processes.entry(id).or_insert_with(|| process.clone());
-            self.logged.insert(id, process);
-            self.raise_command_format();
-            self.publish_settings();
+        if !self.members.contains_key(&id) {
+            return;
         }
+        if let Some(logged) = self.logged.get(&id)
+            && (logged.directory_id != process.directory_id || logged.supersedes(&process))
+        {
+            return;
+        }
+
+        // The first settings in the log follow the bootstrap, or the upgrade of the last member. The
+        // cluster gets its initial size at that point.
+        if !process.profile.settings.is_empty() && self.size.is_none() {
+            self.size = Some(self.voters.len());
+        }
+        self.processes.entry(id).or_insert_with(|| process.clone());
+        self.logged.insert(id, process);
+        self.raise_command_format();
+        self.publish_settings();
     }
 
     /// Returns a member whose process is missing from the log or outdated there.
@@ -370,18 +393,31 @@ impl Members {
     /// the leader replicates it. A later leader may still remember the old name, but does not
     /// restore it, because the log has a later boot.
     pub fn pending_update(&self) -> Option<(u64, Process)> {
-        self.members.keys().find_map(|id| {
-            let logged = self.logged.get(id);
-            let is_news = |process: &Process| {
-                logged.is_none_or(|logged| process.supersedes(logged) && process.profile != logged.profile)
-            };
-            let mut process = self.processes.get(id).filter(|process| is_news(process))?.clone();
+        for &id in self.members.keys() {
+            let Some(announced) = self.processes.get(&id) else { continue };
+            if !self.log_lacks(id, announced) {
+                continue;
+            }
+
+            let mut process = announced.clone();
             // Version 0.1 would drop the settings from its snapshots, and lack them after its upgrade.
             if !self.shares_settings() {
                 process.profile.settings.clear();
             }
-            is_news(&process).then_some((*id, process))
-        })
+            // The settings may have been the only difference.
+            if self.log_lacks(id, &process) {
+                return Some((id, process));
+            }
+        }
+        None
+    }
+
+    /// Whether the log has no process of member `id`, or an earlier process with another profile.
+    fn log_lacks(&self, id: u64, process: &Process) -> bool {
+        match self.logged.get(&id) {
+            Some(logged) => process.supersedes(logged) && process.profile != logged.profile,
+            None => true,
+        }
     }
 
     /// Returns a member's profile from the log, without its settings.
@@ -408,14 +444,18 @@ impl Members {
     /// theirs.
     ///
     /// A handshake counts before it is in the log. Otherwise a cluster that restarts with a longer
-    /// retention would apply the old one for a moment.
+    /// retention would apply the old retention for a moment.
     fn settings_of(&self, id: u64) -> MemberSettings {
+        if !self.shares_settings() {
+            return MemberSettings::new();
+        }
         let latest = match (self.processes.get(&id), self.logged.get(&id)) {
-            _ if !self.shares_settings() => None,
-            (Some(announced), Some(logged)) if id == self.id || announced.supersedes(logged) => Some(announced),
-            (announced, logged) => logged.or(announced),
+            (Some(announced), Some(logged)) if id == self.id || announced.supersedes(logged) => announced,
+            (_, Some(logged)) => logged,
+            (Some(announced), None) => announced,
+            (None, None) => return MemberSettings::new(),
         };
-        latest.map(|process| process.profile.settings.clone()).unwrap_or_default()
+        latest.profile.settings.clone()
     }
 
     /// Checks that a member's memory can hold the state.
@@ -427,6 +467,7 @@ impl Members {
         self.settings().requirements(self.state_bytes.load(Ordering::Relaxed))
     }
 
+    /// Passes the current settings of the voters and of this member on to the handles.
     fn publish_settings(&self) {
         let voters = self.voters.union(&self.replacements).map(|id| (*id, self.settings_of(*id))).collect();
         let own = self.processes.get(&self.id).map(|own| own.profile.settings.clone());
@@ -475,7 +516,7 @@ impl Members {
             }
             Change::Remove(id) => {
                 self.size = self.size.map(|size| size.min(conf_state.voters.len()));
-                // The machine must not return with the directory of a predecessor either.
+                // The machine must not rejoin with the directory of an earlier member at its URLs.
                 if let Some(removed) = self.get(*id).or(self.evicted(*id)).cloned() {
                     self.evicted.retain(|evicted| !evicted.member.is_at(&removed.urls));
                 }
@@ -483,24 +524,36 @@ impl Members {
             Change::Evict(_) | Change::Lead(_) => {}
         }
         if let Some(id) = change.removed() {
-            self.held.remove(&id);
-            self.demoted.remove(&id);
-            self.replacements.remove(&id);
-            if let Some(member) = self.members.remove(&id)
-                && !matches!(change, Change::Remove(_))
-            {
-                let directory_id = self.logged.get(&id).map(|process| process.directory_id);
-                self.evicted.push(Evicted { member, directory_id });
-                self.evicted.drain(..self.evicted.len().saturating_sub(EVICTED_MAX));
+            // Only a removal by an operator keeps the machine from rejoining.
+            if !matches!(change, Change::Remove(_)) {
+                self.allow_rejoin(id);
             }
-            self.removed.insert(id);
-            self.processes.remove(&id);
-            self.logged.remove(&id);
-            self.raise_command_format();
+            self.remove(id);
         }
-        self.address_book.settle(self.id, &self.members);
+        self.address_book.on_members_changed(self.id, &self.members);
         self.voters = conf_state.voters.iter().copied().collect();
         self.publish_settings();
+    }
+
+    /// Records that the machine of member `id`, which is being removed, may rejoin under a new ID.
+    fn allow_rejoin(&mut self, id: u64) {
+        let Some(member) = self.get(id).cloned() else { return };
+        let directory_id = self.logged.get(&id).map(|process| process.directory_id);
+        self.evicted.push(Evicted { member, directory_id });
+        let surplus = self.evicted.len().saturating_sub(EVICTED_MAX);
+        self.evicted.drain(..surplus);
+    }
+
+    fn remove(&mut self, id: u64) {
+        self.members.remove(&id);
+        self.held.remove(&id);
+        self.demoted.remove(&id);
+        self.replacements.remove(&id);
+        self.processes.remove(&id);
+        self.logged.remove(&id);
+        self.removed.insert(id);
+        // The member may have been the last with an old version.
+        self.raise_command_format();
     }
 
     fn apply_join(&mut self, request: &JoinRequest) {
@@ -509,10 +562,12 @@ impl Members {
         if request.stays_learner {
             self.held.insert(id);
         }
+
         // A lost disk must change no setting. So the voter's values stay in effect while its
         // replacement catches up. Until the cluster has a size, its log has no settings.
         let mut settings = MemberSettings::new();
-        if let Some(old) = request.replaces.filter(|old| self.voters.contains(old) || self.replacements.contains(old))
+        if let Some(old) = request.replaces
+            && (self.voters.contains(&old) || self.replacements.contains(&old))
             && self.size.is_some()
         {
             self.replacements.insert(id);

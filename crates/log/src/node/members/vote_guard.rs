@@ -60,13 +60,18 @@ impl VoteGuard {
     /// A fresh node may vote once a quorum has accepted its handshake. This is best effort: all
     /// members that know an older directory may be down.
     ///
-    /// If a peer knows an older directory, either this one was wiped or the peer is left over from
-    /// an older cluster. The node then waits until it is restarted or the others have bootstrapped
-    /// the cluster. The peer going down proves nothing, because it may come back.
+    /// If a peer knows an older directory, either this member was wiped or the peer is left over
+    /// from an older cluster. The node then waits until it is restarted or the others have
+    /// bootstrapped the cluster. The peer going down proves nothing, because it may come back.
     pub fn may_vote(&self, voters: &BTreeSet<u64>, is_bootstrapped: bool) -> bool {
-        let has_accepted = |id: &&u64| **id == self.id || self.accepted_by.contains(id);
-        let is_accepted = || voters.iter().filter(has_accepted).count() > voters.len() / 2;
-        !self.fresh || (self.rejected_by.is_empty() || is_bootstrapped) && is_accepted()
+        if !self.fresh {
+            return true;
+        }
+        if !self.rejected_by.is_empty() && !is_bootstrapped {
+            return false;
+        }
+        let accepting = voters.iter().filter(|id| **id == self.id || self.accepted_by.contains(id));
+        accepting.count() > voters.len() / 2
     }
 
     /// Holds a vote request until this node may vote.
