@@ -1,4 +1,4 @@
-//! The report that members exchange while an integrity check has failed, as the peers send it.
+//! The wire format of the reports that members exchange after a failed integrity check.
 //!
 //! `call` carries the reports, and `integrity` acts on them. A member is *sound* if it has no open
 //! finding, and its disk is neither full nor hung.
@@ -14,7 +14,7 @@ use crate::transport::Header;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct IntegrityReport {
     pub member: u64,
-    /// The sender's boot number and tick. Requests and responses can overtake each other.
+    /// The sender's boot number and tick. They order reports that overtake each other.
     pub sent_at: (u64, u64),
     pub header: Header,
     pub voters: Vec<u64>,
@@ -23,7 +23,7 @@ pub struct IntegrityReport {
     pub comparisons: BTreeMap<u64, Comparison>,
     /// Asks the receiver to verify itself. The number increases with each new request.
     pub request: Option<u64>,
-    /// The last request of each member that the sender has served.
+    /// For each member, the number of its last request for which the sender has verified itself.
     pub served: BTreeMap<u64, u64>,
     /// Whether the sender's last attempt could not read its files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -41,19 +41,39 @@ impl IntegrityReport {
     }
 
     /// Whether the sender and the members that have agreed with it at `index` are a sound quorum.
-    /// `reports` includes the sender's.
+    ///
+    /// `reports` includes this report. `voters` are the voters according to the receiver.
     pub fn has_quorum(&self, index: u64, reports: &[&IntegrityReport], voters: &[u64]) -> bool {
-        let applied = |report: &IntegrityReport| report.header.hashes.map(|hashes| hashes.index);
-        let agrees = |other: &IntegrityReport| {
-            // An idle cluster may never apply that entry. If one of the two has, both must.
-            let index = applied(self).max(applied(other)).map_or(index, |applied| applied.min(index));
-            self.comparisons.get(&other.member).is_some_and(|comparison| comparison.agrees_at(index))
-                && other.comparisons.get(&self.member).is_some_and(|comparison| comparison.difference.is_none())
-        };
-        let group = reports.iter().filter(|other| other.is_sound() && (other.member == self.member || agrees(other)));
-        let group: Vec<u64> = group.map(|report| report.member).collect();
+        if !self.is_sound() {
+            return false;
+        }
+        let mut group = Vec::new();
+        for other in reports {
+            let agrees = other.member == self.member || self.agrees_with(other, index);
+            if agrees && other.is_sound() {
+                group.push(other.member);
+            }
+        }
         // Different logs may list different voters. Each side could otherwise outvote the other.
-        self.is_sound() && is_quorum(&group, voters) && is_quorum(&group, &self.voters)
+        is_quorum(&group, voters) && is_quorum(&group, &self.voters)
+    }
+
+    /// Whether the senders of both reports say that they agree, at `index` or later.
+    fn agrees_with(&self, other: &IntegrityReport, index: u64) -> bool {
+        let Some(ours) = self.comparisons.get(&other.member) else { return false };
+        let Some(theirs) = other.comparisons.get(&self.member) else { return false };
+        // An idle cluster may never reach `index`. It is then enough to agree at the last entry that
+        // either member has applied.
+        let needed = match self.applied().max(other.applied()) {
+            Some(applied) => applied.min(index),
+            None => index,
+        };
+        ours.agrees_at(needed) && theirs.difference.is_none()
+    }
+
+    /// Returns the sender's applied index, if the report has it.
+    fn applied(&self) -> Option<u64> {
+        self.header.hashes.map(|hashes| hashes.index)
     }
 }
 
@@ -76,6 +96,7 @@ impl Comparison {
     }
 }
 
+/// Whether `group` includes a majority of `voters`.
 pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
     voters.iter().filter(|id| group.contains(id)).count() > voters.len() / 2
 }

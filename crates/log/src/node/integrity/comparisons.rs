@@ -22,24 +22,31 @@ pub struct Difference {
     pub peer: u64,
     pub kind: FindingKind,
     pub index: u64,
-    /// The tick at which it was found.
+    /// The tick at which the difference was found.
     pub since: u64,
-    /// A quorum has since agreed with this member.
-    pub is_settled: bool,
+    /// Whether a quorum has since agreed with this member.
+    pub is_peer_at_fault: bool,
 }
 
 /// The last comparison with each peer.
 pub struct Comparisons {
     checks: Arc<StateChecks>,
-    /// Each result, with the tick at which it was recorded.
-    peers: BTreeMap<u64, (Comparison, u64)>,
-    /// The peers whose difference is settled. It stays so while the others restart.
-    settled: BTreeSet<u64>,
+    peers: BTreeMap<u64, Recorded>,
+    /// The differing peers against which a quorum has confirmed this member. This is stored, because
+    /// the agreement with a member of that quorum is forgotten when that member restarts.
+    at_fault: BTreeSet<u64>,
+}
+
+#[derive(Clone, Copy)]
+struct Recorded {
+    comparison: Comparison,
+    /// The tick at which the comparison was recorded.
+    since: u64,
 }
 
 impl Comparisons {
     pub fn new(checks: Arc<StateChecks>) -> Self {
-        Comparisons { checks, peers: BTreeMap::new(), settled: BTreeSet::new() }
+        Comparisons { checks, peers: BTreeMap::new(), at_fault: BTreeSet::new() }
     }
 
     /// Returns this member's hashes, if it has applied the entry at `index` recently enough.
@@ -47,8 +54,8 @@ impl Comparisons {
         Some(Hashes { index, log: core.log_hash(index)?, state: self.checks.hash_at(index)? })
     }
 
-    /// Compares the hashes at a peer's applied index. If this member is not there yet, the peer
-    /// compares at this member's.
+    /// Compares the hashes at a peer's applied index. If this member has not applied that entry
+    /// yet, the peer does the comparison instead, at this member's applied index.
     pub fn compare(&mut self, peer: u64, header: &Header, core: &Core, now: u64) {
         let Some(Hashes { index, log, state }) = header.hashes else { return };
         let status = core.status();
@@ -86,33 +93,45 @@ impl Comparisons {
         self.record(append.from, Comparison { index: theirs.index, difference: Some(FindingKind::Log) }, now);
     }
 
-    /// Takes over the peer's own result if it is newer. Often only one of the two can compare.
+    /// Adopts the peer's result if it is for a later entry. Often only the member that is ahead has
+    /// the hashes to compare.
     pub fn adopt(&mut self, peer: u64, theirs: Comparison, now: u64) {
-        if self.peers.get(&peer).is_none_or(|(own, _)| own.index < theirs.index) {
+        if self.peers.get(&peer).is_none_or(|own| own.comparison.index < theirs.index) {
             self.record(peer, theirs, now);
         }
     }
 
     fn record(&mut self, peer: u64, new: Comparison, now: u64) {
-        let (known, since) = self.peers.entry(peer).or_insert((new, now));
-        let is_news = match new.difference {
+        let recorded = Recorded { comparison: new, since: now };
+        let stored = self.peers.entry(peer).or_insert(recorded);
+        let known = stored.comparison;
+        let replaces_known = match new.difference {
+            // An agreement at an earlier entry says nothing new.
             None => new.index >= known.index,
+            // The first difference of a kind stays. Different logs also explain different states.
             Some(_) => known.difference != new.difference && known.difference != Some(FindingKind::Log),
         };
-        if is_news {
-            (*known, *since) = (new, now);
+        if replaces_known {
+            *stored = recorded;
         }
     }
 
-    /// Settles each difference at whose entry a quorum agrees with this member.
-    pub fn settle(&mut self, core: &Core) {
-        let has_quorum = |difference: &Difference| {
+    /// Records a difference as the peer's fault once a quorum has this member's hashes at that index.
+    pub fn find_peers_at_fault(&mut self, core: &Core) {
+        let mut at_fault = BTreeSet::new();
+        for difference in self.differences() {
             let index = difference.index.min(self.checks.applied());
-            let agreeing = self.peers.iter().filter(|(_, (result, _))| result.agrees_at(index));
-            let group: Vec<u64> = agreeing.map(|(peer, _)| *peer).chain([core.status().id]).collect();
-            difference.is_settled || is_quorum(&group, &core.conf_state().voters)
-        };
-        self.settled = self.differences().filter(has_quorum).map(|difference| difference.peer).collect();
+            if difference.is_peer_at_fault || self.quorum_agrees_at(index, core) {
+                at_fault.insert(difference.peer);
+            }
+        }
+        self.at_fault = at_fault;
+    }
+
+    fn quorum_agrees_at(&self, index: u64, core: &Core) -> bool {
+        let mut agreeing = vec![core.status().id];
+        agreeing.extend(self.peers.keys().filter(|peer| self.agrees_at(**peer, index)));
+        is_quorum(&agreeing, &core.conf_state().voters)
     }
 
     /// Forgets the peers that have restarted or left.
@@ -121,17 +140,18 @@ impl Comparisons {
     }
 
     pub fn results(&self) -> BTreeMap<u64, Comparison> {
-        self.peers.iter().map(|(peer, (comparison, _))| (*peer, *comparison)).collect()
+        self.peers.iter().map(|(peer, recorded)| (*peer, recorded.comparison)).collect()
     }
 
     /// Whether a peer has agreed with this member at `index` or later.
     pub fn agrees_at(&self, peer: u64, index: u64) -> bool {
-        self.peers.get(&peer).is_some_and(|(comparison, _)| comparison.agrees_at(index))
+        self.peers.get(&peer).is_some_and(|recorded| recorded.comparison.agrees_at(index))
     }
 
     pub fn difference(&self, peer: u64) -> Option<Difference> {
-        let (Comparison { index, difference }, since) = *self.peers.get(&peer)?;
-        Some(Difference { peer, kind: difference?, index, since, is_settled: self.settled.contains(&peer) })
+        let Recorded { comparison, since } = *self.peers.get(&peer)?;
+        let kind = comparison.difference?;
+        Some(Difference { peer, kind, index: comparison.index, since, is_peer_at_fault: self.at_fault.contains(&peer) })
     }
 
     pub fn differences(&self) -> impl Iterator<Item = Difference> {

@@ -1,6 +1,7 @@
-//! Keeps the findings of all members for the log, the status and the metrics.
+//! Keeps the findings of all members for log messages, the status and the metrics.
 //!
-//! A member at fault may exit within a second. So its peers record its findings, too.
+//! A *finding* records that a member has failed an integrity check. It is *open* until the member
+//! passes again. A member at fault may exit within a second, so its peers record its findings, too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +15,15 @@ use crate::status::{Finding, FindingKind};
 
 /// The last finding of each member and kind.
 pub struct Findings {
-    /// Each finding, with the last tick at which it was open.
-    all: BTreeMap<(u64, FindingKind), (Finding, u64)>,
+    all: BTreeMap<(u64, FindingKind), Record>,
     clock: Arc<Clock>,
     metrics: Arc<Metrics>,
+}
+
+struct Record {
+    finding: Finding,
+    /// The tick at which the finding was closed, or `u64::MAX` while it is open.
+    open_until: u64,
 }
 
 impl Findings {
@@ -32,7 +38,7 @@ impl Findings {
     /// Opens a finding for each new fault of a member, and closes its other findings.
     pub fn update(&mut self, member: u64, faults: &Faults, now: u64) {
         for kind in FindingKind::ALL {
-            let open = self.all.get_mut(&(member, kind)).filter(|(finding, _)| finding.is_open);
+            let open = self.all.get_mut(&(member, kind)).filter(|record| record.finding.is_open);
             match (open, faults.get(&kind).cloned()) {
                 (None, Some(detail)) => {
                     error!(kind = kind.name(), "member {member} has failed an integrity check: {detail}");
@@ -40,21 +46,22 @@ impl Findings {
                     self.metrics.integrity_open_findings.inc();
                     let unix_millis = self.clock.now().unix_millis;
                     let finding = Finding { member, kind, detail, unix_millis, is_open: true };
-                    self.all.insert((member, kind), (finding, u64::MAX));
+                    self.all.insert((member, kind), Record { finding, open_until: u64::MAX });
                 }
-                (Some((finding, open_until)), None) => {
+                (Some(Record { finding, open_until }), None) => {
                     info!(kind = kind.name(), "the integrity finding of member {member} is resolved");
                     self.metrics.integrity_open_findings.dec();
                     finding.is_open = false;
                     *open_until = now;
                 }
-                _ => {}
+                (Some(_), Some(_)) | (None, None) => {}
             }
         }
     }
 
     /// Returns the findings that have been open after a tick.
     pub fn open_after(&self, tick: u64) -> Vec<Finding> {
-        self.all.values().filter(|(_, open_until)| *open_until > tick).map(|(finding, _)| finding.clone()).collect()
+        let records = self.all.values().filter(|record| record.open_until > tick);
+        records.map(|record| record.finding.clone()).collect()
     }
 }

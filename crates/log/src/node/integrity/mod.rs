@@ -9,6 +9,9 @@
 //! 3. It asks the others to verify their memory and their files (`verifier`). They pass, and member
 //!    3 stops.
 //!
+//! A *fault* is a check that fails on this member now. A *finding* is the record of a fault, which all
+//! members keep. The *verdict* is the decision that this member must stop.
+//!
 //! A bug can make a check fail everywhere. Then no member is outvoted, and all keep running.
 //! `docs/design/integrity.md` gives the reasons for these rules.
 
@@ -37,8 +40,8 @@ use crate::state_checks::StateChecks;
 use crate::status::{FindingKind, Verification};
 use crate::transport::{Header, Packet, Peers};
 
-/// Election timeouts that the members get to find out which of two is wrong, or to respond at all.
-/// Requests wait meanwhile, so this is less than the request timeout.
+/// Election timeouts to wait for the reports that show which of two differing members is wrong.
+/// Reads wait meanwhile, so this is less than the request timeout.
 const VERDICT_TIMEOUTS: u64 = 3;
 
 /// Election timeouts after a restart from which stale reads no longer wait for a leader.
@@ -47,14 +50,14 @@ const UNCONFIRMED_TIMEOUTS: u64 = 2;
 /// Ticks for which a member that has lost entries waits for the leader to compare their logs.
 const COMPARISON_TICKS_MAX: u64 = 10;
 
-/// Failed repairs of the files after which a leader gives way.
+/// Failed repairs of the files after which a member counts as corrupt, and avoids leading.
 const FILE_REPAIRS_MAX: u32 = 2;
 
 /// The integrity checks of a member. Times are in ticks.
 pub struct Integrity {
     id: u64,
     boot: u64,
-    timeout: u64,
+    election_ticks: u64,
     pub checks: Arc<StateChecks>,
     pub comparisons: Comparisons,
     pub verifier: Verifier,
@@ -62,10 +65,12 @@ pub struct Integrity {
     reports: Reports,
     /// This member's open findings.
     faults: Faults,
+    /// Whether the members of a quorum agree with each other, and differ from this member.
     is_outvoted: bool,
     /// The number of this member's last request that all members verify themselves.
     last_request: u64,
-    /// The request that followed a fault which this member cannot repair while it runs.
+    /// Set while this member has a fault that needs a restart. It is the number of the verification
+    /// request that a quorum must pass before this member stops.
     fault_request: Option<u64>,
     waiting: Vec<Waiting>,
     loss: Option<Loss>,
@@ -75,8 +80,11 @@ pub struct Integrity {
 #[derive(Clone, Copy)]
 pub struct Loss {
     pub leader: u64,
+    /// The commit index in the leader's heartbeat.
     pub commit: u64,
+    /// The last index in this member's log.
     pub last: u64,
+    /// The tick at which the claim arrived.
     pub since: u64,
 }
 
@@ -93,7 +101,7 @@ impl Integrity {
         Integrity {
             id: settings.id,
             boot: settings.process.boot,
-            timeout: settings.election_ticks as u64,
+            election_ticks: settings.election_ticks as u64,
             checks: io.checks.clone(),
             comparisons: Comparisons::new(io.checks.clone()),
             verifier: Verifier::new(io.scrubber.clone(), interval_ticks, settings.seed),
@@ -115,7 +123,8 @@ impl Integrity {
 
     /// Whether bad files were set aside, and the state is good enough to replace them.
     pub fn needs_new_files(&self) -> bool {
-        self.verifier.may_repair && self.verifier.faults.keys().eq([&FindingKind::File]) && self.fault_request.is_none()
+        let has_only_file_fault = self.verifier.faults.keys().eq([&FindingKind::File]);
+        self.verifier.may_repair && has_only_file_fault && self.fault_request.is_none()
     }
 
     /// Whether this member must not respond to clients from its state.
@@ -128,7 +137,7 @@ impl Integrity {
         self.comparisons.difference(peer).is_some_and(|difference| difference.kind == FindingKind::Log)
     }
 
-    /// Keeps all messages from raft until the leader has compared the logs.
+    /// Records a loss. The node then drops all raft messages until the logs are compared.
     ///
     /// A member that was rolled back alone has a prefix of the leader's log, and may heal. A majority
     /// that was rolled back may have acknowledged other writes since, and must keep them.
@@ -136,7 +145,7 @@ impl Integrity {
         self.loss.get_or_insert(loss);
     }
 
-    /// Whether a leader has found that this member lacks entries, and their comparison is open.
+    /// Whether a leader has found that this member lacks entries, and the logs are not compared yet.
     pub fn has_loss(&self) -> bool {
         self.loss.is_some()
     }
@@ -160,20 +169,26 @@ impl Integrity {
     }
 
     /// Compares the hashes in a packet. Returns whether raft may see its message.
-    pub fn admit(&mut self, Packet { header, message }: &Packet, core: &Core, now: u64) -> bool {
+    pub fn admit(&mut self, packet: &Packet, core: &Core, now: u64) -> bool {
+        let Packet { header, message } = packet;
         self.comparisons.compare(message.from, header, core, now);
         if let Some(hash) = header.previous_log_hash {
             self.comparisons.compare_append(message, hash, core, now);
         }
         let Some(Difference { kind, since, .. }) = self.comparisons.difference(message.from) else { return true };
         self.update_diverged(core);
+
+        // Raft would count this member as having entries that it lacks, and overwrite its data.
+        if kind == FindingKind::Log {
+            return false;
+        }
+
+        // The logs agree, but the states differ.
         match message.get_msg_type() {
-            // Raft would count this member as having entries that it lacks, and overwrite its data.
-            _ if kind == FindingKind::Log => false,
             MessageType::MsgAppend => !self.is_outvoted,
-            // Without a verdict, reads resume, because all states may differ.
+            // Reads wait for a verdict, but not forever: if all states differ, there will be none.
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-                !self.is_outvoted && now - since >= VERDICT_TIMEOUTS * self.timeout
+                !self.is_outvoted && now - since >= VERDICT_TIMEOUTS * self.election_ticks
             }
             _ => true,
         }
@@ -182,7 +197,7 @@ impl Integrity {
     /// Forgets what an earlier process of a peer has reported or requested.
     pub fn on_restart(&mut self, peer: u64) {
         self.comparisons.forget(|id| id == peer);
-        self.verifier.requests.remove(&peer);
+        self.verifier.forget_request(peer);
     }
 
     /// Makes all members verify themselves.
@@ -192,7 +207,9 @@ impl Integrity {
         self.waiting.push(Waiting { reply, request: self.last_request, since: now });
     }
 
+    /// Returns this member's report for its peers.
     pub fn report(&self, header: Header, core: &Core, now: u64) -> IntegrityReport {
+        let client_request = self.waiting.last().map(|waiting| waiting.request);
         IntegrityReport {
             member: self.id,
             sent_at: (self.boot, now),
@@ -200,17 +217,24 @@ impl Integrity {
             voters: core.conf_state().voters.clone(),
             faults: self.faults.clone(),
             comparisons: self.comparisons.results(),
-            request: self.waiting.last().map(|waiting| waiting.request).max(self.fault_request),
+            // The newer request also serves the older one.
+            request: client_request.max(self.fault_request),
             served: self.verifier.served(),
             cannot_verify: self.verifier.is_blocked(),
         }
     }
 
+    /// Handles a peer's report, which arrived as a call or as a response.
     pub fn on_report(&mut self, report: &IntegrityReport, core: &Core, now: u64) {
         let peer = report.member;
-        if peer == self.id || !self.reports.insert(report, now) {
+        if peer == self.id {
             return;
         }
+        let is_current = self.reports.insert(report, now);
+        if !is_current {
+            return;
+        }
+
         if let Some(theirs) = report.comparisons.get(&self.id) {
             self.comparisons.adopt(peer, *theirs, now);
         }
@@ -231,14 +255,11 @@ impl Integrity {
         peers: &dyn Peers,
         now: u64,
     ) -> Result<(), Stopped> {
-        // A failed verification also sets this flag, and must not cause the next one.
-        let is_suspect = self.verifier.is_idle() && self.checks.needs_verification.swap(false, Relaxed);
-        if is_suspect && !self.verifier.faults.contains_key(&FindingKind::Memory) {
-            self.verifier.expedite();
-        }
-        if now == UNCONFIRMED_TIMEOUTS * self.timeout {
+        self.verify_if_suspect();
+        if now == UNCONFIRMED_TIMEOUTS * self.election_ticks {
             self.checks.is_unconfirmed.store(false, Relaxed);
         }
+
         for response in self.reports.take_responses() {
             self.on_report(&response, core, now);
         }
@@ -246,6 +267,7 @@ impl Integrity {
         self.comparisons.forget(|peer| members.is_removed(peer));
         self.update_faults(core, now);
         self.update_diverged(core);
+
         let open = self.findings.open_after(now);
         let is_comparing = self.has_loss() || self.comparisons.differences().next().is_some();
         if open.is_empty() && self.waiting.is_empty() && !is_comparing {
@@ -254,6 +276,7 @@ impl Integrity {
         for finding in open.iter().filter(|finding| members.is_removed(finding.member)) {
             self.findings.update(finding.member, &Faults::new(), now);
         }
+
         let own = self.report(header, core, now);
         let verdict = self.verdict(core, now);
         self.respond(&own, members, verdict.is_some(), now);
@@ -261,22 +284,45 @@ impl Integrity {
         for member in members.iter().filter(|member| member.id != self.id) {
             self.reports.call(member.id, &call, peers);
         }
-        verdict.map_or(Ok(()), Err)
+        match verdict {
+            Some(stopped) => Err(stopped),
+            None => Ok(()),
+        }
     }
 
-    /// A difference is this member's fault unless a quorum agrees with it.
+    /// Makes a verification due if the state has failed its check during a snapshot or a backup.
+    fn verify_if_suspect(&mut self) {
+        if !self.verifier.is_idle() {
+            return;
+        }
+        let is_suspect = self.checks.needs_verification.swap(false, Relaxed);
+        // A failed verification also sets the flag, and must not trigger another verification.
+        if is_suspect && !self.verifier.faults.contains_key(&FindingKind::Memory) {
+            self.verifier.expedite();
+        }
+    }
+
+    /// Collects this member's faults from its last verification and from the comparisons.
+    ///
+    /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed with
+    /// it within an election timeout.
     fn update_faults(&mut self, core: &Core, now: u64) {
-        let outvoted = self.outvoted(&self.reports.since(now.saturating_sub(self.timeout)), core);
-        self.comparisons.settle(core);
-        let is_unsupported = |difference: &Difference| !difference.is_settled && now - difference.since >= self.timeout;
-        let difference = outvoted.or_else(|| self.comparisons.differences().find(is_unsupported));
+        let recent_reports = self.reports.since(now.saturating_sub(self.election_ticks));
+        let outvoted = self.outvoted(&recent_reports, core);
+        self.comparisons.find_peers_at_fault(core);
+        let lacks_quorum =
+            |difference: &Difference| !difference.is_peer_at_fault && now - difference.since >= self.election_ticks;
+        let difference = outvoted.or_else(|| self.comparisons.differences().find(lacks_quorum));
         self.is_outvoted = outvoted.is_some();
+
         self.faults = self.verifier.faults.clone();
         if let Some(Difference { peer, kind, index, .. }) = difference {
-            self.faults
-                .insert(kind, format!("its {} differs from that of member {peer} at entry {index}", kind.name()));
+            let detail = format!("its {} differs from that of member {peer} at entry {index}", kind.name());
+            self.faults.insert(kind, detail);
         }
         self.findings.update(self.id, &self.faults, now);
+
+        // The member replaces bad files while it runs. Every other fault needs a restart.
         if self.faults.keys().all(|kind| *kind == FindingKind::File) {
             self.fault_request = None;
         } else if self.fault_request.is_none() {
@@ -285,27 +331,34 @@ impl Integrity {
         }
     }
 
+    /// Tells the handles whether clients may see this member's state.
     fn update_diverged(&self, core: &Core) {
-        let is_undecided = |difference: Difference| difference.kind == FindingKind::Log && !difference.is_settled;
+        let is_undecided = |difference: Difference| difference.kind == FindingKind::Log && !difference.is_peer_at_fault;
         let has_other_log = match core.status().leader {
+            // No leader is known.
             0 => self.comparisons.differences().any(is_undecided),
             leader => self.contradicts(leader) || self.faults.contains_key(&FindingKind::Log),
         };
         self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
     }
 
-    /// Returns this member's difference from a sound quorum among the senders of `reports`.
+    /// Looks for a peer that differs from this member, and with which a sound quorum agrees according
+    /// to `reports`. Returns the difference from that peer.
     fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<Difference> {
-        reports.iter().find_map(|report| {
-            let difference = self.comparisons.difference(report.member)?;
-            report.has_quorum(difference.index, reports, &core.conf_state().voters).then_some(difference)
-        })
+        for report in reports {
+            if let Some(difference) = self.comparisons.difference(report.member)
+                && report.has_quorum(difference.index, reports, &core.conf_state().voters)
+            {
+                return Some(difference);
+            }
+        }
+        None
     }
 
     /// Returns why this member must stop, once a quorum of others has passed its verification.
     fn verdict(&self, core: &Core, now: u64) -> Option<Stopped> {
         let request = self.fault_request?;
-        let mut verified = self.reports.since(now.saturating_sub(self.timeout));
+        let mut verified = self.reports.since(now.saturating_sub(self.election_ticks));
         verified.retain(|report| report.has_served(self.id, request));
         let kind = match self.outvoted(&verified, core) {
             Some(Difference { peer, kind: FindingKind::Log, .. }) => return Some(Stopped::Diverged { peer }),
@@ -314,14 +367,17 @@ impl Integrity {
             None => FindingKind::Memory,
         };
         let detail = self.faults.get(&kind)?.clone();
+
+        // The cluster must be able to continue without this member. With index 0, an agreement at any
+        // entry counts.
         let has_quorum = verified.iter().any(|report| report.has_quorum(0, &verified, &core.conf_state().voters));
-        has_quorum.then_some(Stopped::CorruptState { detail })
+        if has_quorum { Some(Stopped::CorruptState { detail }) } else { None }
     }
 
     /// Responds to the clients for which every member has verified itself or is unreachable.
     fn respond(&mut self, own: &IntegrityReport, members: &Members, is_stopping: bool, now: u64) {
-        let patience = VERDICT_TIMEOUTS * self.timeout;
-        let mut reports = self.reports.since(now.saturating_sub(patience));
+        let silence_ticks_max = VERDICT_TIMEOUTS * self.election_ticks;
+        let mut reports = self.reports.since(now.saturating_sub(silence_ticks_max));
         reports.push(own);
         for waiting in std::mem::take(&mut self.waiting) {
             let report_of = |id: &u64| reports.iter().find(|report| report.member == *id);
@@ -329,9 +385,11 @@ impl Integrity {
                 |id: &u64| report_of(id).is_some_and(|report| report.has_served(self.id, waiting.request));
             let (verified, unreachable): (Vec<_>, Vec<_>) =
                 members.iter().map(|member| member.id).partition(is_verified);
+
+            // A member may still finish if it has had little time to respond, or reports no obstacle.
             let may_finish = |id| {
                 let is_working = |report: &&IntegrityReport| !report.header.health.is_hung && !report.cannot_verify;
-                now - waiting.since < patience || report_of(id).is_some_and(is_working)
+                now - waiting.since < silence_ticks_max || report_of(id).is_some_and(is_working)
             };
             if is_stopping || !unreachable.iter().any(may_finish) {
                 let findings = self.findings.open_after(waiting.since);

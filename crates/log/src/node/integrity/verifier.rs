@@ -1,7 +1,7 @@
 //! Verifies this member's memory and files, regularly and on request.
 //!
 //! The state machine checks its state whenever it writes a snapshot. So verifying the memory means
-//! writing a snapshot that goes nowhere.
+//! writing a snapshot and discarding its bytes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,7 +20,8 @@ use crate::wal::{ScrubError, Scrubber};
 /// Ticks until files that have not passed are verified again. They double after each failure.
 const REPAIR_TICKS: u64 = 10;
 
-/// Verification intervals after a restart in which a corrupt state counts as the same fault again.
+/// A member that has restarted because of a corrupt state must run for this many verification
+/// intervals before that restart is forgotten. Until then, a corrupt state counts as a recurrence.
 const RELOADED_INTERVALS: u64 = 2;
 
 /// Runs one verification at a time. They are numbered from 1.
@@ -29,9 +30,10 @@ pub struct Verifier {
     interval_ticks: u64,
     due_at: u64,
     running: JoinSet<Outcome>,
+    /// The number of the last complete verification.
     completed: u64,
-    /// The last request of each member, and the first verification that begins after it.
-    pub requests: BTreeMap<u64, (u64, u64)>,
+    /// The last request of each member.
+    requests: BTreeMap<u64, Request>,
     /// The result of the last verification.
     pub faults: Faults,
     /// Consecutive verifications that have found a bad file.
@@ -42,6 +44,14 @@ pub struct Verifier {
     inconclusive: u32,
     /// Why the last attempt could not read the files.
     pub error: Option<String>,
+}
+
+/// A member's request that this member verifies itself.
+struct Request {
+    /// The number that the requesting member has given it.
+    number: u64,
+    /// The number of the first verification that begins after the request.
+    served_by: u64,
 }
 
 /// The results for the memory and for the files.
@@ -84,16 +94,22 @@ impl Verifier {
 
     /// Accepts the request with this number from a member, unless it is a repetition.
     pub fn request(&mut self, member: u64, number: u64) {
-        if self.requests.get(&member).is_none_or(|(known, _)| *known < number) {
-            self.requests.insert(member, (number, self.completed + self.running.len() as u64 + 1));
+        if self.requests.get(&member).is_none_or(|known| known.number < number) {
+            let served_by = self.completed + self.running.len() as u64 + 1;
+            self.requests.insert(member, Request { number, served_by });
             self.expedite();
         }
     }
 
-    /// Returns the number of each member's last request, if that is served.
+    /// Forgets the request of a member that has restarted, because its numbers start over.
+    pub fn forget_request(&mut self, member: u64) {
+        self.requests.remove(&member);
+    }
+
+    /// Returns the number of each member's last request, if a verification has served it.
     pub fn served(&self) -> BTreeMap<u64, u64> {
-        let served = self.requests.iter().filter(|(_, (_, verification))| *verification <= self.completed);
-        served.map(|(member, (number, _))| (*member, *number)).collect()
+        let served = self.requests.iter().filter(|(_, request)| request.served_by <= self.completed);
+        served.map(|(member, request)| (*member, request.number)).collect()
     }
 
     /// Starts a verification if one is due. `snapshot` is the one that a restart would load.
@@ -104,6 +120,7 @@ impl Verifier {
         self.due_at = now + self.interval_ticks;
         let (reply, copy) = oneshot::channel();
         commits.request_snapshot(reply);
+
         let scrubber = self.scrubber.clone();
         let has_run_long = now >= RELOADED_INTERVALS * self.interval_ticks;
         self.running.spawn(async move {
@@ -132,6 +149,7 @@ impl Verifier {
             Ok(()) => self.faults.remove(&FindingKind::Memory),
             Err(error) => self.faults.insert(FindingKind::Memory, error.to_string()),
         };
+
         self.may_repair = matches!(files, Err(ScrubError::Repairable(_)));
         match files {
             Ok(()) => {
