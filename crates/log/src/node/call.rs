@@ -1,4 +1,6 @@
 //! Requests from one node to another, besides raft messages and forwarded writes.
+//!
+//! The transport carries a call and its response as opaque bytes. `messages` serves the calls.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +26,7 @@ pub enum Call {
     Position,
     /// Exchanges integrity reports with any member.
     Integrity(IntegrityReport),
-    /// Asks any member which of these members respond to it now.
+    /// Asks any member which of the listed members it can reach now.
     Reach(Vec<u64>),
 }
 
@@ -40,11 +42,16 @@ pub fn call_all<T: DeserializeOwned>(
     call: Bytes,
     limit: Duration,
 ) -> impl Future<Output = BTreeMap<u64, T>> + use<T> {
-    let start = |id: &u64| (*id, tokio::spawn(timeout(limit, peers.call(*id, call.clone()))));
-    let requests = Vec::from_iter(members.iter().map(start));
+    let mut requests = Vec::new();
+    for &id in members {
+        let response = timeout(limit, peers.call(id, call.clone()));
+        requests.push((id, tokio::spawn(response)));
+    }
+
     async move {
         let mut responses = BTreeMap::new();
         for (id, request) in requests {
+            // The three results are those of the task, the timeout and the call.
             if let Ok(Ok(Ok(body))) = request.await
                 && let Ok(response) = serde_json::from_slice(&body)
             {

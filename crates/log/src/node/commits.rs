@@ -1,4 +1,8 @@
 //! Publishes committed entries to the service, and the commit index to followers.
+//!
+//! The *service* applies the entries in a task of its own. An entry is *published* once the node has
+//! queued it for the commit channel, and *applied* once the service has executed it. Reads and snapshot
+//! requests take the same channel, so they see every entry that was published before them.
 
 use raft::eraftpb::{Entry, EntryType};
 
@@ -77,7 +81,9 @@ impl<A> Commits<A> {
     /// Releases reads once everything that was added before them is applied. Usually it already is.
     pub fn release_reads(&mut self, replies: Vec<ReadReply>) {
         if self.batch.is_empty() && self.applied() == self.published {
-            replies.into_iter().for_each(|reply| channel::respond(reply, Ok(())));
+            for reply in replies {
+                channel::respond(reply, Ok(()));
+            }
         } else if !replies.is_empty() {
             self.batch.push(Commit::Barrier { replies });
         }
@@ -104,6 +110,8 @@ impl<A> Commits<A> {
 }
 
 /// Converts a committed entry for the service, and applies notices to `members`.
+///
+/// Fails on an unknown entry. Skipping it would make this member diverge from a newer version.
 pub fn commit<A>(
     entry: Entry,
     members: &mut Members,
@@ -115,18 +123,23 @@ pub fn commit<A>(
         EntryType::EntryConfChangeV2 => return Ok(Commit::Skip { index, term }),
         EntryType::EntryConfChange => return Err(Stopped::NewerEntry { index }),
     }
-    // Never skip an unknown entry: a newer version may apply it, and the replicas would diverge.
+
+    // Only writes have a context. Any other entry is a notice, or the empty entry of a new leader.
     if entry.context.is_empty() {
         match Notice::read(&entry).map_err(|_| Stopped::NewerEntry { index })? {
-            Some(Notice::Bootstrap { id, command_format }) if members.learn_cluster_id(id, command_format) => {
-                return Ok(Commit::Identify { index, term, cluster_id: id });
+            Some(Notice::Bootstrap { id, command_format }) => {
+                let is_first = members.learn_cluster_id(id, command_format);
+                if is_first {
+                    return Ok(Commit::Identify { index, term, cluster_id: id });
+                }
             }
             Some(Notice::Member { id, process }) => members.learn(id, process),
             Some(Notice::Size { voters }) => members.learn_size(voters),
-            Some(Notice::Bootstrap { .. } | Notice::Probe) | None => {}
+            Some(Notice::Probe) | None => {}
         }
         return Ok(Commit::Skip { index, term });
     }
+
     let writes = Writes::read(entry.context, entry.data).ok_or(Stopped::NewerEntry { index })?;
     let replies = writes.iter().map(|(request, _)| reply_to(request)).collect();
     Ok(Commit::Apply { index, term, writes, replies })

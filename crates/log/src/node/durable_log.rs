@@ -1,4 +1,8 @@
 //! The node's side of the write-ahead log: in-flight appends, their waiters, and free space.
+//!
+//! The node numbers each append and queues it for the WAL thread, which reports the highest number
+//! that is durable. Before the node passes entries to raft, it reserves log space for them, because
+//! raft cannot take an entry back if the disk turns out to be full.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -36,8 +40,8 @@ pub enum OnDurable {
 pub struct DurableLog {
     writer: Writer,
     events: mpsc::UnboundedReceiver<Event>,
-    /// Appends that are not durable yet, by number.
-    in_flight: VecDeque<(u64, OnDurable)>,
+    /// Appends that are not durable yet, oldest first.
+    in_flight: VecDeque<InFlight>,
     last_number: u64,
     /// The number of the last append with directory IDs.
     last_directory_ids: u64,
@@ -51,14 +55,25 @@ pub struct DurableLog {
     pub latency: LatencySampler,
 }
 
-/// Times at most one append per tick.
+struct InFlight {
+    number: u64,
+    then: OnDurable,
+}
+
+/// Measures the disk's latency. It times at most one append per tick.
 #[derive(Default)]
 pub struct LatencySampler {
+    /// Whether a tick has passed since the last measurement began.
     is_due: bool,
-    /// The number of the append that is being timed, and its start.
-    timed: Option<(u64, Instant)>,
+    timed: Option<TimedAppend>,
     samples_millis: VecDeque<u32>,
+    /// `None` until there are enough samples.
     pub current: Option<DiskLatency>,
+}
+
+struct TimedAppend {
+    number: u64,
+    queued_at: Instant,
 }
 
 impl LatencySampler {
@@ -67,18 +82,20 @@ impl LatencySampler {
     }
 
     fn on_append(&mut self, number: u64) {
-        if self.timed.is_none() && std::mem::take(&mut self.is_due) {
-            self.timed = Some((number, Instant::now()));
+        if self.timed.is_none() && self.is_due {
+            self.is_due = false;
+            self.timed = Some(TimedAppend { number, queued_at: Instant::now() });
         }
     }
 
     fn on_persisted(&mut self, number: u64) {
-        let Some((_, start)) = self.timed.take_if(|(timed, _)| *timed <= number) else { return };
-        self.samples_millis.push_back(start.elapsed().as_millis() as u32);
+        let Some(timed) = self.timed.take_if(|timed| timed.number <= number) else { return };
+        self.samples_millis.push_back(timed.queued_at.elapsed().as_millis() as u32);
         if self.samples_millis.len() == LATENCY_SAMPLES {
             let mut sorted = Vec::from(self.samples_millis.clone());
             sorted.sort_unstable();
-            let (median_millis, slowest_millis) = (sorted[LATENCY_SAMPLES / 2], sorted[LATENCY_SAMPLES - 1]);
+            let median_millis = sorted[LATENCY_SAMPLES / 2];
+            let slowest_millis = sorted[LATENCY_SAMPLES - 1];
             self.current = Some(DiskLatency { median_millis, slowest_millis });
             self.samples_millis.pop_front();
         }
@@ -113,8 +130,8 @@ impl DurableLog {
         match event {
             Event::Persisted { number } => {
                 self.latency.on_persisted(number);
-                while let Some((_, then)) = self.in_flight.pop_front_if(|(append, _)| *append <= number) {
-                    match then {
+                while let Some(append) = self.in_flight.pop_front_if(|append| append.number <= number) {
+                    match append.then {
                         OnDurable::Persisted(write) => core.persisted(write),
                         OnDurable::AcceptPeer(reply) => channel::respond(reply, Ok(())),
                         OnDurable::Nothing => {}
@@ -143,7 +160,7 @@ impl DurableLog {
     /// Records which of the `voters` follow this member and have a full disk.
     ///
     /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
-    /// store. They would block a later deletion.
+    /// store. Such writes could not commit, and would block a later deletion behind them.
     pub fn note_full_followers(&mut self, voters: &[u64], is_full_follower: impl Fn(u64) -> bool) {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
         let needs_full_followers = !members.is_empty() && 2 * members.len() >= voters.len();
@@ -168,13 +185,13 @@ impl DurableLog {
         if !append.directory_ids.is_empty() {
             self.last_directory_ids = self.last_number;
         }
-        self.in_flight.push_back((self.last_number, then));
+        self.in_flight.push_back(InFlight { number: self.last_number, then });
         self.writer.append(Append { number: self.last_number, ..append });
     }
 
     /// Whether the directory IDs that were appended so far are durable.
     pub fn are_directory_ids_durable(&self) -> bool {
-        self.in_flight.front().is_none_or(|(oldest, _)| *oldest > self.last_directory_ids)
+        self.in_flight.front().is_none_or(|oldest| oldest.number > self.last_directory_ids)
     }
 
     /// Reserves log space for commands of these sizes. Returns false if they do not fit.
@@ -193,6 +210,7 @@ impl DurableLog {
         self.reserve_beside(self.reserve_bytes, bytes)
     }
 
+    /// Reserves `bytes` if `kept_bytes` remain free after that.
     fn reserve_beside(&mut self, kept_bytes: u64, bytes: usize) -> bool {
         let staged_bytes = self.staged_bytes + bytes as u64;
         let fits = self.writer.has_space_for(staged_bytes + kept_bytes);
@@ -228,12 +246,14 @@ impl DurableLog {
 
     /// Whether a command must be rejected for lack of space. Calls `space` only if a disk is full.
     pub fn is_full_for(&self, space: impl FnOnce() -> Space) -> bool {
-        (self.is_full() || self.needs_full_followers)
-            && match space() {
-                Space::Takes => true,
-                Space::Keeps => !self.writer.has_space_for(self.staged_bytes + 2 * self.reserve_bytes),
-                Space::Frees => false,
-            }
+        if !self.is_full() && !self.needs_full_followers {
+            return false;
+        }
+        match space() {
+            Space::Takes => true,
+            Space::Keeps => !self.writer.has_space_for(self.staged_bytes + 2 * self.reserve_bytes),
+            Space::Frees => false,
+        }
     }
 
     /// Drops the entries up to `index`, whose term is `term`.
@@ -241,6 +261,7 @@ impl DurableLog {
         self.writer.compact(index, term);
     }
 
+    /// Makes the WAL continue in a new segment, so that a compaction can drop all current ones.
     pub fn retire_segments(&self) {
         self.writer.retire_segments();
     }

@@ -32,10 +32,23 @@ pub struct GroupCommit {
     most_in_flight: usize,
     batch: Option<Batch>,
     timer: Timer,
-    /// The last write of the batch whose commit is being timed, and when it was sent.
-    timed: Option<(u64, Instant)>,
-    /// When the last timed batch was committed, and how long that took.
-    last_commit: Option<(Instant, Duration)>,
+    timed: Option<TimedBatch>,
+    last_commit: Option<TimedCommit>,
+}
+
+/// The batch whose commit latency is being measured.
+#[derive(Debug, PartialEq)]
+struct TimedBatch {
+    /// The counter of its last write.
+    last: u64,
+    sent_at: Instant,
+}
+
+/// The commit of a [`TimedBatch`].
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct TimedCommit {
+    at: Instant,
+    latency: Duration,
 }
 
 /// The writes waiting to be flushed.
@@ -56,18 +69,19 @@ impl GroupCommit {
         self.most_in_flight = self.most_in_flight.max(in_flight);
         if waiting < self.most_in_flight / 2 {
             let now = Instant::now();
-            let (committed, took) = self.last_commit.unwrap_or((now, Duration::ZERO));
+            let last_commit = self.last_commit.unwrap_or(TimedCommit { at: now, latency: Duration::ZERO });
             let batch = self.batch.get_or_insert_with(|| {
                 // If all in-flight writes are waiting, no client is about to get a response and
                 // send its next write.
-                let since = if waiting == in_flight { committed } else { now };
+                let since = if waiting == in_flight { last_commit.at } else { now };
                 Batch { since, writes: waiting, last_arrival: now }
             });
             if waiting > batch.writes {
                 batch.last_arrival = now;
             }
             batch.writes = waiting;
-            let due = (batch.last_arrival + took).min(batch.since + WAIT_MAX);
+
+            let due = (batch.last_arrival + last_commit.latency).min(batch.since + WAIT_MAX);
             if now < due {
                 self.timer.set(due);
                 return false;
@@ -81,15 +95,15 @@ impl GroupCommit {
 
     /// Records that a batch was sent. `last` is the counter of its last write.
     pub fn sent(&mut self, last: u64) {
-        self.timed.get_or_insert_with(|| (last, Instant::now()));
+        self.timed.get_or_insert_with(|| TimedBatch { last, sent_at: Instant::now() });
     }
 
     /// Records that writes were committed.
     ///
     /// `oldest` is the counter of the first write that is still in flight.
     pub fn committed(&mut self, oldest: u64) {
-        if let Some((_, sent)) = self.timed.take_if(|(last, _)| *last < oldest) {
-            self.last_commit = Some((Instant::now(), sent.elapsed()));
+        if let Some(batch) = self.timed.take_if(|batch| batch.last < oldest) {
+            self.last_commit = Some(TimedCommit { at: Instant::now(), latency: batch.sent_at.elapsed() });
         }
     }
 
@@ -203,7 +217,7 @@ mod tests {
         advance(COMMIT / 2).await;
         group_commit.sent(10);
         group_commit.committed(10);
-        assert_eq!(group_commit.last_commit, Some((Instant::now(), COMMIT / 2)));
+        assert_eq!(group_commit.last_commit, Some(TimedCommit { at: Instant::now(), latency: COMMIT / 2 }));
         assert_eq!(group_commit.timed, None, "the next batch that is sent is timed");
     }
 }

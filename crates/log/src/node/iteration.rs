@@ -1,4 +1,7 @@
 //! One iteration of the node: it feeds the waiting requests to raft, and carries out the effects.
+//!
+//! The event loop in `mod.rs` runs an iteration after each batch of events. The *effects* are what raft
+//! asks for: disk writes, messages, and committed entries for the service, which applies them.
 
 use std::sync::atomic::Ordering;
 
@@ -109,9 +112,13 @@ impl<A: Send + 'static> Node<A> {
             if self.wal.is_full() && self.rules.may_free_space(&entry) {
                 self.snapshotter.taker.note_free_space();
             }
-            // A diverged state gives wrong results. Without them, the outcome is unknown.
+            // A diverged state would give wrong results. Dropping the reply channel instead tells the
+            // client that the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();
-            let reply_to = |request| self.proposals.pending.committed(request).filter(|_| !has_diverged);
+            let reply_to = |request| {
+                let reply = self.proposals.pending.committed(request);
+                if has_diverged { None } else { reply }
+            };
             self.commits.add(entry, &mut self.members, reply_to)?;
         }
         Ok(())
@@ -129,7 +136,7 @@ impl<A: Send + 'static> Node<A> {
             self.commits.note_joined();
         }
         info!(id = change.member(), "members changed: {change}");
-        // A new member replays the replacements of the past.
+        // A joining member also applies old replacements, which deserve no new warning.
         if let Change::Join(JoinRequest { id, replaces: Some(old), .. }) = change
             && !was_joining
         {
@@ -147,7 +154,8 @@ impl<A: Send + 'static> Node<A> {
         if format > self.settings.process.profile.command_format && !self.is_removed() {
             return Err(Stopped::TooOld { format });
         }
-        if (1..format).contains(&old_format) {
+        // The format is 0 until the cluster is bootstrapped.
+        if old_format != 0 && old_format < format {
             info!(format, "all members are upgraded: the previous version can no longer run in this cluster");
         }
         Ok(())
@@ -193,7 +201,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Sends the batch of this iteration into the commit channel.
     fn publish(&mut self) -> Result<(), Stopped> {
-        if !self.commits.publish()? {
+        let has_published = self.commits.publish()?;
+        if !has_published {
             return Ok(());
         }
         self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());

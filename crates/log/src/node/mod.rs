@@ -1,7 +1,9 @@
 //! The node: a single task that owns raft and orders its side effects.
 //!
 //! It receives client requests and peer messages, persists entries, sends messages, and publishes
-//! commits. It only waits for events, and never blocks on the disk, a peer or the service.
+//! commits. It only waits for events, and never blocks on the disk, a peer or the service. The
+//! *service* is the replicated application, such as the key-value store. A `now` is a count of *ticks*,
+//! the heartbeat intervals since startup. As a leader ID, 0 means that no leader is known.
 //!
 //! `Node::serve` is the event loop. Each concern has its own file:
 //!
@@ -15,15 +17,20 @@
 //! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
 //! | `reach_check`, `leader_failures` | whether a preferred member is able to lead |
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
+//! | `log_comparison`, `integrity_report` | when two logs contradict each other, and what peers report |
 //! | `messages`, `call` | requests and messages from peers |
 //! | `memory_log` | the recent entries, for raft |
 //! | `proposals`, `pending`, `group_commit` | pending writes, group commit, forwarding to the leader |
+//! | `attempts` | whether a failed write or change is rejected, or has an unknown outcome |
 //! | `commits` | the commit channel, commit notifications |
 //! | `reads` | linearizable reads |
 //! | `members` | the membership, directory IDs and profiles |
 //! | `dead_voters` | the size of the cluster, and when a silent voter is demoted |
 //! | `eviction` | whether a replaced member may rejoin |
 //! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
+//! | `catch_up` | when a learner may be promoted |
+//! | `logged_change`, `notice` | the log entries other than writes |
+//! | `report`, `stopped` | status requests, and the errors that stop the node |
 //! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
 //!
 //! Every peer message passes `admit` first. `replay` reads the log at startup. `rules` asks the
@@ -223,13 +230,16 @@ impl<A: Send + 'static> Node<A> {
         if settings.leader_priority == 0 {
             core.delay_campaigns();
         }
-        let Settings { id, process: Process { boot, .. }, election_ticks, reserve_bytes, request_timeout, .. } =
-            settings;
+
+        let Settings { id, election_ticks, reserve_bytes, request_timeout, .. } = settings;
+        let boot = settings.process.boot;
         metrics.raft_commit_index.set(core.status().commit.cast_signed());
         let request_ticks = timer::ticks(request_timeout, settings.tick);
-        // Without unapplied entries, the transport already has the right members. A joining member
-        // got them from a peer, while its own log only has the initial members' original URLs.
-        let last_index_at_start = Some(core.last_index()).filter(|end| *end > applied);
+        // Only unapplied entries make it necessary to reset the transport's members later. A needless
+        // reset would harm a joining member: it has the current URLs from a peer, while its own log
+        // only has the initial members' original URLs.
+        let last_index_at_start = if core.last_index() > applied { Some(core.last_index()) } else { None };
+
         Node {
             last_index_at_start,
             now: 0,
@@ -260,7 +270,11 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Runs until `stop` is cancelled and leadership is transferred, or until a fatal error.
+    /// Runs until `stop` is cancelled and leadership is transferred.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the node had to stop by itself.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), Stopped> {
         let outcome = self.serve(&stop, |_| false).await;
         self.close(outcome).await
@@ -270,6 +284,10 @@ impl<A: Send + 'static> Node<A> {
     ///
     /// A single member stays on the current runtime, which saves two thread wake-ups per request. It
     /// sends no heartbeats that a busy thread could delay.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::run`].
     pub async fn run_and_migrate(mut self, runtime: runtime::Handle, stop: CancellationToken) -> Result<(), Stopped> {
         match self.serve(&stop, Self::has_peers).await {
             Ok(()) if !self.has_stopped() => blocking::finished(runtime.spawn(self.run(stop))).await,
@@ -292,6 +310,7 @@ impl<A: Send + 'static> Node<A> {
         }
         // This member may lead before its first tick, and must know its own priority by then.
         self.peer_table.note_health(self.settings.id, self.health(), self.now);
+
         let mut ticks = tokio::time::interval(self.settings.tick);
         // Skip missed ticks after a pause. Otherwise the node would start an election before it
         // reads the queued heartbeats.
@@ -300,6 +319,7 @@ impl<A: Send + 'static> Node<A> {
         let mut fast_ticks = tokio::time::interval(self.settings.tick / FAST_TICKS_PER_TICK);
         fast_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = std::pin::pin!(stop.cancelled());
+
         loop {
             while self.iterate()? {}
             if self.has_stopped() || until(self) {
@@ -343,9 +363,11 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Runs the steps of one tick. Their order matters: all steps act on the observations, and the
-    /// election clock may depose this leader before it acts as one. Membership changes come before
-    /// a leadership transfer, which would block them.
+    /// Runs the steps of one tick. Their order matters:
+    ///
+    /// - `observe` comes first, because all other steps read its results.
+    /// - The election clock is next. A leader without a quorum then steps down before it proposes.
+    /// - Membership changes come before a leadership transfer, which would block them.
     fn tick(&mut self) -> Result<(), Stopped> {
         self.now += 1;
         self.observe();
@@ -383,9 +405,12 @@ impl<A: Send + 'static> Node<A> {
             self.changes.demote(dead, &mut self.core, &self.peer_table, self.now);
         }
         self.snapshotter.sender.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
-        self.metrics.raft_voters.set(self.core.conf_state().voters.len() as i64);
-        self.metrics.raft_learners.set(self.core.conf_state().learners.len() as i64);
-        self.metrics.raft_is_learner.set((!self.core.conf_state().voters.contains(&self.settings.id)).into());
+
+        let conf_state = self.core.conf_state();
+        let is_learner = !conf_state.voters.contains(&self.settings.id);
+        self.metrics.raft_voters.set(conf_state.voters.len() as i64);
+        self.metrics.raft_learners.set(conf_state.learners.len() as i64);
+        self.metrics.raft_is_learner.set(is_learner.into());
     }
 
     fn transfer_if_outranked(&mut self) {
@@ -411,9 +436,10 @@ impl<A: Send + 'static> Node<A> {
         self.integrity.tick(header, &self.core, &self.members, &*self.peers, self.now)
     }
 
-    /// Starts a verification that is due, and replaces the files if the last one found a bad one.
+    /// Begins a repair if a verification has just found a bad file, or starts the next verification.
     fn verify(&mut self) {
-        if self.integrity.verifier.collect(self.now) {
+        let is_complete = self.integrity.verifier.collect(self.now);
+        if is_complete {
             self.metrics.integrity_verifications.inc();
             if self.integrity.needs_new_files() {
                 return self.snapshotter.taker.repair.begin(&self.core, &self.wal);
@@ -425,12 +451,13 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn note_full_followers(&mut self) {
-        // Only the leader hears when the disks of all others have space again.
+        // Only the leader hears from all members. What a follower knows about a disk may be stale.
         let is_follower = |id| self.core.is_leader() && id != self.settings.id;
         let is_full = |id| self.peer_table.get(id).health.is_full;
         self.wal.note_full_followers(&self.core.conf_state().voters, |id| is_follower(id) && is_full(id));
     }
 
+    /// Tells the parts of the node if the term or the leader has changed.
     fn note_leadership(&mut self) {
         let Some(Leadership { term, leader, is_transferred }) = self.election.publish_change(&self.core) else {
             return;
@@ -442,13 +469,9 @@ impl<A: Send + 'static> Node<A> {
             self.clock.set_role(if leader == 0 { ClockRole::NoLeader } else { ClockRole::Follower });
         }
         if self.core.is_leader() && self.members.cluster_id().is_none() {
-            let process = &self.settings.process;
-            // Each leader proposes a different ID. The first one to commit wins.
-            let random = xxh3_64_with_seed(&process.directory_id.to_le_bytes(), self.settings.seed ^ term);
-            let id = ClusterId::new(random.max(1)).expect("the number is not 0");
-            let command_format = process.profile.command_format;
-            self.core.propose_notice(&Notice::Bootstrap { id, command_format }).expect("a new leader accepts an entry");
+            self.propose_cluster_id(term);
         }
+
         self.peers.set_leader(leader);
         self.peer_table.leader_changed();
         self.changes.leader_changed();
@@ -457,6 +480,16 @@ impl<A: Send + 'static> Node<A> {
         if leader != 0 {
             self.reads.leader_changed();
         }
+    }
+
+    /// Proposes the notice that bootstraps the cluster.
+    fn propose_cluster_id(&mut self, term: u64) {
+        let process = &self.settings.process;
+        // Each leader proposes a different ID. The first one to commit wins.
+        let random = xxh3_64_with_seed(&process.directory_id.to_le_bytes(), self.settings.seed ^ term);
+        let id = ClusterId::new(random.max(1)).expect("the number is not 0");
+        let command_format = process.profile.command_format;
+        self.core.propose_notice(&Notice::Bootstrap { id, command_format }).expect("a new leader accepts an entry");
     }
 
     fn on_request(&mut self, request: Request<A>) {
@@ -502,6 +535,8 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Returns why local and forwarded writes are currently rejected, if they are.
+    ///
+    /// `space` tells whether the write grows the state. It is called only if a disk is full.
     fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
         if self.stop_by.is_some() {
             Some(Rejection::Stopping)
@@ -521,9 +556,10 @@ impl<A: Send + 'static> Node<A> {
     /// Returns the size of the writes that this member has not yet stored and applied.
     fn in_flight_bytes(&self) -> u64 {
         let unapplied = self.commits.backlog_bytes() as u64;
-        // A write can be pending, in the log and queued for the disk at the same time.
-        let unpublished =
-            self.core.log_memory_bytes_after(self.commits.published()).max(self.proposals.pending.bytes() as u64);
+        // A write can be pending, in the log and queued for the disk at the same time. Taking the
+        // maximum counts it only once.
+        let in_log = self.core.log_memory_bytes_after(self.commits.published());
+        let unpublished = in_log.max(self.proposals.pending.bytes() as u64);
         (unpublished + unapplied).max(self.wal.queued_bytes())
     }
 
@@ -557,9 +593,14 @@ impl<A: Send + 'static> Node<A> {
 
     /// Connects the transport to all members and disconnects removed ones.
     fn connect_members(&mut self) {
-        self.members.take_newly_listed().into_iter().for_each(|id| self.peers.drop_peer(id));
+        // A peer that connected before the log listed it must repeat its handshake.
+        for id in self.members.take_newly_listed() {
+            self.peers.drop_peer(id);
+        }
         self.peers.set_peers(self.members.addresses(), self.members.list());
-        self.members.removed().for_each(|id| self.peers.drop_peer(id));
+        for id in self.members.removed() {
+            self.peers.drop_peer(id);
+        }
     }
 
     /// Begins a graceful shutdown. A leader first transfers leadership.
@@ -569,29 +610,40 @@ impl<A: Send + 'static> Node<A> {
         self.stop_by = Some(self.now + wait_ticks);
     }
 
+    /// Whether a graceful shutdown is complete.
+    ///
     /// A former leader stays until its successor is elected, because that may need its vote.
     fn has_stopped(&self) -> bool {
-        self.stop_by.is_some_and(|tick| tick <= self.now || ![0, self.settings.id].contains(&self.core.status().leader))
+        let Some(stop_by) = self.stop_by else { return false };
+        let leader = self.core.status().leader;
+        let has_successor = leader != 0 && leader != self.settings.id;
+        has_successor || stop_by <= self.now
     }
 
     /// Disconnects from the peers, then waits until all appends are durable.
     ///
     /// Gives up on a hung disk. That is safe, because only durable writes were acknowledged.
     async fn close(mut self, outcome: Result<(), Stopped>) -> Result<(), Stopped> {
-        // A restart would forget a loss whose comparison is still open, and vote.
+        // A leader may just have found that this member lost entries. That must become the outcome,
+        // or the member would forget the loss in the restart, and vote.
         let outcome = outcome.and_then(|()| self.integrity.resolve_loss());
         if let Err(Stopped::Removed) = &outcome {
             self.changes.on_own_removal();
         }
-        if let (Ok(()), Some(hard_state)) = (&outcome, self.core.unwritten_hard_state()) {
+        if outcome.is_ok()
+            && let Some(hard_state) = self.core.unwritten_hard_state()
+        {
             self.wal.append_last(hard_state);
         }
-        let (peers, wal) = (self.peers, self.wal);
+
+        let peers = self.peers;
+        let wal = self.wal;
         let closed = async move {
             peers.close().await;
             wal.close().await
         };
-        match timeout(self.settings.tick * self.settings.election_ticks as u32, closed).await {
+        let election_timeout = self.settings.tick * self.settings.election_ticks as u32;
+        match timeout(election_timeout, closed).await {
             Ok(closed) => outcome.and(closed),
             Err(_) => {
                 warn!("the disk is not responding: exiting without the last writes, none of which was acknowledged");

@@ -182,7 +182,9 @@ impl<A> Pending<A> {
     }
 
     fn wait_again(&mut self, counter: u64) {
-        if let Some(write) = self.find(counter).filter(|write| !write.is_waiting) {
+        if let Some(write) = self.find(counter)
+            && !write.is_waiting
+        {
             write.is_waiting = true;
             self.waiting.push_front(counter);
         }
@@ -192,7 +194,7 @@ impl<A> Pending<A> {
     ///
     /// Returns `None` if another process accepted the write, or if it has already completed.
     pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
-        if (request.node, request.boot) != (self.node, self.boot) {
+        if request.node != self.node || request.boot != self.boot {
             return None;
         }
         self.remove(request.counter).map(|write| write.reply)
@@ -212,8 +214,13 @@ impl<A> Pending<A> {
             }
             channel::respond(write.reply, Err(failure));
         }
-        // Without a leader, nothing else removes them from the queue.
-        while self.waiting.pop_front_if(|counter| position(&self.writes, *counter).is_none()).is_some() {}
+
+        // Without a leader, nothing else removes completed writes from `waiting`.
+        while let Some(&counter) = self.waiting.front()
+            && position(&self.writes, counter).is_none()
+        {
+            self.waiting.pop_front();
+        }
         expired
     }
 
@@ -234,9 +241,13 @@ impl<A> Pending<A> {
     }
 }
 
-/// Finds a write. That needs a search only if a later write has completed before an earlier one.
+/// Returns the position of a write in `writes`.
+///
+/// Counters are consecutive, so the position is usually the distance from the oldest counter. A search
+/// is needed only if a write has completed out of order.
 fn position<A>(writes: &VecDeque<PendingWrite<A>>, counter: u64) -> Option<usize> {
-    let offset = usize::try_from(counter.checked_sub(writes.front()?.counter)?).ok()?;
+    let oldest = writes.front()?.counter;
+    let offset = counter.checked_sub(oldest)? as usize;
     match writes.get(offset) {
         Some(write) if write.counter == counter => Some(offset),
         _ => writes.binary_search_by_key(&counter, |write| write.counter).ok(),

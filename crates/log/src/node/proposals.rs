@@ -1,4 +1,8 @@
 //! Proposes client writes: the leader appends them, and a follower forwards them to the leader.
+//!
+//! `pending` holds the writes and their clients, and `group_commit` decides when a batch leaves. The
+//! leader's response only says whether it has appended a write. The client gets its result when its own
+//! member applies the entry.
 
 use std::sync::Arc;
 
@@ -25,7 +29,11 @@ const BATCH_WRITES_MAX: usize = 1024;
 const FORWARDS_MAX: usize = 4;
 
 /// A forwarded batch and the leader's response.
-type Forwarded = (Vec<Proposed>, Result<Vec<Result<(), Rejection>>, ForwardError>);
+pub struct Forwarded {
+    batch: Vec<Proposed>,
+    /// For each write, whether the leader has appended it.
+    response: Result<Vec<Result<(), Rejection>>, ForwardError>,
+}
 
 /// The writes that this member accepted and that have no outcome yet.
 pub struct Proposals<A> {
@@ -39,7 +47,7 @@ pub struct Proposals<A> {
     batch_bytes_max: usize,
     /// The leader's disk hangs. Writes wait for another leader.
     leader_hangs: bool,
-    /// Backoff after a failed attempt: nothing is proposed before this tick.
+    /// After a failed attempt, nothing is proposed before this tick.
     not_before: u64,
     clock: Arc<Clock>,
     metrics: Arc<Metrics>,
@@ -79,8 +87,9 @@ impl<A> Proposals<A> {
         if !is_large && !self.group_commit.is_due(self.pending.waiting(), self.pending.len()) {
             return;
         }
-        // A rejected write may be requeued. That happens last, because at the front of the queue it
-        // could fill each batch.
+
+        // Rejected writes are handled after the loop. Some return to the front of the queue, where the
+        // loop would take them again and again.
         let mut rejected = Vec::new();
         while self.may_propose(leader, now) {
             let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
@@ -91,20 +100,27 @@ impl<A> Proposals<A> {
             if leader != self.id {
                 self.forward(batch, leader, peers);
             } else {
-                batch.retain(|proposed| {
-                    let checked = rules.check(&proposed.1, core, members, wal);
-                    checked.inspect_err(|rejection| rejected.push((proposed.clone(), *rejection))).is_ok()
+                batch.retain(|(request, command)| match rules.check(command, core, members, wal) {
+                    Ok(()) => true,
+                    Err(rejection) => {
+                        rejected.push(((*request, command.clone()), rejection));
+                        false
+                    }
                 });
-                if !self.append(batch, core, wal, now) {
+                let is_appended = self.append(batch, core, wal, now);
+                if !is_appended {
                     break;
                 }
             }
             self.group_commit.sent(last);
         }
+
+        // In reverse, because writes are requeued at the front.
         for (proposed, rejection) in rejected.iter().rev() {
-            match rejection {
-                Rejection::NoLeader => self.pending.not_proposed(std::slice::from_ref(proposed)),
-                _ => self.pending.rejected(proposed, *rejection),
+            if *rejection == Rejection::NoLeader {
+                self.pending.not_proposed(std::slice::from_ref(proposed));
+            } else {
+                self.pending.rejected(proposed, *rejection);
             }
             self.not_before = now + 1;
         }
@@ -117,10 +133,10 @@ impl<A> Proposals<A> {
 
     fn forward(&mut self, batch: Vec<Proposed>, leader: u64, peers: &dyn Peers) {
         let response = peers.propose(leader, batch.clone());
-        self.forwards.spawn(async move { (batch, response.await) });
+        self.forwards.spawn(async move { Forwarded { batch, response: response.await } });
     }
 
-    /// Appends a batch to the leader's own log. Returns false if that must wait.
+    /// Appends a batch to the leader's own log. Returns false if the log cannot take it now.
     fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, wal: &mut DurableLog, now: u64) -> bool {
         if !wal.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
             // The next iteration retries.
@@ -133,7 +149,11 @@ impl<A> Proposals<A> {
         match core.propose(Writes::pack(self.clock.stamp(), &batch)) {
             Ok(()) => return true,
             Err(Rejection::NoLeader) => self.pending.not_proposed(&batch),
-            Err(rejection) => batch.iter().rev().for_each(|proposed| self.pending.rejected(proposed, rejection)),
+            Err(rejection) => {
+                for proposed in batch.iter().rev() {
+                    self.pending.rejected(proposed, rejection);
+                }
+            }
         }
         self.not_before = now + 1;
         false
@@ -146,24 +166,18 @@ impl<A> Proposals<A> {
         }
     }
 
+    /// Handles the leader's response to a forwarded batch.
     pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
-        let Some((batch, response)) = blocking::outcome(done) else { return };
+        let Some(Forwarded { batch, response }) = blocking::outcome(done) else { return };
         match response {
             Ok(outcomes) if outcomes.len() == batch.len() => {
                 // In reverse, because writes are requeued at the front.
                 for (proposed, outcome) in batch.iter().zip(outcomes).rev() {
                     self.leader_hangs = outcome == Err(Rejection::DiskHung);
-                    match outcome {
-                        Ok(()) => continue,
-                        // If the leader is busy, its next log file may not be ready yet.
-                        Err(Rejection::NoLeader | Rejection::Busy | Rejection::Stopping | Rejection::DiskHung) => {
-                            self.pending.not_proposed(std::slice::from_ref(proposed));
-                        }
-                        // The leader has diverged, not this member. The write waits for the next leader.
-                        Err(Rejection::Diverged) => self.pending.not_proposed(std::slice::from_ref(proposed)),
-                        Err(rejection) => self.pending.rejected(proposed, rejection),
+                    if let Err(rejection) = outcome {
+                        self.on_rejected_by_leader(proposed, rejection);
+                        self.not_before = now + 1;
                     }
-                    self.not_before = now + 1;
                 }
                 return;
             }
@@ -182,6 +196,20 @@ impl<A> Proposals<A> {
             }
         }
         self.not_before = now + 1;
+    }
+
+    /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
+    fn on_rejected_by_leader(&mut self, proposed: &Proposed, rejection: Rejection) {
+        match rejection {
+            // A busy leader may just be waiting for its next log segment. In the other cases, the
+            // next leader can accept the write.
+            Rejection::Busy | Rejection::NoLeader | Rejection::Stopping | Rejection::DiskHung | Rejection::Diverged => {
+                self.pending.not_proposed(std::slice::from_ref(proposed))
+            }
+            Rejection::DiskFull | Rejection::Behind | Rejection::NotUnderstood { .. } | Rejection::TooLarge => {
+                self.pending.rejected(proposed, rejection)
+            }
+        }
     }
 
     /// Tells group commit how far the log is committed.

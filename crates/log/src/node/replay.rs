@@ -63,6 +63,7 @@ impl Replay {
         let fresh = hard_state.term == 0 && entries.is_empty() && base == BOOTSTRAP;
         let mut hard_state = hard_state.clone();
         hard_state.commit = hard_state.commit.max(meta.index);
+        // This core never ticks or sends, so its timing and its limits do not matter.
         let raft = Core::new(Start {
             id,
             base: meta.position(),
@@ -104,6 +105,10 @@ impl Replay {
 
     /// Replays the next entry. Returns the commit to apply, or `None` if the entry is covered by
     /// the snapshot or not known to be committed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a newer version wrote the entry.
     pub fn take<A>(&mut self, entry: Entry) -> Result<Option<Commit<A>>, Stopped> {
         self.keep(entry.clone());
         if entry.index <= self.snapshot.index {
@@ -113,16 +118,24 @@ impl Replay {
         if entry.index > self.hard_state.commit {
             return Ok(None);
         }
+
         self.applied = LogPosition { term: entry.term, index: entry.index };
         self.applied_hash = extend_hash(self.applied_hash, &entry);
         self.log.writes += entry_writes(&entry);
-        if entry.get_entry_type() == EntryType::EntryConfChangeV2
-            && let Some(logged) = self.raft.apply_change(&entry.data).as_ref().and_then(LoggedChange::of)
-        {
-            self.members.apply(&logged.change, self.raft.conf_state());
-            self.applied_changes.record(&logged);
+        if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
+            self.apply_change(&entry);
         }
-        commit(entry, &mut self.members, |_| None).map(Some)
+        // No client waits for a replayed write.
+        let commit = commit(entry, &mut self.members, |_| None)?;
+        Ok(Some(commit))
+    }
+
+    /// Applies a membership change. Like the running node, it skips an invalid change.
+    fn apply_change(&mut self, entry: &Entry) {
+        let Some(change) = self.raft.apply_change(&entry.data) else { return };
+        let Some(logged) = LoggedChange::of(&change) else { return };
+        self.members.apply(&logged.change, self.raft.conf_state());
+        self.applied_changes.record(&logged);
     }
 
     /// Keeps an entry in memory, and drops the oldest committed ones beyond the memory limit.
@@ -159,7 +172,11 @@ impl Replay {
         self.members.watch_settings()
     }
 
-    /// Sets the URLs at which this process listens. Fails if its peers could not reach them.
+    /// Sets the URLs at which this process listens.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its peers could not reach them.
     pub fn advertise(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
         self.members.advertise(urls)
     }
@@ -167,8 +184,8 @@ impl Replay {
     /// Returns the members to connect to at startup, including those added or moved by entries that
     /// may not be committed yet.
     pub fn members_in_log(&self) -> Vec<Member> {
-        let open = self.kept.iter().filter(|entry| entry.index > self.applied.index);
-        members_with(self.members.addresses(), open)
+        let unapplied = self.kept.iter().filter(|entry| entry.index > self.applied.index);
+        members_with(self.members.addresses(), unapplied)
     }
 
     /// Returns the node's initial state. Call it after the last entry.

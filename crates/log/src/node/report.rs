@@ -1,5 +1,7 @@
-//! Reports the node status, and what only other members know: the leader has the replication lag,
-//! and each member has its own position.
+//! Builds the responses to status requests.
+//!
+//! Two of them need calls to peers. Only the leader knows each member's *lag*: the number of entries
+//! that it lacks. Only each member itself knows its *position*: how far it has stored and applied.
 
 use std::time::Duration;
 
@@ -19,6 +21,7 @@ const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the status lists a finding after it was resolved.
 const FINDING_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
+/// The number of recent terms whose first index a position lists.
 const LOG_TERMS_MAX: usize = 16;
 
 impl<A: Send + 'static> Node<A> {
@@ -79,24 +82,35 @@ impl<A: Send + 'static> Node<A> {
         ClusterView { is_temporary: self.settings.is_temporary, ..view }
     }
 
-    /// Finds where the last terms begin. Terms never decrease in a log, so each takes a binary
-    /// search.
+    /// Returns the first in-memory entry of each recent term, newest first.
     fn log_terms(&self) -> Vec<LogPosition> {
-        let start_of_term = |mut index: u64| {
-            let term = self.core.term_at(index)?;
-            let mut low = 0;
-            while low < index {
-                let middle = low.midpoint(index);
-                if self.core.term_at(middle) == Some(term) {
-                    index = middle;
-                } else {
-                    low = middle + 1;
-                }
+        let mut starts = Vec::new();
+        let mut last = self.core.last_index();
+        while starts.len() < LOG_TERMS_MAX
+            && let Some(start) = self.start_of_term(last)
+        {
+            starts.push(start);
+            let Some(previous) = start.index.checked_sub(1) else { break };
+            last = previous;
+        }
+        starts
+    }
+
+    /// Returns the first in-memory entry that has the same term as the entry at `index`.
+    fn start_of_term(&self, index: u64) -> Option<LogPosition> {
+        let term = self.core.term_at(index)?;
+        // Terms never decrease in a log, which allows a binary search.
+        let mut low = 0;
+        let mut high = index;
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.core.term_at(middle) == Some(term) {
+                high = middle;
+            } else {
+                low = middle + 1;
             }
-            Some(LogPosition { term, index })
-        };
-        let newest = start_of_term(self.core.last_index());
-        std::iter::successors(newest, |next| start_of_term(next.index.checked_sub(1)?)).take(LOG_TERMS_MAX).collect()
+        }
+        Some(LogPosition { term, index: high })
     }
 
     /// Serves a lag request from a local client.
@@ -108,8 +122,11 @@ impl<A: Send + 'static> Node<A> {
         let asked = self.peers.call(leader, to_json(&Call::Lags));
         // The task ends when the leader responds or the connection closes.
         tokio::spawn(async move {
-            let lags = asked.await.ok().and_then(|response| serde_json::from_slice(&response).ok());
-            channel::respond(reply, lags.flatten());
+            let lags: Option<Lags> = match asked.await {
+                Ok(body) => serde_json::from_slice(&body).unwrap_or(None),
+                Err(_) => None,
+            };
+            channel::respond(reply, lags);
         });
     }
 
@@ -127,7 +144,8 @@ impl<A: Send + 'static> Node<A> {
     pub(super) fn position(&self) -> Position {
         let core = self.core.status();
         let to_leader = self.peers.status().into_iter().find(|peer| peer.id == core.leader);
-        let followers = self.lags().into_iter().flatten().filter(|(id, lag)| lag.is_up && *id != core.id);
+        let lags = self.lags().unwrap_or_default();
+        let followers = lags.into_iter().filter(|(id, lag)| lag.is_up && *id != core.id);
         Position {
             role: self.core.role(),
             term: core.term,
@@ -142,15 +160,16 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Returns `None` unless this member is the leader.
+    /// Returns the lag of each member, or `None` unless this member is the leader.
     pub(super) fn lags(&self) -> Option<Lags> {
         let last = self.core.last_index();
-        let lag = |id: u64| {
+        let mut lags = Lags::new();
+        for id in self.members.iter().map(|member| member.id) {
             let progress = self.core.progress(id)?;
             let is_up = self.peer_table.is_up(id, self.now);
             let priority = is_up.then(|| self.peer_table.get(id).health.priority);
-            Some((id, Lag { entries: last.saturating_sub(progress.matched), is_up, priority }))
-        };
-        self.members.iter().map(|member| lag(member.id)).collect()
+            lags.insert(id, Lag { entries: last.saturating_sub(progress.matched), is_up, priority });
+        }
+        Some(lags)
     }
 }

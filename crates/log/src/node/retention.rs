@@ -30,11 +30,11 @@ const REPLAY_MILLIS_MAX: u64 = 5000;
 
 /// Replay throughput per millisecond. This is half the rate measured with a release build, because
 /// the machine may be busy and the log may not be cached.
-const REPLAY_BYTES: u64 = 256 << 10;
-const REPLAY_WRITES: u64 = 500;
+const REPLAY_BYTES_PER_MILLI: u64 = 256 << 10;
+const REPLAY_WRITES_PER_MILLI: u64 = 500;
 
-/// Disk space is scarce below this plus two snapshots. The log then only needs to grow by the state
-/// size.
+/// Disk space is scarce if less than this is free beyond the size of two snapshots. A snapshot is then
+/// due as soon as the log has grown by the size of the state.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// Staggers large snapshots: in ID order, each member waits for an eighth more growth than the
@@ -44,11 +44,15 @@ const STAGGER_STEPS: u64 = 8;
 /// Maximum size of the in-memory log while no member is lagging.
 const MEMORY_BYTES_MAX: u64 = 64 << 20;
 
-/// Maximum size of the in-memory log for lagging members. One that needs more gets a snapshot.
+/// Maximum size of the in-memory log for lagging members. A member further behind gets a snapshot.
 const SLOW_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum size of the writes in flight, however much memory the log has. More would only add
 /// latency.
+///
+/// The other limits on writes in flight derive from this constant. Raft uses it for its uncommitted
+/// entries. The pending writes, the WAL's queue, the commit backlog and the service's large writes use
+/// [`Policy::in_flight_bytes_max`].
 pub const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
 
 /// When a member takes snapshots, and how many it keeps.
@@ -115,7 +119,7 @@ pub struct Growth {
 impl Growth {
     /// Estimates the time to replay this much log at startup.
     fn replay_millis(self) -> u64 {
-        self.bytes / REPLAY_BYTES + self.writes / REPLAY_WRITES
+        self.bytes / REPLAY_BYTES_PER_MILLI + self.writes / REPLAY_WRITES_PER_MILLI
     }
 }
 
@@ -161,19 +165,22 @@ impl Retention {
         let new = Growth { writes: log.writes - self.log.writes, bytes: log.bytes - self.log.bytes };
         let by_time = self.interval_ticks > 0 && now - self.tick >= self.interval_ticks && new.writes > 0;
         let is_due = new.writes >= self.policy.writes || new.bytes >= self.policy.log_bytes || by_time;
-        is_due && (self.file_bytes <= SMALL_STATE_BYTES.get() || self.is_worth_it(new, members_before()))
+        is_due && (self.file_bytes <= SMALL_STATE_BYTES.get() || self.has_grown_enough(new, members_before()))
     }
 
     /// Whether the log has grown enough for a snapshot of a large state.
-    fn is_worth_it(&self, new: Growth, members_before: u64) -> bool {
+    fn has_grown_enough(&self, new: Growth, members_before: u64) -> bool {
         count_reached("snapshot: a large state waits for the log to grow");
-        let counted = |amount: u64| amount * STAGGER_STEPS / (STAGGER_STEPS + members_before.min(STAGGER_STEPS));
-        let new = Growth { writes: counted(new.writes), bytes: counted(new.bytes) };
-        let least = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(self.file_bytes);
+        // Each member with a lower ID makes the growth count for less. See `STAGGER_STEPS`.
+        let steps = STAGGER_STEPS + members_before.min(STAGGER_STEPS);
+        let staggered = |amount: u64| amount * STAGGER_STEPS / steps;
+        let new = Growth { writes: staggered(new.writes), bytes: staggered(new.bytes) };
+
+        let bytes_min = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(self.file_bytes);
         let is_long = new.bytes >= GROWTH_FACTOR * self.file_bytes || new.replay_millis() >= REPLAY_MILLIS_MAX;
         // If the log kept growing, a snapshot might no longer fit.
         let is_scarce = self.free_bytes < 2 * self.file_bytes + FREE_BYTES_MIN;
-        new.bytes >= least && (is_long || is_scarce)
+        new.bytes >= bytes_min && (is_long || is_scarce)
     }
 
     /// Records a completed snapshot. `log` is the growth that it covers.
@@ -222,7 +229,8 @@ mod tests {
     /// Small writes take longer to replay than the same number of bytes in large ones.
     #[test]
     fn slow_replay_makes_snapshot_due_earlier() {
-        let (writes_max, mebibytes_max) = (REPLAY_MILLIS_MAX * REPLAY_WRITES, REPLAY_MILLIS_MAX * REPLAY_BYTES / MIB);
+        let (writes_max, mebibytes_max) =
+            (REPLAY_MILLIS_MAX * REPLAY_WRITES_PER_MILLI, REPLAY_MILLIS_MAX * REPLAY_BYTES_PER_MILLI / MIB);
         let large = retention(600 * MIB);
         assert!(!is_due(&large, 100, mebibytes_max - 1, 0, 0) && is_due(&large, 100, mebibytes_max, 0, 0));
         assert!(is_due(&large, writes_max, 600, 0, 0));

@@ -1,4 +1,7 @@
 //! Decides which commands a leader accepts into its log.
+//!
+//! Commands are opaque bytes to the node, so it asks the service about them. A *command format* is a
+//! version number. The leader accepts a format only once every member can apply it.
 
 use raft::eraftpb::Entry;
 
@@ -14,6 +17,7 @@ pub struct Rules {
     pub format: fn(&[u8]) -> Option<u32>,
     /// Returns whether a command can be decoded.
     pub is_valid: fn(&[u8]) -> bool,
+    /// Returns whether a command grows or shrinks the state, which matters on a full disk.
     pub space: fn(&[u8]) -> Space,
     /// The first format whose members share their settings, and demote dead voters.
     pub shared_settings_format: u32,
@@ -25,7 +29,7 @@ impl Rules {
         let format = (self.format)(command).ok_or(Rejection::NotUnderstood { member: core.status().id })?;
         if format > members.command_format() {
             // A new leader may not have applied the bootstrap notice or the last upgrade notice
-            // yet. The write waits until it has.
+            // yet. `NoLeader` makes the write wait and retry.
             let is_current = core.has_applied_own_term() && members.cluster_id().is_some();
             return match members.too_old_for(format).next() {
                 Some(member) if is_current => Err(Rejection::NotUnderstood { member }),

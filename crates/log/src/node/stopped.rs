@@ -90,7 +90,7 @@ impl Stopped {
     pub(crate) fn mark(&self) -> Option<Mark> {
         match self {
             Stopped::Wal(error) => error.mark(),
-            // A new directory stands for a lost disk.
+            // If a known member has a new, empty directory, it has lost its disk.
             Stopped::DataLost { .. } | Stopped::UnknownVoter { .. } | Stopped::OtherDirectory { is_new: true, .. } => {
                 Some(Mark::DataLost)
             }
