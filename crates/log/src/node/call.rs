@@ -27,6 +27,7 @@ pub enum Call {
     /// Exchanges integrity reports with any member.
     Integrity(IntegrityReport),
     /// Asks any member which of the listed members it can reach now.
+    #[serde(rename = "reach")]
     Reach(Vec<u64>),
 }
 

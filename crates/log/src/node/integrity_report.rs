@@ -26,7 +26,7 @@ pub struct IntegrityReport {
     /// For each member, the number of its last request for which the sender has verified itself.
     pub served: BTreeMap<u64, u64>,
     /// Whether the sender's last attempt could not read its files.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "cannot_verify", default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_verify: bool,
 }
 
