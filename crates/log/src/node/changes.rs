@@ -514,6 +514,25 @@ impl Changes {
         let index = self.waiting.iter().position(|waiting| waiting.logged.request == request)?;
         self.waiting.remove(index)
     }
+
+    /// Panics if a change is overdue, could be rejected although it is in the log, or is left over
+    /// from this member's time as leader.
+    pub fn check_invariants(&self, core: &Core, now: u64) {
+        if let Some(request) = self.in_flight {
+            assert!(core.is_leader(), "{request:?} is in flight on a member that does not lead");
+        }
+        for waiting in &self.waiting {
+            let request = waiting.logged.request;
+            assert!(waiting.deadline > now, "{request:?} is overdue at tick {now}");
+            match waiting.requester {
+                Requester::Member(_) => assert!(core.is_leader(), "{request:?} waits on a former leader"),
+                Requester::Client(_) if self.in_flight == Some(request) => {
+                    assert!(waiting.attempts.may_take_effect(), "{request:?} is in the log without an open attempt");
+                }
+                Requester::Client(_) => {}
+            }
+        }
+    }
 }
 
 /// Begins the leadership transfer that an operator has requested.

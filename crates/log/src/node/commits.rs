@@ -107,6 +107,20 @@ impl<A> Commits<A> {
     pub fn backlog_bytes(&self) -> usize {
         self.channel.backlog_bytes()
     }
+
+    /// Panics unless applied <= published <= committed, and everything published was sent.
+    pub fn check_invariants(&self, core: &Core) {
+        let applied = self.applied();
+        let published = self.published;
+        let committed = core.status().commit;
+        assert!(applied <= published, "entry {applied} is applied, but only {published} is published");
+        assert!(published <= committed, "entry {published} is published, but only {committed} is committed");
+        assert_eq!(self.batch.len(), 0, "commits were left in the batch");
+        // A snapshot can start at any time, and needs the term and the log hash of that entry.
+        if !core.is_restoring() {
+            assert!(core.log_hash(published).is_some(), "the last published entry, {published}, is not in memory");
+        }
+    }
 }
 
 /// Converts a committed entry for the service, and applies notices to `members`.

@@ -286,6 +286,15 @@ impl DurableLog {
         }
         Ok(())
     }
+
+    /// Panics if an append was skipped, or a reservation has outlived its iteration.
+    pub fn check_invariants(&self) {
+        assert_eq!(self.staged_bytes, 0, "reserved log space was neither used nor released");
+        let first = self.last_number + 1 - self.in_flight.len() as u64;
+        for (append, expected) in self.in_flight.iter().zip(first..) {
+            assert_eq!(append.number, expected, "appends become durable in order");
+        }
+    }
 }
 
 #[cfg(test)]

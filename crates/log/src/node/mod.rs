@@ -10,6 +10,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `iteration` | the steps that follow each event, and their order |
+//! | `invariants` | what holds between two iterations, which the simulation checks |
 //! | `core` | raft and its `Ready`, and which message must wait for which write |
 //! | `election`, `failure_detector` | the current leader, early elections |
 //! | `peer_table` | which members are up, their health, and for how long they have been silent |
@@ -57,6 +58,7 @@ mod group_commit;
 mod hung_disk;
 mod integrity;
 mod integrity_report;
+mod invariants;
 mod iteration;
 mod leader_failures;
 mod liveness_check;
@@ -322,6 +324,7 @@ impl<A: Send + 'static> Node<A> {
 
         loop {
             while self.iterate()? {}
+            self.check_invariants();
             if self.has_stopped() || until(self) {
                 return Ok(());
             }

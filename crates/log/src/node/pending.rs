@@ -239,6 +239,26 @@ impl<A> Pending<A> {
         self.bytes -= write.command.len();
         Some(write)
     }
+
+    /// Panics if a write is forgotten, overdue, queued twice or miscounted.
+    pub fn check_invariants(&self, now: u64) {
+        let mut times_queued = vec![0; self.writes.len()];
+        for counter in &self.waiting {
+            if let Some(position) = position(&self.writes, *counter) {
+                times_queued[position] += 1;
+            }
+        }
+
+        let mut bytes = 0;
+        for (write, times_queued) in self.writes.iter().zip(times_queued) {
+            let counter = write.counter;
+            assert!(write.is_waiting || write.attempts.may_take_effect(), "write {counter} is forgotten");
+            assert_eq!(times_queued, u32::from(write.is_waiting), "how often write {counter} is queued");
+            assert!(write.deadline > now, "write {counter} is overdue at tick {now}");
+            bytes += write.command.len();
+        }
+        assert_eq!(self.bytes, bytes, "the size of the pending writes");
+    }
 }
 
 /// Returns the position of a write in `writes`.

@@ -399,4 +399,13 @@ impl Integrity {
             }
         }
     }
+
+    /// Panics if this member knows that its state is wrong, and does not act on that.
+    pub fn check_invariants(&self) {
+        if self.is_outvoted {
+            assert!(self.has_diverged(), "an outvoted member serves clients");
+        }
+        let needs_restart = self.faults.keys().any(|kind| *kind != FindingKind::File);
+        assert_eq!(self.fault_request.is_some(), needs_restart, "a verification request for {:?}", self.faults);
+    }
 }

@@ -602,6 +602,23 @@ impl Members {
     pub fn is_lowest(&self) -> bool {
         self.voters.first() == Some(&self.id)
     }
+
+    /// Panics if the members differ from raft's, or a removed member has left state behind.
+    pub fn check_invariants(&self, conf_state: &ConfState) {
+        let ConfState { voters, learners, .. } = conf_state;
+        assert_eq!(self.members.len(), voters.len() + learners.len(), "the number of members in {conf_state:?}");
+        for id in self.members.keys() {
+            assert!(voters.contains(id) || learners.contains(id), "raft does not know member {id}");
+            assert_eq!(self.voters.contains(id), voters.contains(id), "whether member {id} votes");
+            assert!(!self.removed.contains(id), "member {id} has the ID of a removed member");
+        }
+        for id in self.demoted.iter().chain(&self.replacements) {
+            assert!(learners.contains(id), "member {id} waits for its promotion, but is not a learner");
+        }
+        for id in self.held.iter().chain(self.logged.keys()) {
+            assert!(self.members.contains_key(id), "{id} is not a member, but has state left");
+        }
+    }
 }
 
 #[cfg(test)]

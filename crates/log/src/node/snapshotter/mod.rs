@@ -168,6 +168,12 @@ impl Snapshotter {
         // At the limit, drop any applied entry. A slow follower must wait until the writes slow down.
         core.shrink(published, policy.memory_bytes_max);
     }
+
+    /// Panics if the snapshots do not fit the log, or a job waits for a task that does not exist.
+    pub fn check_invariants(&self, core: &Core, published: u64) {
+        self.taker.check_invariants(published, &self.tasks);
+        self.receiver.check_invariants(core, &self.tasks);
+    }
 }
 
 /// Returns the lowest index reached by a member that is up or receiving a snapshot.

@@ -88,4 +88,10 @@ impl Receiver {
     pub fn on_removed(&mut self) {
         self.is_removing = false;
     }
+
+    /// Panics unless a received file is open exactly while raft restores a snapshot.
+    pub(super) fn check_invariants(&self, core: &Core, tasks: &Tasks) {
+        assert_eq!(self.is_installing(), core.is_restoring(), "whether the node and raft install a snapshot");
+        assert!(!self.is_removing || tasks.count() > 0, "no task removes the unused snapshots");
+    }
 }

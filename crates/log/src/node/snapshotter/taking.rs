@@ -234,6 +234,15 @@ impl Taker {
             self.log_base = position.index;
         }
     }
+
+    /// Panics unless a restart could load the newest snapshot and continue with the WAL.
+    pub(super) fn check_invariants(&self, published: u64, tasks: &Tasks) {
+        let newest = self.newest.index;
+        assert!(self.log_base <= newest, "the WAL is compacted to {}, beyond snapshot {newest}", self.log_base);
+        assert!(newest <= published, "snapshot {newest} is ahead of the published entry {published}");
+        assert_eq!(self.retention.index(), newest, "the snapshot from which log growth counts");
+        assert!(self.running.is_none() || tasks.count() > 0, "no task writes the snapshot in progress");
+    }
 }
 
 impl Attempt {
