@@ -34,7 +34,7 @@ use super::call::{Call, to_json};
 use super::core::Core;
 use super::integrity_report::{Faults, IntegrityReport};
 use super::members::Members;
-use super::{NodeIo, Settings, Stopped, timer};
+use super::{NodeIo, Settings, Stopped};
 use crate::channel;
 use crate::state_checks::StateChecks;
 use crate::status::{FindingKind, Verification};
@@ -97,14 +97,13 @@ struct Waiting {
 
 impl Integrity {
     pub fn new<A>(settings: &Settings, io: &NodeIo<A>) -> Self {
-        let interval_ticks = timer::ticks(settings.verify_interval, settings.tick);
         Integrity {
             id: settings.id,
             boot: settings.process.boot,
             election_ticks: settings.election_ticks as u64,
             checks: io.checks.clone(),
             comparisons: Comparisons::new(io.checks.clone()),
-            verifier: Verifier::new(io.scrubber.clone(), interval_ticks, settings.seed),
+            verifier: Verifier::new(io.scrubber.clone(), settings.verify_interval, settings.tick, settings.seed),
             findings: Findings::new(io.clock.clone(), io.metrics.clone()),
             reports: Reports::default(),
             faults: Faults::new(),

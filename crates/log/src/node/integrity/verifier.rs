@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
-use raftkv_base::blocking;
+use raftkv_base::{Backoff, blocking};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::warn;
@@ -14,11 +15,14 @@ use tracing::warn;
 use crate::cluster::LogPosition;
 use crate::node::commits::Commits;
 use crate::node::integrity_report::Faults;
+use crate::node::timer::ticks;
 use crate::status::FindingKind;
 use crate::wal::{ScrubError, Scrubber};
 
-/// Ticks until files that have not passed are verified again. They double after each failure.
-const REPAIR_TICKS: u64 = 10;
+/// Backoff before files that were bad or unreadable are verified again. The regular verification
+/// takes place even if the backoff is longer.
+const RETRY_TICKS_MIN: u32 = 10;
+const RETRY_TICKS_MAX: u32 = RETRY_TICKS_MIN << 16;
 
 /// A member that has restarted because of a corrupt state must run for this many verification
 /// intervals before that restart is forgotten. Until then, a corrupt state counts as a recurrence.
@@ -27,6 +31,7 @@ const RELOADED_INTERVALS: u64 = 2;
 /// Runs one verification at a time. They are numbered from 1.
 pub struct Verifier {
     scrubber: Scrubber,
+    tick: Duration,
     interval_ticks: u64,
     due_at: u64,
     running: JoinSet<Outcome>,
@@ -40,10 +45,10 @@ pub struct Verifier {
     pub file_failures: u32,
     /// Whether the last verification has set bad files aside, so that new ones may replace them.
     pub may_repair: bool,
-    /// Consecutive attempts that could not read the files. They do not count as verifications.
-    inconclusive: u32,
-    /// Why the last attempt could not read the files.
+    /// Why the last attempt could not read the files. Such an attempt is not a verification.
     pub error: Option<String>,
+    bad_file_backoff: Backoff,
+    unreadable_backoff: Backoff,
 }
 
 /// A member's request that this member verifies itself.
@@ -62,9 +67,12 @@ struct Outcome {
 
 impl Verifier {
     /// `seed` spreads the members' first verifications over the second half of the interval.
-    pub fn new(scrubber: Scrubber, interval_ticks: u64, seed: u64) -> Self {
+    pub fn new(scrubber: Scrubber, interval: Duration, tick: Duration, seed: u64) -> Self {
+        let interval_ticks = ticks(interval, tick);
+        let backoff = Backoff::new(RETRY_TICKS_MIN * tick, RETRY_TICKS_MAX * tick);
         Verifier {
             scrubber,
+            tick,
             interval_ticks,
             due_at: interval_ticks - seed % interval_ticks.div_ceil(2),
             running: JoinSet::new(),
@@ -73,8 +81,9 @@ impl Verifier {
             faults: Faults::new(),
             file_failures: 0,
             may_repair: false,
-            inconclusive: 0,
             error: None,
+            bad_file_backoff: backoff.clone(),
+            unreadable_backoff: backoff,
         }
     }
 
@@ -84,7 +93,7 @@ impl Verifier {
 
     /// Whether the member waits to retry a verification that could not read its files.
     pub fn is_blocked(&self) -> bool {
-        self.inconclusive > 0 && self.is_idle()
+        self.error.is_some() && self.is_idle()
     }
 
     /// Makes the next verification due now.
@@ -155,27 +164,30 @@ impl Verifier {
             Ok(()) => {
                 self.faults.remove(&FindingKind::File);
                 self.file_failures = 0;
+                self.bad_file_backoff.reset();
             }
             Err(error @ (ScrubError::Repairable(_) | ScrubError::NotSetAside { .. })) => {
                 self.faults.insert(FindingKind::File, error.to_string());
-                self.retry(self.file_failures, now);
+                let delay = self.bad_file_backoff.next_delay();
+                self.retry_after(delay, now);
                 self.file_failures += 1;
             }
             Err(ScrubError::Inconclusive(error)) => {
                 warn!(%error, "cannot verify the files; retrying, and changing nothing");
-                self.retry(self.inconclusive, now);
-                self.inconclusive += 1;
+                let delay = self.unreadable_backoff.next_delay();
+                self.retry_after(delay, now);
                 self.error = Some(error.to_string());
                 return false;
             }
         }
-        self.inconclusive = 0;
+
+        self.unreadable_backoff.reset();
         self.error = None;
         self.completed += 1;
         true
     }
 
-    fn retry(&mut self, earlier_failures: u32, now: u64) {
-        self.due_at = self.due_at.min(now + (REPAIR_TICKS << earlier_failures.min(16)));
+    fn retry_after(&mut self, delay: Duration, now: u64) {
+        self.due_at = self.due_at.min(now + ticks(delay, self.tick));
     }
 }
