@@ -1,9 +1,9 @@
 //! Decides whether a failed request is *rejected* or has an *unknown* outcome.
 //!
 //! A member may make several attempts to get a write (`pending`) or a membership change (`changes`)
-//! into the log. It opens an attempt when it proposes or forwards the request. It closes the attempt
-//! only on proof that the attempt reached no log. "Rejected" promises the client that the request
-//! will never take effect, so it requires that all attempts are closed.
+//! into the log. It opens an attempt when it proposes or forwards the request. It closes the
+//! attempt only on proof that the attempt reached no log. "Rejected" promises the client that the
+//! request will never take effect, so it requires that all attempts are closed.
 //!
 //! For example, a follower forwards a write, and the connection breaks before the response. The
 //! follower retries, and the leader responds that its disk is full. That closes the second attempt.

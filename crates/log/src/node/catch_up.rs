@@ -40,7 +40,8 @@ impl CatchUp {
         let commit = core.status().commit;
         let round = self.rounds.entry(id).or_insert(Round { target: commit, since: now, has_caught_up: false });
 
-        // Probing counts too: if no writes arrive, raft may keep probing a learner that has everything.
+        // Probing counts too: if no writes arrive, raft may keep probing a learner that has
+        // everything.
         let has_target =
             |progress: Progress| progress.matched >= round.target && progress.state != ProgressState::Snapshot;
         let is_finished = table.may_lead(id, now) && core.progress(id).is_some_and(has_target);

@@ -56,8 +56,8 @@ const LEARNER_SILENCE_TIMEOUTS: u64 = 10;
 enum Requester {
     /// A client of this member.
     Client(ChangeReply),
-    /// Another member, which only needs to know whether the leader accepts the change. That member sees
-    /// the commit in its own log.
+    /// Another member, which only needs to know whether the leader accepts the change. That member
+    /// sees the commit in its own log.
     Member(oneshot::Sender<Bytes>),
 }
 

@@ -1,8 +1,8 @@
 //! Publishes committed entries to the service, and the commit index to followers.
 //!
-//! The *service* applies the entries in a task of its own. An entry is *published* once the node has
-//! queued it for the commit channel, and *applied* once the service has executed it. Reads and snapshot
-//! requests take the same channel, so they see every entry that was published before them.
+//! The *service* applies the entries in a task of its own. An entry is *published* once the node
+//! has queued it for the commit channel, and *applied* once the service has executed it. Reads and
+//! snapshot requests take the same channel, so they see every entry that was published before them.
 
 use raft::eraftpb::{Entry, EntryType};
 
@@ -34,7 +34,8 @@ impl<A> Commits<A> {
         Commits { channel, batch: Vec::new(), published: applied, recovered: applied, notifier }
     }
 
-    /// Returns the index of the last entry for the service, including the batch that is not sent yet.
+    /// Returns the index of the last entry for the service, including the batch that is not sent
+    /// yet.
     pub fn published(&self) -> u64 {
         self.published
     }

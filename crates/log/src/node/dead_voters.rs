@@ -5,9 +5,10 @@
 //! while there are more voters than the size, and more than three. So an outage alone never changes
 //! who votes.
 //!
-//! For example, member 3 of three dies, and nothing happens. Then member 4 joins. Four voters need a
-//! quorum of three, so the next failure would stop the cluster. The size is still 3, and the leader
-//! makes member 3 a learner. If it returns, it catches up and votes again, and the size becomes 4.
+//! For example, member 3 of three dies, and nothing happens. Then member 4 joins. Four voters need
+//! a quorum of three, so the next failure would stop the cluster. The size is still 3, and the
+//! leader makes member 3 a learner. If it returns, it catches up and votes again, and the size
+//! becomes 4.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -24,8 +25,8 @@ use crate::settings::{DEAD_VOTER_TIMEOUT, DEAD_VOTER_TIMEOUT_DEFAULT, UNLIMITED}
 /// Fewer voters tolerate no failure.
 const VOTERS_MIN: usize = 3;
 
-/// The shortest dead-voter timeout, in election timeouts. It must exceed 1, because a voter counts as
-/// up for one election timeout after its last message.
+/// The shortest dead-voter timeout, in election timeouts. It must exceed 1, because a voter counts
+/// as up for one election timeout after its last message.
 const ELECTION_TIMEOUTS_MIN: u64 = 2;
 
 /// What the leader has observed in its current term. Times are in ticks.
@@ -94,8 +95,8 @@ impl DeadVoters {
         dead.max_by_key(|id| (table.silent_ticks(*id, now), Reverse(*id)))
     }
 
-    /// Returns the dead-voter timeout on which the voters agree. Returns `None` if a voter has turned
-    /// demotions off, or if its setting is unknown.
+    /// Returns the dead-voter timeout on which the voters agree. Returns `None` if a voter has
+    /// turned demotions off, or if its setting is unknown.
     fn timeout_ticks(&self, members: &Members, table: &PeerTable) -> Option<u64> {
         let millis = members.settings().agreed(DEAD_VOTER_TIMEOUT)?;
         if millis == UNLIMITED {

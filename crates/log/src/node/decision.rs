@@ -177,7 +177,8 @@ impl Members {
             ([member], None) if !self.has_started(member.id) && join_request.directory.is_none() => {
                 return Ok(Decision::AlreadyApplied(member.id));
             }
-            // A listed member starts for the first time. It gets a voter's ID only if it asks for it.
+            // A listed member starts for the first time. It gets a voter's ID only if it asks for
+            // it.
             ([member], None)
                 if !self.has_started(member.id)
                     && (member.id == join_request.id || !conf_state.voters.contains(&member.id)) =>

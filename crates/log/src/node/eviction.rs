@@ -3,8 +3,8 @@
 //! A member is evicted when an empty data directory at its address replaces it. Version 0.1 also
 //! evicted dead voters. If the old directory returns, the member sets its files aside and rejoins,
 //! unless its log contradicts the cluster's. Such a log may hold the only copy of acknowledged
-//! writes. Peers accept no messages from a removed member, so the handshake itself carries a summary
-//! of the log.
+//! writes. Peers accept no messages from a removed member, so the handshake itself carries a
+//! summary of the log.
 
 use super::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use super::{Node, Stopped};
@@ -19,8 +19,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Returns why this member stops after a peer has rejected it as evicted.
     pub(super) fn reported_eviction(&self) -> Stopped {
-        // During a bootstrap, the peer may belong to an older cluster. `Removed` is then the harmless
-        // choice: it writes no mark into a data directory that has no cluster ID.
+        // During a bootstrap, the peer may belong to an older cluster. `Removed` is then the
+        // harmless choice: it writes no mark into a data directory that has no cluster ID.
         let is_bootstrapping = self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none();
         if is_bootstrapping { Stopped::Removed } else { Stopped::Evicted }
     }

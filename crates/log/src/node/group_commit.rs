@@ -1,9 +1,9 @@
 //! Group commit: writes wait a short time so that one log append serves many of them.
 //!
-//! Each append costs an iteration of the node, a message to each follower and an fsync on every member,
-//! regardless of its size. So a batch waits until it holds half of all in-flight writes. With many
-//! clients, two large batches alternate: the cluster commits one while the other collects writes
-//! from the clients that just got a response. A single client never waits.
+//! Each append costs an iteration of the node, a message to each follower and an fsync on every
+//! member, regardless of its size. So a batch waits until it holds half of all in-flight writes.
+//! With many clients, two large batches alternate: the cluster commits one while the other collects
+//! writes from the clients that just got a response. A single client never waits.
 //!
 //! For example, take 100 clients that write sequentially. While 50 writes are being committed, the
 //! other 50 accumulate and are flushed together. Without the wait, the first new write would be

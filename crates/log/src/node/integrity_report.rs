@@ -62,8 +62,8 @@ impl IntegrityReport {
     fn agrees_with(&self, other: &IntegrityReport, index: u64) -> bool {
         let Some(ours) = self.comparisons.get(&other.member) else { return false };
         let Some(theirs) = other.comparisons.get(&self.member) else { return false };
-        // An idle cluster may never reach `index`. It is then enough to agree at the last entry that
-        // either member has applied.
+        // An idle cluster may never reach `index`. It is then enough to agree at the last entry
+        // that either member has applied.
         let needed = match self.applied().max(other.applied()) {
             Some(applied) => applied.min(index),
             None => index,

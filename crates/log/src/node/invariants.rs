@@ -1,8 +1,8 @@
 //! What always holds when the node waits for its next event.
 //!
-//! Each part states its own invariants in a method `check_invariants`, which panics if one is broken.
-//! The simulation and the node's tests check them after every step. A bug in the bookkeeping then
-//! fails where it happens, even if no client would have noticed it in that run.
+//! Each part states its own invariants in a method `check_invariants`, which panics if one is
+//! broken. The simulation and the node's tests check them after every step. A bug in the
+//! bookkeeping then fails where it happens, even if no client would have noticed it in that run.
 
 use raftkv_base::blocking;
 
@@ -23,7 +23,8 @@ impl<A> Node<A> {
         self.changes.check_invariants(&self.core, self.now);
         self.snapshotter.check_invariants(&self.core, self.commits.published());
         self.integrity.check_invariants();
-        // Raft adopts the membership of a received snapshot at once, and the node once it is durable.
+        // Raft adopts the membership of a received snapshot at once, and the node once it is
+        // durable.
         if !self.core.is_restoring() {
             self.members.check_invariants(self.core.conf_state());
         }

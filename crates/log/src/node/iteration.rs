@@ -1,7 +1,7 @@
 //! One iteration of the node: it feeds the waiting requests to raft, and carries out the effects.
 //!
-//! The event loop in `mod.rs` runs an iteration after each batch of events. The *effects* are what raft
-//! asks for: disk writes, messages, and committed entries for the service, which applies them.
+//! The event loop in `mod.rs` runs an iteration after each batch of events. The *effects* are what
+//! raft asks for: disk writes, messages, and committed entries for the service, which applies them.
 
 use std::sync::atomic::Ordering;
 
@@ -112,8 +112,8 @@ impl<A: Send + 'static> Node<A> {
             if self.wal.is_full() && self.rules.may_free_space(&entry) {
                 self.snapshotter.taker.note_free_space();
             }
-            // A diverged state would give wrong results. Dropping the reply channel instead tells the
-            // client that the outcome is unknown.
+            // A diverged state would give wrong results. Dropping the reply channel instead tells
+            // the client that the outcome is unknown.
             let has_diverged = self.integrity.has_diverged();
             let reply_to = |request| {
                 let reply = self.proposals.pending.committed(request);
@@ -191,7 +191,8 @@ impl<A: Send + 'static> Node<A> {
             self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
         }
         let published = self.commits.published();
-        // The entries found at startup may have listed other members, and are now committed or replaced.
+        // The entries found at startup may have listed other members, and are now committed or
+        // replaced.
         if self.last_index_at_start.is_some_and(|last| published >= last.min(self.core.last_index())) {
             self.last_index_at_start = None;
             self.connect_members();

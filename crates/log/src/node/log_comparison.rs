@@ -1,8 +1,8 @@
 //! Decides whether a peer's log contradicts this member's.
 //!
 //! Raft assumes that two entries with the same index and term are equal. That fails if members are
-//! restored from old copies, because the cluster can then use a term twice. So members also exchange
-//! *log hashes*. The log hash at an index covers all entries up to that index.
+//! restored from old copies, because the cluster can then use a term twice. So members also
+//! exchange *log hashes*. The log hash at an index covers all entries up to that index.
 //!
 //! A peer's hashes arrive in message headers, in integrity reports and in handshakes.
 //! [`compare_logs`] judges them all.

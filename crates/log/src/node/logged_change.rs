@@ -1,7 +1,7 @@
 //! The log format of membership changes.
 //!
-//! Raft's `ConfChangeV2` has only member IDs. Its context field carries the rest as JSON: the request
-//! ID, and the full [`Change`] with its URLs.
+//! Raft's `ConfChangeV2` has only member IDs. Its context field carries the rest as JSON: the
+//! request ID, and the full [`Change`] with its URLs.
 
 use std::collections::BTreeMap;
 

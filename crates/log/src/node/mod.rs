@@ -2,8 +2,8 @@
 //!
 //! It receives client requests and peer messages, persists entries, sends messages, and publishes
 //! commits. It only waits for events, and never blocks on the disk, a peer or the service. The
-//! *service* is the replicated application, such as the key-value store. A `now` is a count of *ticks*,
-//! the heartbeat intervals since startup. As a leader ID, 0 means that no leader is known.
+//! *service* is the replicated application, such as the key-value store. A `now` is a count of
+//! *ticks*, the heartbeat intervals since startup. As a leader ID, 0 means that no leader is known.
 //!
 //! `Node::serve` is the event loop. Each concern has its own file:
 //!
@@ -155,7 +155,8 @@ pub struct Settings {
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
-    /// Among equally healthy voters, the one with the highest priority leads. 0 also delays campaigns.
+    /// Among equally healthy voters, the one with the highest priority leads. 0 also delays
+    /// campaigns.
     pub leader_priority: u8,
     /// How often the member verifies its memory and its files.
     pub verify_interval: Duration,
@@ -237,9 +238,9 @@ impl<A: Send + 'static> Node<A> {
         let boot = settings.process.boot;
         metrics.raft_commit_index.set(core.status().commit.cast_signed());
         let request_ticks = timer::ticks(request_timeout, settings.tick);
-        // Only unapplied entries make it necessary to reset the transport's members later. A needless
-        // reset would harm a joining member: it has the current URLs from a peer, while its own log
-        // only has the initial members' original URLs.
+        // Only unapplied entries make it necessary to reset the transport's members later. A
+        // needless reset would harm a joining member: it has the current URLs from a peer, while
+        // its own log only has the initial members' original URLs.
         let last_index_at_start = if core.last_index() > applied { Some(core.last_index()) } else { None };
 
         Node {
@@ -284,8 +285,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Like [`Node::run`], but moves to `runtime` once the cluster has another member.
     ///
-    /// A single member stays on the current runtime, which saves two thread wake-ups per request. It
-    /// sends no heartbeats that a busy thread could delay.
+    /// A single member stays on the current runtime, which saves two thread wake-ups per request.
+    /// It sends no heartbeats that a busy thread could delay.
     ///
     /// # Errors
     ///
@@ -439,7 +440,8 @@ impl<A: Send + 'static> Node<A> {
         self.integrity.tick(header, &self.core, &self.members, &*self.peers, self.now)
     }
 
-    /// Begins a repair if a verification has just found a bad file, or starts the next verification.
+    /// Begins a repair if a verification has just found a bad file, or starts the next
+    /// verification.
     fn verify(&mut self) {
         let is_complete = self.integrity.verifier.collect(self.now);
         if is_complete {

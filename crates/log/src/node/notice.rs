@@ -1,7 +1,7 @@
 //! Log entries for cluster metadata other than membership changes.
 //!
-//! The leader proposes these *notices*, and `commits` applies them on every member. Their JSON names
-//! are part of the log format.
+//! The leader proposes these *notices*, and `commits` applies them on every member. Their JSON
+//! names are part of the log format.
 
 use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,8 @@ pub enum Notice {
     Member { id: u64, process: Process },
     /// A no-op. Its commit shows a leader with a hung disk that the other disks work.
     Probe,
-    /// Records the size of the cluster: this many voters have all been up for the dead-voter timeout.
+    /// Records the size of the cluster: this many voters have all been up for the dead-voter
+    /// timeout.
     #[serde(rename = "size")]
     Size {
         #[serde(rename = "voters")]

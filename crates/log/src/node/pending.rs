@@ -23,7 +23,8 @@ const WRITES_MAX: usize = 16_384;
 pub struct Pending<A> {
     node: u64,
     boot: u64,
-    /// Sorted by counter, which is also deadline order. Writes almost always complete in that order.
+    /// Sorted by counter, which is also deadline order. Writes almost always complete in that
+    /// order.
     writes: VecDeque<PendingWrite<A>>,
     last_counter: u64,
     /// Counters of the writes to propose, oldest first. Some may have completed since.
@@ -263,8 +264,8 @@ impl<A> Pending<A> {
 
 /// Returns the position of a write in `writes`.
 ///
-/// Counters are consecutive, so the position is usually the distance from the oldest counter. A search
-/// is needed only if a write has completed out of order.
+/// Counters are consecutive, so the position is usually the distance from the oldest counter. A
+/// search is needed only if a write has completed out of order.
 fn position<A>(writes: &VecDeque<PendingWrite<A>>, counter: u64) -> Option<usize> {
     let oldest = writes.front()?.counter;
     let offset = counter.checked_sub(oldest)? as usize;

@@ -1,8 +1,8 @@
 //! Proposes client writes: the leader appends them, and a follower forwards them to the leader.
 //!
-//! `pending` holds the writes and their clients, and `group_commit` decides when a batch leaves. The
-//! leader's response only says whether it has appended a write. The client gets its result when its own
-//! member applies the entry.
+//! `pending` holds the writes and their clients, and `group_commit` decides when a batch leaves.
+//! The leader's response only says whether it has appended a write. The client gets its result when
+//! its own member applies the entry.
 
 use std::sync::Arc;
 
@@ -88,8 +88,8 @@ impl<A> Proposals<A> {
             return;
         }
 
-        // Rejected writes are handled after the loop. Some return to the front of the queue, where the
-        // loop would take them again and again.
+        // Rejected writes are handled after the loop. Some return to the front of the queue, where
+        // the loop would take them again and again.
         let mut rejected = Vec::new();
         while self.may_propose(leader, now) {
             let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);

@@ -1,7 +1,8 @@
 //! Builds the responses to status requests.
 //!
-//! Two of them need calls to peers. Only the leader knows each member's *lag*: the number of entries
-//! that it lacks. Only each member itself knows its *position*: how far it has stored and applied.
+//! Two of them need calls to peers. Only the leader knows each member's *lag*: the number of
+//! entries that it lacks. Only each member itself knows its *position*: how far it has stored and
+//! applied.
 
 use std::time::Duration;
 

@@ -33,8 +33,8 @@ const REPLAY_MILLIS_MAX: u64 = 5000;
 const REPLAY_BYTES_PER_MILLI: u64 = 256 << 10;
 const REPLAY_WRITES_PER_MILLI: u64 = 500;
 
-/// Disk space is scarce if less than this is free beyond the size of two snapshots. A snapshot is then
-/// due as soon as the log has grown by the size of the state.
+/// Disk space is scarce if less than this is free beyond the size of two snapshots. A snapshot is
+/// then due as soon as the log has grown by the size of the state.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
 /// Staggers large snapshots: in ID order, each member waits for an eighth more growth than the
@@ -51,8 +51,8 @@ const SLOW_BYTES_MAX: u64 = 256 << 20;
 /// latency.
 ///
 /// The other limits on writes in flight derive from this constant. Raft uses it for its uncommitted
-/// entries. The pending writes, the WAL's queue, the commit backlog and the service's large writes use
-/// [`Policy::in_flight_bytes_max`].
+/// entries. The pending writes, the WAL's queue, the commit backlog and the service's large writes
+/// use [`Policy::in_flight_bytes_max`].
 pub const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
 
 /// When a member takes snapshots, and how many it keeps.
@@ -72,8 +72,8 @@ pub struct Policy {
     pub files: usize,
     /// Limit for the log entries in memory, at least 8 MiB. The default is 1 GiB.
     ///
-    /// A follower that needs more gets a snapshot. Writes are rejected while this much, or 64 MiB, is
-    /// waiting to be applied.
+    /// A follower that needs more gets a snapshot. Writes are rejected while this much, or 64 MiB,
+    /// is waiting to be applied.
     pub memory_bytes_max: u64,
 }
 

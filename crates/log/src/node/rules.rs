@@ -1,7 +1,7 @@
 //! Decides which commands a leader accepts into its log.
 //!
-//! Commands are opaque bytes to the node, so it asks the service about them. A *command format* is a
-//! version number. The leader accepts a format only once every member can apply it.
+//! Commands are opaque bytes to the node, so it asks the service about them. A *command format* is
+//! a version number. The leader accepts a format only once every member can apply it.
 
 use raft::eraftpb::Entry;
 

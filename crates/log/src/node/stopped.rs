@@ -1,7 +1,7 @@
 //! The errors that stop a node. Their messages tell the operator what to do.
 //!
-//! After some errors, the data directory is unsafe to use. The replica then writes a *mark* into it:
-//! a file that the next start finds.
+//! After some errors, the data directory is unsafe to use. The replica then writes a *mark* into
+//! it: a file that the next start finds.
 
 use crate::channel::ServiceGone;
 use crate::cluster::PeerUrl;

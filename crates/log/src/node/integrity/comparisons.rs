@@ -32,8 +32,8 @@ pub struct Difference {
 pub struct Comparisons {
     checks: Arc<StateChecks>,
     peers: BTreeMap<u64, Recorded>,
-    /// The differing peers against which a quorum has confirmed this member. This is stored, because
-    /// the agreement with a member of that quorum is forgotten when that member restarts.
+    /// The differing peers against which a quorum has confirmed this member. This is stored,
+    /// because the agreement with a member of that quorum is forgotten when that member restarts.
     at_fault: BTreeSet<u64>,
 }
 
@@ -75,8 +75,8 @@ impl Comparisons {
         self.record(peer, Comparison { index: index.min(status.last + 1), difference }, now);
     }
 
-    /// Checks the part of an append that overlaps the log. `hash` is that of the leader's log before
-    /// the entries.
+    /// Checks the part of an append that overlaps the log. `hash` is that of the leader's log
+    /// before the entries.
     pub fn compare_append(&mut self, append: &Message, hash: u64, core: &Core, now: u64) {
         let status = core.status();
         if append.get_msg_type() != MessageType::MsgAppend || append.term < status.term {
@@ -116,7 +116,8 @@ impl Comparisons {
         }
     }
 
-    /// Records a difference as the peer's fault once a quorum has this member's hashes at that index.
+    /// Records a difference as the peer's fault once a quorum has this member's hashes at that
+    /// index.
     pub fn find_peers_at_fault(&mut self, core: &Core) {
         let mut at_fault = BTreeSet::new();
         for difference in self.differences() {

@@ -9,8 +9,8 @@
 //! 3. It asks the others to verify their memory and their files (`verifier`). They pass, and member
 //!    3 stops.
 //!
-//! A *fault* is a check that fails on this member now. A *finding* is the record of a fault, which all
-//! members keep. The *verdict* is the decision that this member must stop.
+//! A *fault* is a check that fails on this member now. A *finding* is the record of a fault, which
+//! all members keep. The *verdict* is the decision that this member must stop.
 //!
 //! A bug can make a check fail everywhere. Then no member is outvoted, and all keep running.
 //! `docs/design/integrity.md` gives the reasons for these rules.
@@ -138,13 +138,14 @@ impl Integrity {
 
     /// Records a loss. The node then drops all raft messages until the logs are compared.
     ///
-    /// A member that was rolled back alone has a prefix of the leader's log, and may heal. A majority
-    /// that was rolled back may have acknowledged other writes since, and must keep them.
+    /// A member that was rolled back alone has a prefix of the leader's log, and may heal. A
+    /// majority that was rolled back may have acknowledged other writes since, and must keep them.
     pub fn on_loss(&mut self, loss: Loss) {
         self.loss.get_or_insert(loss);
     }
 
-    /// Whether a leader has found that this member lacks entries, and the logs are not compared yet.
+    /// Whether a leader has found that this member lacks entries, and the logs are not compared
+    /// yet.
     pub fn has_loss(&self) -> bool {
         self.loss.is_some()
     }
@@ -156,8 +157,8 @@ impl Integrity {
         if is_compared || now - since >= COMPARISON_TICKS_MAX { self.resolve_loss() } else { Ok(()) }
     }
 
-    /// Fails if this member has lost entries, unless its log contradicts that leader's. A quorum then
-    /// decides between the two logs.
+    /// Fails if this member has lost entries, unless its log contradicts that leader's. A quorum
+    /// then decides between the two logs.
     pub fn resolve_loss(&mut self) -> Result<(), Stopped> {
         let Some(Loss { leader, commit, last, .. }) = self.loss else { return Ok(()) };
         if self.contradicts(leader) {
@@ -303,8 +304,8 @@ impl Integrity {
 
     /// Collects this member's faults from its last verification and from the comparisons.
     ///
-    /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed with
-    /// it within an election timeout.
+    /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed
+    /// with it within an election timeout.
     fn update_faults(&mut self, core: &Core, now: u64) {
         let recent_reports = self.reports.since(now.saturating_sub(self.election_ticks));
         let outvoted = self.outvoted(&recent_reports, core);
@@ -341,8 +342,8 @@ impl Integrity {
         self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
     }
 
-    /// Looks for a peer that differs from this member, and with which a sound quorum agrees according
-    /// to `reports`. Returns the difference from that peer.
+    /// Looks for a peer that differs from this member, and with which a sound quorum agrees
+    /// according to `reports`. Returns the difference from that peer.
     fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<Difference> {
         for report in reports {
             if let Some(difference) = self.comparisons.difference(report.member)
@@ -367,8 +368,8 @@ impl Integrity {
         };
         let detail = self.faults.get(&kind)?.clone();
 
-        // The cluster must be able to continue without this member. With index 0, an agreement at any
-        // entry counts.
+        // The cluster must be able to continue without this member. With index 0, an agreement at
+        // any entry counts.
         let has_quorum = verified.iter().any(|report| report.has_quorum(0, &verified, &core.conf_state().voters));
         if has_quorum { Some(Stopped::CorruptState { detail }) } else { None }
     }
@@ -385,7 +386,8 @@ impl Integrity {
             let (verified, unreachable): (Vec<_>, Vec<_>) =
                 members.iter().map(|member| member.id).partition(is_verified);
 
-            // A member may still finish if it has had little time to respond, or reports no obstacle.
+            // A member may still finish if it has had little time to respond, or reports no
+            // obstacle.
             let may_finish = |id| {
                 let is_working = |report: &&IntegrityReport| !report.header.health.is_hung && !report.cannot_verify;
                 now - waiting.since < silence_ticks_max || report_of(id).is_some_and(is_working)

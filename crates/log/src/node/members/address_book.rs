@@ -1,7 +1,8 @@
 //! The peer URLs that differ from those in the log, because a member has moved.
 //!
-//! Recording a new URL in the log takes a quorum, which may itself need the new URL. Until the log has
-//! the URL, `Members` looks it up here. A `listed` argument holds the members according to the log.
+//! Recording a new URL in the log takes a quorum, which may itself need the new URL. Until the log
+//! has the URL, `Members` looks it up here. A `listed` argument holds the members according to the
+//! log.
 
 use std::collections::BTreeMap;
 

@@ -5,8 +5,8 @@
 //!
 //! A *process* is one start of a member: its directory ID, its boot number, and its *profile* with
 //! its name, its settings and the newest *command format* that it can apply. The node learns of a
-//! process twice: at once from the peer's handshake, and later from the log, where the leader records
-//! it. Snapshots hold only what came from the log, because all members must agree on them.
+//! process twice: at once from the peer's handshake, and later from the log, where the leader
+//! records it. Snapshots hold only what came from the log, because all members must agree on them.
 
 mod address_book;
 mod vote_guard;
@@ -124,7 +124,8 @@ impl Members {
         self.publish_settings();
     }
 
-    /// Sets this node's own process, and the first command format whose members share their settings.
+    /// Sets this node's own process, and the first command format whose members share their
+    /// settings.
     pub fn set_own(&mut self, process: Process, shared_settings_format: u32) {
         self.processes.insert(self.id, process);
         self.shared_settings_format = shared_settings_format;
@@ -376,8 +377,8 @@ impl Members {
             return;
         }
 
-        // The first settings in the log follow the bootstrap, or the upgrade of the last member. The
-        // cluster gets its initial size at that point.
+        // The first settings in the log follow the bootstrap, or the upgrade of the last member.
+        // The cluster gets its initial size at that point.
         if !process.profile.settings.is_empty() && self.size.is_none() {
             self.size = Some(self.voters.len());
         }
@@ -400,7 +401,8 @@ impl Members {
             }
 
             let mut process = announced.clone();
-            // Version 0.1 would drop the settings from its snapshots, and lack them after its upgrade.
+            // Version 0.1 would drop the settings from its snapshots, and lack them after its
+            // upgrade.
             if !self.shares_settings() {
                 process.profile.settings.clear();
             }
@@ -440,8 +442,8 @@ impl Members {
         self.settings.subscribe()
     }
 
-    /// Returns the settings of a member's latest known start. There are none until all members share
-    /// theirs.
+    /// Returns the settings of a member's latest known start. There are none until all members
+    /// share theirs.
     ///
     /// A handshake counts before it is in the log. Otherwise a cluster that restarts with a longer
     /// retention would apply the old retention for a moment.

@@ -165,7 +165,8 @@ impl Snapshotter {
         core.shrink(published.min(replicated), policy.memory_bytes());
         // Then drop the entries up to the newest snapshot. A slow follower gets a snapshot instead.
         core.shrink(self.taker.retention.index(), policy.slow_bytes_max());
-        // At the limit, drop any applied entry. A slow follower must wait until the writes slow down.
+        // At the limit, drop any applied entry. A slow follower must wait until the writes slow
+        // down.
         core.shrink(published, policy.memory_bytes_max);
     }
 

@@ -2,8 +2,8 @@
 //!
 //! 1. The transport stores and verifies the file. [`Receiver::open`] opens it.
 //! 2. The node passes the leader's message to raft. [`Receiver::install`] keeps the file open.
-//! 3. Raft accepts the snapshot, and the WAL records it. [`Receiver::finish`] returns the file, from
-//!    which the service restores its state.
+//! 3. Raft accepts the snapshot, and the WAL records it. [`Receiver::finish`] returns the file,
+//!    from which the service restores its state.
 //!
 //! Raft may also ignore the snapshot, for example if the follower has caught up meanwhile.
 //! [`Receiver::drop_unused`] then deletes the file.

@@ -1,7 +1,7 @@
 //! The leader's side of snapshot transfers: retries, and snapshots for stuck followers.
 //!
-//! Raft asks for a transfer when a follower needs an entry that is no longer in memory. It then sends
-//! that follower no entries until the node reports how the transfer has ended.
+//! Raft asks for a transfer when a follower needs an entry that is no longer in memory. It then
+//! sends that follower no entries until the node reports how the transfer has ended.
 
 use std::collections::BTreeMap;
 
@@ -63,8 +63,8 @@ impl Sender {
 
 /// Makes raft send a snapshot to each member that is up but accepts no entries.
 ///
-/// The disk of such a member may be full, and deletions may since have shrunk the state enough for a
-/// snapshot to fit.
+/// The disk of such a member may be full, and deletions may since have shrunk the state enough for
+/// a snapshot to fit.
 fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
     for id in members.iter().map(|member| member.id) {
         let is_stuck = table.stalled_ticks(id, now) >= STUCK_TIMEOUTS * table.timeout_ticks();

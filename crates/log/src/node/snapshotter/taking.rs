@@ -177,7 +177,8 @@ impl Taker {
 
     /// Makes the snapshot that was just written the newest one, and compacts the WAL.
     ///
-    /// Returns false if the snapshot is obsolete, because the leader has sent a newer one meanwhile.
+    /// Returns false if the snapshot is obsolete, because the leader has sent a newer one
+    /// meanwhile.
     pub(super) fn on_success(&mut self, taken: Taken, core: &Core, wal: &DurableLog, now: u64) -> bool {
         let Taken { position, size_bytes } = taken;
         let attempt = self.running.take().expect("a snapshot was being taken");
@@ -246,7 +247,8 @@ impl Taker {
 }
 
 impl Attempt {
-    /// Returns the extra pause after an attempt that ends now. It grows with the attempt's duration.
+    /// Returns the extra pause after an attempt that ends now. It grows with the attempt's
+    /// duration.
     fn pause_ticks(&self, now: u64) -> u64 {
         FULL_FACTOR * (now - self.started_at)
     }
