@@ -1,8 +1,6 @@
 //! Databases as key prefixes. Database 0 is the whole keyspace, and database 1 is `redis/db1/`.
 
-use std::array;
 use std::borrow::Cow;
-use std::sync::LazyLock;
 
 use bytes::Bytes;
 use raftkv_kv::{Block, KeyEntry, KeyRange, Op, OpResult};
@@ -10,12 +8,25 @@ use raftkv_kv::{Block, KeyEntry, KeyRange, Op, OpResult};
 use super::resp::Frame;
 use super::step::{Step, ToReply, integer};
 
-/// The number of databases, as in Redis by default.
-pub const COUNT: usize = 16;
-
 /// The prefix of each database. Stored keys depend on them, so they must never change.
-pub static PREFIXES: LazyLock<[String; COUNT]> =
-    LazyLock::new(|| array::from_fn(|number| if number == 0 { String::new() } else { format!("redis/db{number}/") }));
+pub const PREFIXES: [&str; 16] = [
+    "",
+    "redis/db1/",
+    "redis/db2/",
+    "redis/db3/",
+    "redis/db4/",
+    "redis/db5/",
+    "redis/db6/",
+    "redis/db7/",
+    "redis/db8/",
+    "redis/db9/",
+    "redis/db10/",
+    "redis/db11/",
+    "redis/db12/",
+    "redis/db13/",
+    "redis/db14/",
+    "redis/db15/",
+];
 
 /// The part of the keyspace that a connection's commands work on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,7 +50,7 @@ impl Database {
 
     /// Returns the database that an argument of `SELECT` names.
     pub fn select(self, number: &[u8]) -> Result<Self, Frame> {
-        let number = u8::try_from(integer(number)?).ok().filter(|number| usize::from(*number) < COUNT);
+        let number = u8::try_from(integer(number)?).ok().filter(|number| usize::from(*number) < PREFIXES.len());
         Ok(Database { number: Some(number.ok_or_else(|| Frame::error("DB index is out of range"))?), ..self })
     }
 

@@ -154,8 +154,7 @@ pub enum Protocol {
 }
 
 /// The kind of an error reply. It tells the client whether a retry is safe.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "UPPERCASE", suffix = " ")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorCode {
     Err,
     /// Like `Err`, and states that nothing was applied.
@@ -184,10 +183,20 @@ impl ErrorCode {
 
     pub fn prefix(self) -> &'static str {
         match self {
+            ErrorCode::Err => "ERR ",
             ErrorCode::NotApplied => "ERR not applied: ",
+            ErrorCode::ExecAbort => "EXECABORT ",
+            ErrorCode::NoAuth => "NOAUTH ",
+            ErrorCode::NoPerm => "NOPERM ",
+            ErrorCode::NoProto => "NOPROTO ",
+            ErrorCode::NoScript => "NOSCRIPT ",
+            ErrorCode::NotBusy => "NOTBUSY ",
             ErrorCode::Oom => "OOM command not allowed when used memory > 'maxmemory'. ",
+            ErrorCode::TryAgain => "TRYAGAIN ",
+            ErrorCode::Unknown => "UNKNOWN ",
+            ErrorCode::Unsupported => "UNSUPPORTED ",
+            ErrorCode::WrongPass => "WRONGPASS ",
             ErrorCode::Script => "",
-            _ => self.into(),
         }
     }
 }

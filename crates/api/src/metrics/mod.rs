@@ -141,7 +141,7 @@ fn sample_service(to: &mut Registry, service: &Service) {
         add(to, "audit_events", "Events of the audit log, by kind and outcome");
     let login_failures: Counter = add(to, "login_failures", "Logins with a wrong user name or password");
     for ((event, outcome), count) in service.audit_counts() {
-        audit_events.get_or_create(&[("event", <&str>::from(event)), ("outcome", outcome.into())]).inc_by(count);
+        audit_events.get_or_create(&[("event", event.name()), ("outcome", outcome.name())]).inc_by(count);
         if (event, outcome) == (AuditEvent::Login, AuditOutcome::Denied) {
             login_failures.inc_by(count);
         }

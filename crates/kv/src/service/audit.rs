@@ -33,8 +33,7 @@ const DELETIONS_MIN: usize = 100;
 const ACTION_BYTES_MAX: usize = 1200;
 
 /// What an audit event is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AuditEvent {
     /// A change of users or roles.
     Auth,
@@ -55,6 +54,20 @@ pub enum AuditEvent {
 }
 
 impl AuditEvent {
+    /// Returns the name in log lines and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            AuditEvent::Auth => "auth",
+            AuditEvent::Member => "member",
+            AuditEvent::Maintenance => "maintenance",
+            AuditEvent::Backup => "backup",
+            AuditEvent::Login => "login",
+            AuditEvent::Access => "access",
+            AuditEvent::Delete => "delete",
+            AuditEvent::Lease => "lease",
+        }
+    }
+
     /// Returns whether a client without the role `root` can cause the event.
     fn may_flood(self) -> bool {
         matches!(self, AuditEvent::Login | AuditEvent::Access | AuditEvent::Delete | AuditEvent::Lease)
@@ -62,8 +75,7 @@ impl AuditEvent {
 }
 
 /// How an audited request has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AuditOutcome {
     /// It has taken effect.
     Ok,
@@ -73,6 +85,18 @@ pub enum AuditOutcome {
     Failed,
     /// It may have been applied.
     Unknown,
+}
+
+impl AuditOutcome {
+    /// Returns the name in log lines and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            AuditOutcome::Ok => "ok",
+            AuditOutcome::Denied => "denied",
+            AuditOutcome::Failed => "failed",
+            AuditOutcome::Unknown => "unknown",
+        }
+    }
 }
 
 /// The number of events since the member has started.
@@ -122,7 +146,8 @@ impl Audit {
         for (Source { event, outcome, user, address }, count) in recent {
             let count @ 1.. = count.saturating_sub(LINES_MAX) else { continue };
             let address = address.map(tracing::field::display);
-            let (event, outcome): (&str, &str) = (event.into(), outcome.into());
+            let event = event.name();
+            let outcome = outcome.name();
             info!(target: "audit", event, outcome, user, address, count, "further events");
         }
     }
@@ -176,7 +201,8 @@ impl Session<'_> {
         if self.service.audit.count(source) {
             let action = action.to_string();
             let action = &action[..action.floor_char_boundary(ACTION_BYTES_MAX)];
-            let (event, outcome): (&str, &str) = (event.into(), outcome.into());
+            let event = event.name();
+            let outcome = outcome.name();
             info!(target: "audit", event, outcome, user, %address, protocol, "{action}");
         }
     }

@@ -7,7 +7,7 @@ use raftkv_api::metrics::{self, Protocol};
 use raftkv_kv::{ApplyError, Error, KeyCount, KeyRange, Session};
 
 use crate::client::Client;
-use crate::database::{self, PREFIXES};
+use crate::database::PREFIXES;
 
 /// The Redis version that clients see. They use it to choose their commands.
 pub const REDIS_VERSION: &str = "7.2.0";
@@ -15,7 +15,7 @@ pub const REDIS_VERSION: &str = "7.2.0";
 type Fields = Vec<(&'static str, String)>;
 
 /// The field of each database in the `Keyspace` section.
-const DATABASES: [&str; database::COUNT] = [
+const DATABASES: [&str; PREFIXES.len()] = [
     "db0", "db1", "db2", "db3", "db4", "db5", "db6", "db7", "db8", "db9", "db10", "db11", "db12", "db13", "db14",
     "db15",
 ];
@@ -80,7 +80,7 @@ pub fn stats(api: &Api) -> Fields {
 /// with the `public` numbers if it may not read all keys.
 pub fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
     let mut fields = Vec::new();
-    for (name, prefix) in DATABASES.into_iter().zip(&*PREFIXES) {
+    for (name, prefix) in DATABASES.into_iter().zip(PREFIXES) {
         let KeyCount { keys, with_lease } =
             match kv.count_stale(&KeyRange::Prefix(prefix.as_bytes().into())).map_err(Error::from) {
                 Ok(count) => count.value,
