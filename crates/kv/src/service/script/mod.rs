@@ -31,8 +31,18 @@ pub(super) struct Scheduler {
     /// The jobs that each queue has not seen yet. A task serves each queue, and removes it from
     /// here once it is empty.
     arrivals: Mutex<BTreeMap<QueueId, Vec<Job>>>,
-    /// The threads of each [`Lane`].
-    threads: [Arc<Semaphore>; 2],
+    fast_threads: Arc<Semaphore>,
+    slow_threads: Arc<Semaphore>,
+}
+
+impl Scheduler {
+    /// Returns the permits for the threads that all queues of a lane share.
+    fn threads(&self, lane: Lane) -> Arc<Semaphore> {
+        match lane {
+            Lane::Fast => self.fast_threads.clone(),
+            Lane::Slow => self.slow_threads.clone(),
+        }
+    }
 }
 
 impl Session<'_> {
@@ -83,8 +93,11 @@ impl Session<'_> {
 
 impl Default for Scheduler {
     fn default() -> Self {
-        let threads = [FAST_THREADS_MAX, SLOW_THREADS_MAX].map(|max| Arc::new(Semaphore::new(max)));
-        Scheduler { arrivals: Mutex::default(), threads }
+        Scheduler {
+            arrivals: Mutex::default(),
+            fast_threads: Arc::new(Semaphore::new(FAST_THREADS_MAX)),
+            slow_threads: Arc::new(Semaphore::new(SLOW_THREADS_MAX)),
+        }
     }
 }
 

@@ -88,7 +88,11 @@ pub(super) struct Queue {
 
 impl Queue {
     pub fn new(service: Service, id: QueueId) -> Self {
-        let claim_id = hash(&(service.id, &id.user, id.lane as u8));
+        let lane_number: u8 = match id.lane {
+            Lane::Fast => 0,
+            Lane::Slow => 1,
+        };
+        let claim_id = hash(&(service.id, &id.user, lane_number));
         Queue { service, id, jobs: Vec::new(), claim_id, has_claim: false, commit_time: Duration::ZERO }
     }
 
@@ -141,7 +145,7 @@ impl Queue {
                 return Vec::new();
             }
         };
-        let threads = self.service.scheduler.threads[self.id.lane as usize].clone();
+        let threads = self.service.scheduler.threads(self.id.lane);
         let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Vec::new() };
         let service = self.service.clone();
         let started = Instant::now();

@@ -106,8 +106,7 @@ async fn many_users_share_few_threads() {
 #[tokio::test(start_paused = true)]
 async fn script_without_a_thread_fails_as_busy() {
     let member = Member::start();
-    let _busy =
-        member.service.scheduler.threads[Lane::Fast as usize].acquire_many(FAST_THREADS_MAX as u32).await.unwrap();
+    let _busy = member.service.scheduler.fast_threads.acquire_many(FAST_THREADS_MAX as u32).await.unwrap();
     let results = run_as(&member.service, "", 2, |_, _| ()).await;
     assert_eq!(results, [Err(Error::NotApplied(crate::Rejection::Busy))]);
 }
