@@ -11,7 +11,7 @@
 //! backlog. If the change is not there either, the watcher skips to the start of the
 //! history, provided that the store can prove that its keys did not change in between.
 
-mod turns;
+mod pacer;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ use raftkv_budget::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use self::turns::Turns;
+use self::pacer::Pacer;
 use super::{Caller, KeyRange};
 use crate::command::size_bytes;
 use crate::state_machine::Store;
@@ -102,7 +102,7 @@ pub struct Watchers {
     /// Wakes the dispatcher for the first watcher. Without watchers, writes do not wake it.
     arrived: Notify,
     canceled: AtomicU64,
-    turns: Arc<Turns>,
+    pacer: Arc<Pacer>,
 }
 
 /// Which watcher waits for which keys.
@@ -449,7 +449,7 @@ impl Watcher {
 
     /// Lets other clients go first if watchers have kept the thread busy. Call it before each read.
     pub fn wait_for_turn(&self) -> impl Future<Output = ()> {
-        self.watchers.turns.wait()
+        self.watchers.pacer.wait()
     }
 
     /// Returns the next events. There are none if no scanned change matches the watched keys.
@@ -492,7 +492,7 @@ impl Watcher {
             }
             Ok::<_, ApplyError>((scan, state.revision()))
         })?;
-        self.watchers.turns.spend(bytes + CHANGE_BYTES * if scan == Scan::Gap { CHANGES_MAX.get() } else { read });
+        self.watchers.pacer.spend(bytes + CHANGE_BYTES * if scan == Scan::Gap { CHANGES_MAX.get() } else { read });
         if scan == Scan::Gap {
             self.cross_gap()?;
         }
@@ -547,7 +547,7 @@ impl Watcher {
         })?;
         self.next = next;
         self.gap = None;
-        self.watchers.turns.spend(bytes);
+        self.watchers.pacer.spend(bytes);
         self.set_caught_up(next.revision > newest);
         Ok(())
     }

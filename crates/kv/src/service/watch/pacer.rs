@@ -1,8 +1,8 @@
-//! Watchers take turns with the other clients of their member.
+//! Paces the watchers of a member, so that they cannot delay its other clients.
 //!
 //! One change can wake thousands of watchers. If all of them were ready to run, the next request
-//! would wait behind them. So once watchers have done some work, the rest wait in a queue that
-//! keeps no thread busy.
+//! would wait behind them in tokio's run queue. So after each 64 KiB of events, the remaining
+//! watchers wait at a mutex, while the first of them yields to the other tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -17,14 +17,16 @@ use tokio_util::task::AbortOnDropHandle;
 /// After watchers have handled this many bytes, other clients get a turn.
 const TURN_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 100 };
 
+/// Counts the work of all watchers, and makes them yield regularly.
 #[derive(Debug, Default)]
-pub struct Turns {
+pub struct Pacer {
+    /// The watchers that wait. The mutex wakes them in order, one at a time.
     queue: Mutex<()>,
     /// What the watchers have handled since other clients last had a turn.
     spent_bytes: AtomicUsize,
 }
 
-impl Turns {
+impl Pacer {
     /// Records the work of a watcher.
     pub fn spend(&self, bytes: usize) {
         self.spent_bytes.fetch_add(bytes, Relaxed);
@@ -35,14 +37,14 @@ impl Turns {
         if self.spent_bytes.load(Relaxed) <= TURN_BYTES.get() {
             return;
         }
-        // A response stream is not polled while its client does not read. Without a task, it could
-        // block the queue.
-        let turns = self.clone();
+        // A separate task takes the mutex. A response stream is not polled while its client does
+        // not read, so it could otherwise hold the mutex forever.
+        let pacer = self.clone();
         let waiting = tokio::spawn(async move {
-            let _first = turns.queue.lock().await;
-            if turns.spent_bytes.load(Relaxed) > TURN_BYTES.get() {
+            let _first = pacer.queue.lock().await;
+            if pacer.spent_bytes.load(Relaxed) > TURN_BYTES.get() {
                 yield_now().await;
-                turns.spent_bytes.store(0, Relaxed);
+                pacer.spent_bytes.store(0, Relaxed);
             }
         });
         blocking::finished(AbortOnDropHandle::new(waiting)).await;
