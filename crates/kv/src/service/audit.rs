@@ -14,7 +14,8 @@ use tokio::time::sleep;
 use tracing::info;
 
 use super::error::DISK_FULL;
-use super::{Caller, Error, Session};
+use super::retry::{Proposed, Retry};
+use super::{Caller, Error, Outcome, Session};
 use crate::command::{Block, Command, Envelope, KeyRange, Op, quote_key};
 use crate::store::{ApplyError, CommandResult, Denial, OpResult, Output, Requirement, TxnResult};
 
@@ -215,36 +216,32 @@ impl Session<'_> {
     }
 
     /// Records the outcome of an envelope's audited commands. [`Session::propose`] explains `callers`.
-    pub(super) fn record_commands(
-        &self,
-        envelope: &Envelope<'_>,
-        callers: &[Caller],
-        results: Result<&[CommandResult], &Error>,
-    ) {
-        let space = envelope.space();
+    pub(super) fn record_commands(&self, envelope: &Envelope<'_>, callers: &[Caller], proposed: &Proposed) {
         for (position, command) in envelope.commands.iter().enumerate() {
             let Some(event) = event_of(command) else { continue };
+            if Retry::of(envelope, position, proposed).is_some() {
+                continue;
+            }
+
             let session = Session { caller: callers.get(position).unwrap_or(self.caller), ..*self };
-            let error = match results.map(|results| results.get(position)) {
-                // The store has deferred the command, and it is proposed again.
-                Ok(None) => continue,
-                // It is proposed again without the commands that need space.
-                Err(&DISK_FULL) if command.space() != space => continue,
+            let error = match proposed {
+                Ok(applied) => match &applied.output[position] {
+                    // The client's first attempt has its own record.
+                    CommandResult { is_retry: true, .. } => continue,
+                    CommandResult { revision, result: Ok(output), .. } => {
+                        session.record_success(event, command, output, *revision);
+                        continue;
+                    }
+                    CommandResult { result: Err(error), .. } => Error::Apply(*error),
+                },
                 // Only the first script of a batch gets this error. The others run again.
-                Err(&DISK_FULL) if position > 0 && matches!(command, Command::Script(_)) => continue,
-                // The first attempt has its own record.
-                Ok(Some(CommandResult { is_retry: true, .. })) => continue,
-                Ok(Some(CommandResult { revision, result: Ok(output), .. })) => {
-                    session.record_success(event, command, output, *revision);
-                    continue;
-                }
-                Ok(Some(CommandResult { result: Err(error), .. })) => Error::Apply(*error),
+                Err(DISK_FULL) if position > 0 && matches!(command, Command::Script(_)) => continue,
                 Err(error) => *error,
             };
-            let outcome = match error {
-                Error::Apply(ApplyError::Denied(_)) => AuditOutcome::Denied,
-                Error::Unknown => AuditOutcome::Unknown,
-                _ => AuditOutcome::Failed,
+            let outcome = match error.outcome() {
+                Outcome::Rejected if matches!(error, Error::Apply(ApplyError::Denied(_))) => AuditOutcome::Denied,
+                Outcome::Rejected | Outcome::Unavailable => AuditOutcome::Failed,
+                Outcome::Unknown => AuditOutcome::Unknown,
             };
             session.record(event, outcome, format_args!("{}: {error}", Action(Requirement::Command(command))));
         }

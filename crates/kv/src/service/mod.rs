@@ -12,7 +12,7 @@
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
 //! results.rs   memory for results             memory.rs      how the memory divides
-//! backup_source.rs  serves scheduled backups
+//! retry.rs     when to propose again          backup_source.rs  serves scheduled backups
 //! ```
 
 mod audit;
@@ -31,6 +31,7 @@ mod pipeline;
 mod quota;
 mod reads;
 mod results;
+mod retry;
 mod revisioned;
 mod script;
 mod session;

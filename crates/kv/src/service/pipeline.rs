@@ -16,6 +16,7 @@ use raftkv_log::Space;
 
 use super::error::DISK_FULL;
 use super::quota::Reservation;
+use super::retry::{Proposed, Retry};
 use super::writes::{is_read_only, txn_command, txn_result};
 use super::{Consistency, Error, Session, TxnContext};
 use crate::command::{Block, Command, Envelope, size_bytes};
@@ -45,6 +46,13 @@ enum Operation<'a> {
     Read(Vec<Block<'a>>),
     Write(Command<'a>),
     Done(Result<TxnResult, PipelineError>),
+}
+
+/// An operation of the current batch that has passed the checks of permissions and quota.
+struct Accepted<'a> {
+    /// Its position in the queue.
+    position: usize,
+    _reservation: Reservation<'a>,
 }
 
 /// Runs operations in order: [`push`](Self::push) queues one, and [`next`](Self::next) returns the
@@ -191,16 +199,26 @@ impl<'a> Pipeline<'a> {
         self.failure == Some(PipelineError::Skipped)
     }
 
+    /// Passes a result on, and records its error.
     fn record<T>(&mut self, result: Result<T, Error>) -> Result<T, PipelineError> {
-        match result {
-            Err(Error::Unknown) => self.failure = Some(PipelineError::Skipped),
-            Err(DISK_FULL) => self.is_disk_full = true,
-            Err(error @ Error::NotApplied(_)) => self.failure = Some(error.into()),
-            _ => {}
+        if let Err(error) = result {
+            self.record_error(error);
         }
         Ok(result?)
     }
 
+    /// Records what an error means for the later operations.
+    fn record_error(&mut self, error: Error) {
+        if error == Error::Unknown {
+            self.failure = Some(PipelineError::Skipped);
+        } else if error == DISK_FULL {
+            self.is_disk_full = true;
+        } else if let Error::NotApplied(_) = error {
+            self.failure = Some(error.into());
+        }
+    }
+
+    /// Waits at a read barrier, at most once per pipeline.
     async fn catch_up(&mut self) -> Result<(), Error> {
         if !self.is_caught_up {
             self.session.wait_for(Consistency::Linearizable).await?;
@@ -237,46 +255,56 @@ impl<'a> Pipeline<'a> {
     /// Proposes a batch, and stores the results. Each operation succeeds or fails separately, at
     /// its own revision. Those that the store defers stay in the queue.
     async fn run_batch(&mut self) {
-        let (mut commands, mut admitted) = (Vec::new(), Vec::new());
+        let (mut commands, mut accepted) = (Vec::new(), Vec::new());
         for position in 0..self.batch_len() {
             let command = match &self.queue[position] {
                 Operation::Read(txn) => Command::Txn(txn.clone()),
                 Operation::Write(command) => command.clone(),
                 Operation::Done(_) => continue,
             };
-            match self.admit(&command).await {
+            match self.authorize_and_reserve(&command).await {
                 Ok(reservation) => {
                     commands.push(command);
-                    admitted.push((position, reservation));
+                    accepted.push(Accepted { position, _reservation: reservation });
                 }
                 Err(error) => self.queue[position] = Operation::Done(Err(error)),
             }
         }
+
         let session = self.session;
         let envelope = Envelope { is_long: self.is_long, ..session.envelope(commands.into()) };
-        let space = envelope.space();
-        // Only reads keep the size of the store. If no write was admitted, they need no log entry.
-        if space == Space::Keeps || self.failure.is_some() {
+        // If all writes were rejected, the remaining reads need no log entry.
+        let has_only_reads = envelope.space() == Space::Keeps;
+        if has_only_reads || self.failure.is_some() {
             return;
         }
         let proposed = session.propose(&envelope, &[]).await;
-        match self.record(proposed) {
+        self.store_results(&envelope, &accepted, proposed);
+    }
+
+    /// Stores the final results of a batch in the queue. A write without one joins the next batch,
+    /// and a read without one runs locally.
+    fn store_results(&mut self, envelope: &Envelope<'_>, accepted: &[Accepted<'_>], proposed: Proposed) {
+        let is_write = |nth: usize| envelope.commands[nth].space() != Space::Keeps;
+        match proposed {
             Ok(applied) => {
                 self.is_caught_up = true;
-                // A deferred read runs locally. Long envelopes of all connections would take turns.
-                let deferred = envelope.commands.get(applied.output.len());
-                self.is_long |= deferred.is_some_and(|command| command.space() != Space::Keeps);
-                for ((position, _), done) in admitted.iter().zip(applied.output) {
+                // Only a deferred write switches to long envelopes, because the member proposes
+                // those of all connections one at a time.
+                let first_deferred = applied.output.len();
+                if first_deferred < accepted.len() && is_write(first_deferred) {
+                    self.is_long = true;
+                }
+                for (operation, done) in accepted.iter().zip(applied.output) {
                     let result = done.result.map(txn_result).map_err(|error| Error::Apply(error).into());
-                    self.queue[*position] = Operation::Done(result);
+                    self.queue[operation.position] = Operation::Done(result);
                 }
             }
             Err(error) => {
-                for ((position, _), command) in admitted.iter().zip(&envelope.commands) {
-                    let is_read = command.space() == Space::Keeps;
-                    let may_fit_alone = error == DISK_FULL.into() && command.space() != space;
-                    if !is_read && !may_fit_alone {
-                        self.queue[*position] = Operation::Done(Err(error));
+                self.record_error(error);
+                for (nth, operation) in accepted.iter().enumerate() {
+                    if is_write(nth) && Retry::of(envelope, nth, &proposed).is_none() {
+                        self.queue[operation.position] = Operation::Done(Err(error.into()));
                     }
                 }
             }
@@ -284,11 +312,11 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Checks each command separately, so that a full store still accepts the deletions in a batch.
-    async fn admit(&mut self, command: &Command<'_>) -> Result<Reservation<'a>, PipelineError> {
+    async fn authorize_and_reserve(&mut self, command: &Command<'_>) -> Result<Reservation<'a>, PipelineError> {
         if self.session.checks_writes_early() {
             self.authorize(Requirement::Command(command)).await?;
         }
-        Ok(self.session.service.admit(command)?)
+        Ok(self.session.service.reserve_space(command)?)
     }
 }
 

@@ -317,7 +317,7 @@ mod tests {
             let delete = |prefix| Op::Delete { keys: KeyRange::Prefix(vec![prefix].into()), prev: false };
             let ops: Vec<_> = (0..prefixes).map(delete).collect();
             let command = Command::Txn(vec![Block { when: Vec::new(), then: ops.clone(), or_else: ops }]);
-            match member.service.admit(&command).map(drop) {
+            match member.service.reserve_space(&command).map(drop) {
                 Ok(()) if is_allowed => {}
                 Err(Error::DeletionTooLarge { member: 3, .. }) if !is_allowed => {}
                 other => panic!("{prefixes} prefixes at a capacity of {bytes}: {other:?}"),

@@ -11,6 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::quota::Reservation;
+use super::retry::{Proposed, Retry};
 use super::session::{Guarded, attach_to_result};
 use super::{Caller, Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit, results};
 use crate::command::{
@@ -103,36 +104,38 @@ impl Session<'_> {
         // The history may have a million changes.
         let is_long = matches!(command, Command::Compact { .. } | Command::Bump { .. });
         let mut envelope = Envelope { idempotency_key: key.as_deref(), is_long, ..self.envelope([command].into()) };
-        let applied = match (self.propose_one(&mut envelope).await, &key) {
-            // A write that this member turns away may be a retry, which must get its first result.
-            (
-                Err(
-                    error @ (Error::StoreFull
-                    | Error::MemoryFull { .. }
-                    | Error::DeletionTooLarge { .. }
-                    | Error::NotApplied(Rejection::DiskFull)
-                    | Error::Apply(_)),
-                ),
-                Some(key),
-            ) => self.stored_result(key, &envelope.commands[0]).await.ok_or(error),
-            (outcome, _) => outcome,
+
+        let mut committed = match self.service.reserve_write(&envelope) {
+            Ok(_reservation) => self.propose_with_retries(&mut envelope, &[]).await.map(only_result),
+            Err(error) => Err(error),
         };
-        applied.map_err(|error| self.reject(error))?.split()
+
+        // The client may be retrying a write that was applied while there was still space. It must
+        // then get the first result.
+        if let Err(error) = committed
+            && is_lack_of_space(error)
+            && let Some(key) = &key
+        {
+            committed = self.stored_result(key, &envelope.commands[0]).await.ok_or(error);
+        }
+        committed.map_err(|error| self.reject(error))?.split()
     }
 
-    /// Proposes an envelope with one command, and again as a long one if the store defers it.
-    async fn propose_one(&self, envelope: &mut Envelope<'_>) -> std::result::Result<Committed, Error> {
-        let _reservation = self.service.admit(&envelope.commands[0])?;
-        if envelope.idempotency_key.is_some() {
-            self.service.quota.check_stored_results()?;
-        }
+    /// Proposes an envelope until its first command has a final outcome.
+    ///
+    /// A [`Retry`] removes the other commands from `envelope`. They have not been applied.
+    pub(super) async fn propose_with_retries(&self, envelope: &mut Envelope<'_>, callers: &[&Caller]) -> Proposed {
         loop {
-            let Applied { index, term, mut output } = self.propose(envelope, &[]).await?;
-            if let Some(CommandResult { revision, result, .. }) = output.pop() {
-                return Ok(Revisioned { header: Header { index, term, revision }, value: result });
+            let proposed = self.propose(envelope, callers).await;
+            match Retry::of(envelope, 0, &proposed) {
+                None => return proposed,
+                Some(Retry::Separately) => envelope.commands.truncate(1),
+                Some(Retry::Long) => {
+                    count_reached("service: a deferred write is proposed again");
+                    envelope.commands.truncate(1);
+                    envelope.is_long = true;
+                }
             }
-            count_reached("service: a deferred write is proposed again");
-            envelope.is_long = true;
         }
     }
 
@@ -231,8 +234,7 @@ impl Session<'_> {
             let _held = (permit, charge);
             // The task cannot borrow the commands of the request.
             let envelope = Envelope::decode(&encoded).expect("it was encoded above");
-            let results = proposed.as_ref().map(|applied| &applied.output[..]);
-            service.session(&caller).record_commands(&envelope, &callers, results);
+            service.session(&caller).record_commands(&envelope, &callers, &proposed);
             let mut applied = proposed?;
             results::attach(reservation, &mut applied.output);
             Ok(applied)
@@ -240,9 +242,6 @@ impl Session<'_> {
         task.await.unwrap_or(Err(Error::Unknown))
     }
 }
-
-/// The results of an envelope's commands, without those that the store has deferred.
-type Proposed = std::result::Result<Applied<Results>, Error>;
 
 /// The result of a command that went through the log.
 type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
@@ -258,8 +257,18 @@ impl Service {
         Ok(self.log.write(encoded).await?)
     }
 
+    /// Reserves the space for an envelope's only command, and checks that its result can be stored.
+    #[inline]
+    fn reserve_write(&self, envelope: &Envelope<'_>) -> std::result::Result<Reservation<'_>, Error> {
+        let reservation = self.reserve_space(&envelope.commands[0])?;
+        if envelope.idempotency_key.is_some() {
+            self.quota.check_stored_results()?;
+        }
+        Ok(reservation)
+    }
+
     /// Checks that a command fits into a log entry, and reserves its space in the store.
-    pub(super) fn admit(&self, command: &Command<'_>) -> std::result::Result<Reservation<'_>, Error> {
+    pub(super) fn reserve_space(&self, command: &Command<'_>) -> std::result::Result<Reservation<'_>, Error> {
         if size_bytes(command) >= ENCODED_BYTES_MAX as u64 {
             return Err(Error::TxnTooLarge);
         }
@@ -288,6 +297,26 @@ impl Service {
         let max = self.value_bytes_max;
         if value.len() > max { Err(Error::ValueTooLarge { max }) } else { Ok(()) }
     }
+}
+
+/// Returns the result of an envelope's only command.
+#[inline]
+fn only_result(applied: Applied<Results>) -> Committed {
+    let Applied { index, term, mut output } = applied;
+    let CommandResult { revision, result, .. } = output.pop().expect("a deferred command is retried");
+    Revisioned { header: Header { index, term, revision }, value: result }
+}
+
+/// Returns whether a write was kept out of the log for lack of quota, memory or disk space.
+fn is_lack_of_space(error: Error) -> bool {
+    matches!(
+        error,
+        Error::StoreFull
+            | Error::MemoryFull { .. }
+            | Error::DeletionTooLarge { .. }
+            | Error::NotApplied(Rejection::DiskFull)
+            | Error::Apply(ApplyError::TooManyResults)
+    )
 }
 
 /// Checks that a key has 1 to [`KEY_BYTES_MAX`] bytes.

@@ -13,11 +13,10 @@ use tracing::warn;
 
 use super::batch::{self, Body};
 use super::context::{Effects, RunLimits};
-use crate::command::{Claim, Command, Compare, Envelope, OPS_MAX, Script, hash};
+use crate::command::{Claim, Command, Compare, OPS_MAX, Script, hash};
 use crate::service::error::DISK_FULL;
 use crate::service::writes::ENCODED_BYTES_MAX;
 use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
-use crate::store::Results;
 
 const FAST: RunLimits = RunLimits {
     time: Duration::from_millis(20),
@@ -238,7 +237,7 @@ impl Queue {
         let started = Instant::now();
         let mut reservations = Vec::new();
         for script in &scripts {
-            match session.service.admit(script) {
+            match session.service.reserve_space(script) {
                 Ok(reservation) => reservations.push(reservation),
                 Err(error) if reservations.is_empty() => return self.finish(owners, [Err(error)]),
                 Err(_) => break,
@@ -246,11 +245,13 @@ impl Queue {
         }
         scripts.truncate(reservations.len());
         let callers = Vec::from_iter(owners.iter().map(|position| &self.jobs[*position].caller));
-        let outcome = propose(session, session.envelope(scripts.into()), &callers).await;
+        let mut envelope = session.envelope(scripts.into());
+        let outcome = session.propose_with_retries(&mut envelope, &callers).await;
         self.commit_time = started.elapsed();
         self.has_claim = false;
         match outcome {
-            Ok(mut results) => {
+            Ok(applied) => {
+                let mut results = applied.output;
                 if results.last().is_some_and(|last| last.result.is_ok() && !last.has_succeeded()) {
                     self.has_claim = true;
                     results.pop();
@@ -275,22 +276,6 @@ impl Queue {
             job.reply_if_done();
         }
     }
-}
-
-/// Proposes scripts. If the store defers the first, that one goes into a long envelope.
-async fn propose(session: Session<'_>, mut envelope: Envelope<'_>, callers: &[&Caller]) -> Result<Results, Error> {
-    let mut proposed = session.propose(&envelope, callers).await;
-    // A full disk still accepts the first script if only later ones need space.
-    if matches!(proposed, Err(DISK_FULL)) && envelope.commands[0].space() != envelope.space() {
-        envelope.commands.truncate(1);
-        proposed = session.propose(&envelope, callers).await;
-    }
-    let results = proposed?.output;
-    if !results.is_empty() {
-        return Ok(results);
-    }
-    envelope.commands.truncate(1);
-    Ok(session.propose(&Envelope { is_long: true, ..envelope }, callers).await?.output)
 }
 
 impl Job {
@@ -342,12 +327,12 @@ mod tests {
         let session = service.session(&caller);
         let then = vec![Op::Append { key: b"k".into(), value: b"v".into() }; 3];
         let script = Script { block: Block { then, ..Block::default() }, ..Script::default() };
-        let envelope = session.envelope(vec![Command::Script(script.into()); 2].into());
-        let proposed = member.serve(propose(session, envelope, &[]), |member, request| {
+        let mut envelope = session.envelope(vec![Command::Script(script.into()); 2].into());
+        let proposed = member.serve(session.propose_with_retries(&mut envelope, &[]), |member, request| {
             requests += 1;
             member.commit(request);
         });
-        let results = proposed.await.unwrap();
+        let results = proposed.await.unwrap().output;
         assert_eq!((requests, results.len()), (2, 1));
         assert!(results[0].has_succeeded());
     }
