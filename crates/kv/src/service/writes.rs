@@ -1,4 +1,13 @@
 //! Writes: each becomes a command in an envelope, which the log replicates.
+//!
+//! An *envelope* holds commands with the identity of their client. All writes of clients end in
+//! `Session::propose`. Most go straight to the log, and the others wait for resources first:
+//!
+//! - A *long* envelope, which has a higher work limit, waits for this member's earlier long ones.
+//! - An envelope that may return many values reserves memory for its results.
+//! - A large envelope waits until few enough bytes are in flight.
+//!
+//! Long and audited envelopes are replicated by a separate task, which outlives a canceled request.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -33,8 +42,8 @@ const LARGE_WRITE_BYTES: Threshold = Threshold { normal: 16 << 10, tiny: 64 };
 impl Session<'_> {
     /// Sets `key` to `value`. Returns after the write is committed and applied here.
     pub async fn put(&self, key: &[u8], value: &[u8]) -> Result<()> {
-        let is_valid = check_key(key).and_then(|()| self.service.check_value(value));
-        is_valid.map_err(|error| self.reject(error))?;
+        check_key(key).map_err(|error| self.reject(error))?;
+        self.service.check_value(value).map_err(|error| self.reject(error))?;
         self.write(Command::Put { key, value }, None).await.map(|done| done.map(drop))
     }
 
@@ -62,6 +71,7 @@ impl Session<'_> {
         {
             return result;
         }
+
         if size_bytes(&txn) >= ENCODED_BYTES_MAX as u64 {
             return Err(self.reject(Error::TxnTooLarge));
         }
@@ -72,7 +82,7 @@ impl Session<'_> {
             state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit)
         };
         let (mut result, charge) = self.read_long_charged(read).await?;
-        attach_to_result(charge, entries(&mut result.value.results).next());
+        attach_to_result(charge, first_entry(&mut result.value.results));
         Ok(result)
     }
 
@@ -100,8 +110,9 @@ impl Session<'_> {
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&command)).await?;
         }
+
         let key = idempotency_key.map(|key| self.scoped_key(key));
-        // The history may have a million changes.
+        // These commands may discard a million changes, so they start in a long envelope.
         let is_long = matches!(command, Command::Compact { .. } | Command::Bump { .. });
         let mut envelope = Envelope { idempotency_key: key.as_deref(), is_long, ..self.envelope([command].into()) };
 
@@ -167,7 +178,8 @@ impl Session<'_> {
 
     /// Returns an envelope in the caller's name.
     pub(super) fn envelope<'e>(&'e self, commands: SmallVec<[Command<'e>; 1]>) -> Envelope<'e> {
-        let identity = Some(self.caller.identity()).filter(|identity| *identity != Identity::ANONYMOUS);
+        let identity = self.caller.identity();
+        let identity = if identity == Identity::ANONYMOUS { None } else { Some(identity) };
         Envelope { identity, commands, ..Envelope::default() }
     }
 
@@ -177,40 +189,51 @@ impl Session<'_> {
     /// is empty.
     pub(super) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> Proposed {
         self.service.bootstrap_auth().await?;
-        // The queue of a script waits for claims itself.
-        if self.service.claims.exist() && !matches!(envelope.commands[..], [Command::Script(_), ..]) {
+
+        // A script that has lost a conflict claims its keys, and other writes to them wait. Scripts
+        // themselves have already waited in their queue.
+        if self.service.claims.exist() && !is_batch_of_scripts(envelope) {
             Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
         }
+
+        // The rare routes are boxed, so that they do not enlarge every request's future.
         let result_bytes = results::bytes_max(envelope);
-        // Boxed, so that these rare branches do not enlarge every request's future.
-        if envelope.is_long || result_bytes > UNRESERVED_BYTES_MAX || is_audited(envelope) {
+        let has_large_results = result_bytes > UNRESERVED_BYTES_MAX;
+        if has_large_results || envelope.is_long || is_audited(envelope) {
             return Box::pin(self.propose_reserved(envelope, callers, result_bytes)).await;
         }
+
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         if encoded.len() >= LARGE_WRITE_BYTES.get() {
-            return Box::pin(self.service.replicate(encoded)).await;
+            return Box::pin(self.service.write_throttled(encoded)).await;
         }
+        // The common route: a small write with a small result.
         Ok(self.service.log.write(encoded).await?)
     }
 
     /// Replicates an envelope once there is memory for its results.
     async fn propose_reserved(&self, envelope: &Envelope<'_>, callers: &[&Caller], result_bytes: usize) -> Proposed {
-        // Only one envelope at a time may return more than it has reserved.
+        // A reservation is capped, so the results may exceed it. Such an envelope needs the same
+        // permit as a long one, so that only one at a time overdraws the budget.
         let runs_alone = envelope.is_long || result_bytes > results::reservation_bytes_max(self.account());
-        let permit = if runs_alone { Some(self.wait_for_turn(envelope).await?) } else { None };
+        let permit = if runs_alone { Some(self.acquire_long_write_permit(envelope).await?) } else { None };
         let reservation = results::reserve(self.account(), result_bytes).await?;
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
+
         if runs_alone || is_audited(envelope) {
             return self.propose_detached(encoded, callers, reservation, permit).await;
         }
         // If the client leaves, the log drops the results as soon as they are built.
-        let mut applied = self.service.replicate(encoded).await?;
+        let mut applied = self.service.write_throttled(encoded).await?;
         results::attach(reservation, &mut applied.output);
         Ok(applied)
     }
 
     /// Waits until this member's earlier long envelopes are applied.
-    async fn wait_for_turn(&self, envelope: &Envelope<'_>) -> std::result::Result<OwnedSemaphorePermit, Error> {
+    async fn acquire_long_write_permit(
+        &self,
+        envelope: &Envelope<'_>,
+    ) -> std::result::Result<OwnedSemaphorePermit, Error> {
         // Commands that free space must succeed, however many long commands other clients send.
         let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
         let acquired = timeout(permit_timeout, self.service.long_writes.acquire(self.account())).await;
@@ -230,7 +253,7 @@ impl Session<'_> {
         let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
         let task = tokio::spawn(async move {
-            let proposed = service.replicate(encoded.clone()).await;
+            let proposed = service.write_throttled(encoded.clone()).await;
             let _held = (permit, charge);
             // The task cannot borrow the commands of the request.
             let envelope = Envelope::decode(&encoded).expect("it was encoded above");
@@ -249,10 +272,12 @@ type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 impl Service {
     /// Writes an envelope to the log. A large one waits for others, because the log rejects writes
     /// when too many bytes are in flight.
-    async fn replicate(&self, encoded: Bytes) -> Proposed {
-        let _permit = match encoded.len() {
-            bytes if bytes < LARGE_WRITE_BYTES.get() => None,
-            bytes => self.large_write_bytes.acquire_many(bytes as u32).await.ok(),
+    async fn write_throttled(&self, encoded: Bytes) -> Proposed {
+        let _permit = if encoded.len() >= LARGE_WRITE_BYTES.get() {
+            let acquired = self.large_write_bytes.acquire_many(encoded.len() as u32).await;
+            Some(acquired.expect("the semaphore is never closed"))
+        } else {
+            None
         };
         Ok(self.log.write(encoded).await?)
     }
@@ -275,22 +300,33 @@ impl Service {
         self.quota.reserve(&self.log, command)
     }
 
+    /// Checks the shape of a transaction, and the sizes of its keys and values.
     pub(super) fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {
         if !is_valid_txn(txn) {
             return Err(Error::TxnTooLarge);
         }
-        txn.iter().flat_map(|block| &block.when).try_for_each(|compare| match &compare.keys {
-            KeyRange::One(key) => check_key(key),
-            KeyRange::Prefix(_) | KeyRange::Span { .. } => Ok(()),
-        })?;
-        txn.iter().flat_map(Block::ops).try_for_each(|op| match op {
-            Op::Put { key, value, .. } => {
-                check_key(key).and_then(|()| self.check_value(value.as_deref().unwrap_or_default()))
+        for compare in txn.iter().flat_map(|block| &block.when) {
+            if let KeyRange::One(key) = &compare.keys {
+                check_key(key)?;
             }
-            Op::Append { key, value } => check_key(key).and_then(|()| self.check_value(value)),
-            Op::Add { key, .. } => check_key(key),
-            Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => Ok(()),
-        })
+        }
+        for block in txn {
+            for op in block.ops() {
+                match op {
+                    Op::Put { key, value, .. } => {
+                        check_key(key)?;
+                        self.check_value(value.as_deref().unwrap_or_default())?;
+                    }
+                    Op::Append { key, value } => {
+                        check_key(key)?;
+                        self.check_value(value)?;
+                    }
+                    Op::Add { key, .. } => check_key(key)?,
+                    Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => {}
+                }
+            }
+        }
+        Ok(())
     }
 
     fn check_value(&self, value: &[u8]) -> std::result::Result<(), Error> {
@@ -331,8 +367,8 @@ pub fn check_key(key: &[u8]) -> std::result::Result<(), Error> {
 /// Returns the command for a transaction. A plain put, the most common write, has a shorter one.
 pub(super) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
     if let [Block { when, then, .. }] = &txn[..]
-        && let ([], [Op::Put { key, value: Some(value), lease: LeaseOption::None, prev: false }]) =
-            (&when[..], &then[..])
+        && when.is_empty()
+        && let [Op::Put { key, value: Some(value), lease: LeaseOption::None, prev: false }] = &then[..]
         && let (&Cow::Borrowed(key), &Cow::Borrowed(value)) = (key, value)
     {
         return Command::Put { key, value };
@@ -345,13 +381,21 @@ pub(super) fn txn_result(output: Output) -> TxnResult {
     match output {
         Output::Put => TxnResult { succeeded: true, results: vec![OpResult::Put { prev: None }] },
         Output::Txn(result) => result,
-        other => unexpected(&other),
+        Output::Granted { .. }
+        | Output::Renewed(_)
+        | Output::Revoked { .. }
+        | Output::Compacted
+        | Output::SettingsChanged => unexpected(&output),
     }
 }
 
 /// Panics, because the store has returned the result of another kind of command.
 pub(super) fn unexpected(output: &Output) -> ! {
     unreachable!("the result belongs to another command: {output:?}")
+}
+
+fn is_batch_of_scripts(envelope: &Envelope<'_>) -> bool {
+    matches!(envelope.commands.first(), Some(Command::Script(_)))
 }
 
 #[inline]
@@ -363,11 +407,11 @@ pub(super) fn is_read_only(txn: &[Block<'_>]) -> bool {
     !txn.iter().flat_map(Block::ops).any(Op::is_write)
 }
 
-/// Returns the entries that a transaction has read or deleted.
-fn entries(results: &mut [OpResult]) -> Box<dyn Iterator<Item = &mut KeyEntry> + '_> {
-    Box::new(results.iter_mut().flat_map(|result| match result {
-        OpResult::Got(Page { entries, .. }) | OpResult::Deleted { prev: entries, .. } => Box::new(entries.iter_mut()),
-        OpResult::Txn(inner) => entries(&mut inner.results),
-        _ => Box::new(std::iter::empty()),
-    }))
+/// Returns the first entry that a transaction has read or deleted.
+fn first_entry(results: &mut [OpResult]) -> Option<&mut KeyEntry> {
+    results.iter_mut().find_map(|result| match result {
+        OpResult::Got(Page { entries, .. }) | OpResult::Deleted { prev: entries, .. } => entries.first_mut(),
+        OpResult::Txn(inner) => first_entry(&mut inner.results),
+        OpResult::Put { .. } | OpResult::Added { .. } | OpResult::Appended { .. } => None,
+    })
 }
