@@ -72,7 +72,7 @@ use self::members::PeerReports;
 pub use self::members::{ListedMember, Membership};
 pub use self::memory::{DataMemory, MemoryStatus};
 pub use self::pipeline::{Pipeline, PipelineError};
-use self::quota::Quota;
+use self::quota::{Limit, Quota};
 pub use self::reads::List;
 pub use self::revisioned::{Header, Result, Revisioned};
 pub use self::script::context::TxnContext;
@@ -259,12 +259,24 @@ impl Service {
         self.log.read_stale(|store| store.size_bytes())
     }
 
-    /// Returns the member that the `NOSPACE` alarm names: the one that an operator has raised it for,
-    /// or else, if the store has reached its quota, the voter that caps the quota or this member.
+    /// Returns the member that the `NOSPACE` alarm names, or `None` if there is no alarm.
+    ///
+    /// An alarm that an operator has raised comes first. Otherwise, a full store names the voter
+    /// whose memory caps the quota, or this member if there is no such voter.
     pub fn alarm(&self) -> Option<u64> {
         let limit = self.quota.limit(&self.log);
-        let full = limit.is_reached(self.size_bytes()).then_some(limit.capped_by.unwrap_or(self.id));
-        self.log.read_stale(|store| store.alarm()).or(full)
+        self.log.read_stale(|store| self.alarm_in(store, limit))
+    }
+
+    /// Like [`Service::alarm`], for a given state and quota.
+    fn alarm_in(&self, state: &State, limit: Limit) -> Option<u64> {
+        if let Some(member) = state.alarm() {
+            return Some(member);
+        }
+        if limit.is_reached(state.size_bytes()) {
+            return Some(limit.capped_by.unwrap_or(self.id));
+        }
+        None
     }
 
     /// Returns whether writes that take space are rejected.
@@ -353,7 +365,7 @@ impl Service {
             quota.cap(voter, limit.bytes);
         }
         Ok(self.log.read_stale(|state| ServiceStatus {
-            is_full: state.alarm().is_some() || limit.is_reached(state.size_bytes()),
+            is_full: self.alarm_in(state, limit).is_some(),
             quota_room_bytes: limit.bytes.saturating_sub(state.size_bytes()),
             memory: self.memory(),
             node,
