@@ -24,7 +24,7 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 /// The events of one [`Source`] that get their own line in each interval.
 const LINES_MAX: u64 = 10;
 
-/// The sources in one interval. Further ones are told apart only by their user.
+/// The sources that one interval tracks. Beyond that, the addresses of a user share one source.
 const SOURCES_MAX: usize = 100;
 
 /// A transaction that names this many keys to delete is logged like the deletion of a range.
@@ -112,6 +112,7 @@ struct Source {
     address: Option<IpAddr>,
 }
 
+/// Counts the audit events of a member, and limits the rate of their log lines.
 #[derive(Debug, Default)]
 pub(super) struct Audit {
     pub counts: Mutex<AuditCounts>,
@@ -135,6 +136,7 @@ impl Audit {
         *count <= LINES_MAX
     }
 
+    /// Logs once per second how many events have had no line of their own.
     pub async fn write_summaries(&self) {
         loop {
             sleep(SUMMARY_INTERVAL).await;
@@ -145,7 +147,10 @@ impl Audit {
     fn summarize(&self) {
         let recent = std::mem::take(&mut *self.recent.lock());
         for (Source { event, outcome, user, address }, count) in recent {
-            let count @ 1.. = count.saturating_sub(LINES_MAX) else { continue };
+            if count <= LINES_MAX {
+                continue;
+            }
+            let count = count - LINES_MAX;
             let address = address.map(tracing::field::display);
             let event = event.name();
             let outcome = outcome.name();
@@ -169,22 +174,31 @@ pub(super) fn event_of(command: &Command<'_>) -> Option<AuditEvent> {
         Command::Revoke { .. } => Some(AuditEvent::Lease),
         Command::IssueToken(_) | Command::RevokeToken(_) => Some(AuditEvent::Login),
         Command::Txn(_) | Command::Script(_) => deleted_ranges(command.blocks()).next().map(|_| AuditEvent::Delete),
-        _ => None,
+        Command::Put { .. }
+        | Command::Grant { .. }
+        | Command::Renew { .. }
+        | Command::Settings { .. }
+        | Command::RenewTokens(_)
+        | Command::RecordBackup { .. } => None,
     }
 }
 
-/// Returns the ranges that a transaction may delete. One key stands for a long list of them.
+/// Returns the ranges that a transaction may delete.
+///
+/// Single keys are left out, except for the 100th deletion, which represents a long list of keys.
 fn deleted_ranges<'b>(blocks: &'b [Block<'b>]) -> impl Iterator<Item = &'b KeyRange<'b>> {
     let deleted = blocks.iter().flat_map(Block::ops).filter_map(|op| match op {
         Op::Delete { keys, .. } => Some(keys),
-        _ => None,
+        Op::Put { .. } | Op::Get(_) | Op::Add { .. } | Op::Append { .. } | Op::Txn(_) | Op::Step(_) => None,
     });
-    let numbered = deleted.zip(1..);
-    numbered.filter(|(keys, count)| !matches!(keys, KeyRange::One(_)) || *count == DELETIONS_MIN).map(|(keys, _)| keys)
+    deleted.zip(1..).filter_map(|(keys, number)| {
+        let is_range = !matches!(keys, KeyRange::One(_));
+        if is_range || number == DELETIONS_MIN { Some(keys) } else { None }
+    })
 }
 
 impl Session<'_> {
-    /// Records an event of this session's caller. `action` must have its client's text escaped.
+    /// Records an event of this session's caller. Any client input in `action` must be escaped.
     pub(super) fn record(&self, event: AuditEvent, outcome: AuditOutcome, action: fmt::Arguments<'_>) {
         self.record_for(self.caller.user(), event, outcome, action);
     }
@@ -256,11 +270,13 @@ impl Session<'_> {
             Output::Revoked { keys: 0 } => {}
             Output::Revoked { keys } => {
                 let bounds = self.describe_changed_keys(revision, keys).unwrap_or_default();
-                deletions.push((format!("{action}{bounds}"), keys));
+                deletions.push(Deletion { action: format!("{action}{bounds}"), count: keys });
             }
-            _ => self.record(event, AuditOutcome::Ok, format_args!("{action}")),
+            Output::Put | Output::Granted { .. } | Output::Renewed(_) | Output::Compacted | Output::SettingsChanged => {
+                self.record(event, AuditOutcome::Ok, format_args!("{action}"))
+            }
         }
-        for (action, count) in deletions {
+        for Deletion { action, count } in deletions {
             let keys_were = if count == 1 { "key was" } else { "keys were" };
             let action = format_args!("{action}: {count} {keys_were} deleted at revision {revision}");
             self.record(event, AuditOutcome::Ok, action);
@@ -276,13 +292,19 @@ impl Session<'_> {
     }
 }
 
+/// A deletion for the audit log, with the number of keys that it has removed.
+struct Deletion {
+    action: String,
+    count: u64,
+}
+
 fn describe_bounds(first: &[u8], last: &[u8]) -> String {
     format!(" (first key {}, last key {})", quote_key(first), quote_key(last))
 }
 
 /// Describes what a transaction has deleted: each range, and the single keys together. The largest
 /// deletion comes first, because only the first ones get their own line.
-fn describe_deletions(blocks: &[Block<'_>], result: &TxnResult) -> Vec<(String, u64)> {
+fn describe_deletions(blocks: &[Block<'_>], result: &TxnResult) -> Vec<Deletion> {
     let mut deletions = Vec::new();
     let mut single_keys = Vec::new();
     let mut executed = vec![(&blocks[0], result)];
@@ -292,17 +314,20 @@ fn describe_deletions(blocks: &[Block<'_>], result: &TxnResult) -> Vec<(String, 
                 (_, OpResult::Deleted { count: 0, .. }) => {}
                 (Op::Delete { keys: KeyRange::One(key), .. }, OpResult::Deleted { .. }) => single_keys.push(key),
                 (Op::Delete { keys, .. }, OpResult::Deleted { count, .. }) => {
-                    deletions.push((format!("delete {keys}"), *count));
+                    deletions.push(Deletion { action: format!("delete {keys}"), count: *count });
                 }
                 (Op::Txn(nth) | Op::Step(nth), OpResult::Txn(inner)) => executed.push((&blocks[*nth as usize], inner)),
                 _ => {}
             }
         }
     }
-    if let Some((first, last)) = single_keys.iter().min().zip(single_keys.iter().max()) {
-        deletions.push((format!("delete a list of keys{}", describe_bounds(first, last)), single_keys.len() as u64));
+    if let Some(first) = single_keys.iter().min()
+        && let Some(last) = single_keys.iter().max()
+    {
+        let action = format!("delete a list of keys{}", describe_bounds(first, last));
+        deletions.push(Deletion { action, count: single_keys.len() as u64 });
     }
-    deletions.sort_by_key(|(_, count)| Reverse(*count));
+    deletions.sort_by_key(|deletion| Reverse(deletion.count));
     deletions
 }
 

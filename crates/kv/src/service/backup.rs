@@ -1,4 +1,7 @@
 //! A copy of the whole store in one file, for `raftkv restore`.
+//!
+//! Clients download it through [`Session::backup`], and scheduled backups use the same code. The
+//! copy is a copy-on-write clone, so writes continue while another thread encodes it.
 
 use std::io;
 use std::time::Duration;
@@ -34,7 +37,8 @@ struct Download {
     _pinned: PinnedState,
 }
 
-/// The previous client may have received its whole file just before its permit is released.
+/// How long a backup waits for the previous one, whose client may receive the last byte just before
+/// the permit is released.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session<'_> {
@@ -45,7 +49,9 @@ impl Session<'_> {
     pub async fn backup(&self) -> Result<Backup> {
         self.authorize(Requirement::Root).await?;
         let (mut backup, state) = self.service.begin_backup().await.map_err(|error| self.reject(error))?;
+        // The read barrier may have applied a revocation.
         self.authorize(Requirement::Root).await?;
+
         self.record(AuditEvent::Backup, AuditOutcome::Ok, format_args!("download a backup"));
         let _pinned = self.pin(state, self.service.backup_bytes_max());
         backup.value.download = Some(Download { service: self.service.clone(), caller: self.caller.clone(), _pinned });
@@ -68,7 +74,8 @@ impl Service {
         Ok((Revisioned { header, value: backup }, state))
     }
 
-    /// Memory sizing allows for one backup of a store that changes by this much meanwhile.
+    /// Returns how much memory a backup's copy may hold beyond what it shares with the store. The
+    /// member's memory plan includes this amount.
     pub(super) fn backup_bytes_max(&self) -> u64 {
         Quota::setting_bytes(&self.log) / 2
     }
@@ -93,8 +100,10 @@ impl Backup {
             let outcome = copy.write(&mut WriteFn(|bytes| {
                 if let Some(Download { service, caller, .. }) = &download {
                     let checked = service.session(caller).check(Requirement::Root);
-                    denial = denial.or(checked.err());
-                    checked.map_err(io::Error::other)?;
+                    if let Err(denied) = checked {
+                        denial.get_or_insert(denied);
+                        return Err(io::Error::other(denied));
+                    }
                 }
                 chunks.blocking_send(Ok(Bytes::copy_from_slice(bytes))).map_err(|_| io::ErrorKind::BrokenPipe)?;
                 Ok(bytes.len())

@@ -1,4 +1,8 @@
 //! What scheduled backups can do with a running member.
+//!
+//! The backup crate reaches the store only through [`BackupSource`]. The *journal* is the
+//! replicated list of changes that are not archived yet. The *record* is the scheduler's own state,
+//! which the store replicates as text, so that the next leader can continue.
 
 use std::io;
 
@@ -38,7 +42,7 @@ impl BackupSource {
         self.0.known_cluster_id()
     }
 
-    /// Returns the cluster's time, which the changes in the journal have, too.
+    /// Returns the cluster's time. The journal's timestamps come from the same clock.
     pub fn now(&self) -> Time {
         Time(self.0.now().unix_millis)
     }

@@ -1,4 +1,7 @@
 //! The client that has sent a request.
+//!
+//! A front end builds a [`Caller`] from the connection and its credentials, and passes it to
+//! `Service::session`. The store checks permissions against its [`Identity`].
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -48,6 +51,7 @@ impl Login {
 }
 
 impl Caller {
+    /// Returns the claimed user and its proof, as an envelope carries them through the log.
     pub(super) fn identity(&self) -> Identity<'_> {
         let (user, proof) = self.login.as_ref().map_or(("", Proof::None), |login| (&login.user, login.proof));
         Identity { user, proof, has_open_access: self.has_open_access }

@@ -1,4 +1,7 @@
 //! Why an operation failed.
+//!
+//! Each front end translates an [`Error`] into its own protocol. The error's [`Outcome`] tells a
+//! client whether a retry is safe.
 
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;
@@ -6,7 +9,8 @@ use crate::store::{ApplyError, OldestMoment};
 use raftkv_budget::OverBudget;
 use raftkv_log::{Failure, Rejection};
 
-/// Unlike the other rejections, this one leaves reads and deletions working.
+/// The log's disk is full. Unlike the log's other rejections, this leaves reads and deletions
+/// working.
 pub(super) const DISK_FULL: Error = Error::NotApplied(Rejection::DiskFull);
 
 /// Why a read or a write failed.

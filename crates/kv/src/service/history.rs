@@ -1,10 +1,13 @@
 //! Reads of the history: the revision of a moment, and the changes of keys with their authors.
+//!
+//! The *history* holds the changes since the last compaction. A *moment* is a point in it, given as
+//! a revision or as a time.
 
 use super::session::Guarded;
-use super::{Consistency, Error, KeyRange, Result, Revisioned, Session};
+use super::{Consistency, Error, KeyRange, Result, Session};
 use crate::store::{HistoryPage, HistoryQuery, Moment, OldestMoment, Requirement, WorkLimit};
 
-/// A later time is rejected. The limit allows for a client whose clock is slightly ahead.
+/// How far a requested time may be in the future, because a client's clock may be slightly ahead.
 const FUTURE_MILLIS_MAX: u64 = 1000;
 
 impl Session<'_> {
@@ -15,11 +18,15 @@ impl Session<'_> {
     pub async fn revision_at(&self, keys: &KeyRange<'_>, moment: Moment) -> Result<u64> {
         self.wait_for(Consistency::Linearizable).await?;
         let now_millis = self.service.now().unix_millis;
-        let Revisioned { header, value } = self.read_local(|state| {
+        // The outer result has the store's errors, and the inner one those of the service.
+        let found = self.read_local(|state| {
             let state = state.require(Requirement::Read(keys))?;
             let revision = match moment {
                 Moment::Revision(revision) if revision < state.compacted() => None,
-                Moment::Revision(revision) => Some(state.check_revision(revision).map(|()| revision)?),
+                Moment::Revision(revision) => {
+                    state.check_revision(revision)?;
+                    Some(revision)
+                }
                 Moment::UnixMillis(millis) if millis > now_millis + FUTURE_MILLIS_MAX => {
                     return Ok(Err(Error::FutureTime { now_millis }));
                 }
@@ -27,7 +34,7 @@ impl Session<'_> {
             };
             Ok(revision.ok_or(Error::BeforeHistory(state.oldest_moment())))
         })?;
-        value.map(|value| Revisioned { header, value }).map_err(|value| Revisioned { header, value })
+        found.split()
     }
 
     /// Returns a page of changes from the newest to the oldest, and where the history begins.

@@ -1,4 +1,7 @@
 //! Leases: keys that expire together.
+//!
+//! A client grants a lease with a TTL, attaches keys to it, and renews it regularly. When the lease
+//! expires or is revoked, the store deletes its keys.
 
 use super::session::Guarded;
 use super::writes::unexpected;
@@ -28,13 +31,13 @@ impl Session<'_> {
     /// Creates a lease, and returns its ID. The store chooses the ID if `lease` is 0.
     pub async fn grant(&self, lease: u64, ttl_millis: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
         let done = self.write(Command::Grant { lease, ttl_millis }, idempotency_key).await?;
-        Ok(done.map(|done| match done {
-            Output::Granted { lease, .. } => lease,
-            other => unexpected(&other),
+        Ok(done.map(|output| {
+            let Output::Granted { lease, .. } = output else { unexpected(&output) };
+            lease
         }))
     }
 
-    /// Restarts the TTL of a lease, and returns it.
+    /// Restarts the TTL of a lease, and returns the TTL in milliseconds.
     pub async fn renew(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
         let renewed = self.renew_all(vec![lease], idempotency_key).await?;
         renewed.map(|ttls| ttls.first().copied().flatten().ok_or(ApplyError::LeaseNotFound(lease))).split()
@@ -43,9 +46,9 @@ impl Session<'_> {
     /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not exist.
     pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
         let done = self.write(Command::Renew { leases }, idempotency_key).await?;
-        Ok(done.map(|done| match done {
-            Output::Renewed(renewed) => renewed,
-            other => unexpected(&other),
+        Ok(done.map(|output| {
+            let Output::Renewed(ttls) = output else { unexpected(&output) };
+            ttls
         }))
     }
 
@@ -60,10 +63,10 @@ impl Session<'_> {
         let (log, caller) = (self.service.log.clone(), self.caller.clone());
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
-            let Some((lease, deadline)) = state.leases().get(id).zip(state.leases().deadline_millis(id)) else {
-                return Ok(None);
-            };
+            let Some(lease) = state.leases().get(id) else { return Ok(None) };
+            let Some(deadline) = state.leases().deadline_millis(id) else { return Ok(None) };
             let left_millis = deadline.saturating_sub(state.time_at(log.now()).clock_millis);
+
             let mut keys = Vec::new();
             if with_keys {
                 for key in state.leases().keys(id) {
@@ -72,6 +75,7 @@ impl Session<'_> {
                     keys.push(key.to_vec());
                 }
             }
+
             let is_visible = |owner: &&str| caller.authorize(state, Requirement::OwnUser(owner)).is_ok();
             let owner = state.leases().owner(id).filter(is_visible).map(str::to_owned);
             Ok(Some(LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, owner, keys }))
@@ -90,12 +94,13 @@ impl Session<'_> {
         self.read(move |guarded: Guarded<'_>, work_limit: &WorkLimit| {
             let state = guarded.require(Requirement::User)?;
             let leases = state.leases();
-            let granted = leases.granted().map(|(id, _)| {
+            let mut ids = Vec::new();
+            for (id, _) in leases.granted() {
                 work_limit.visit(1)?;
                 guarded.require(Requirement::ReadLease(id))?;
-                work_limit.copy(LISTED_LEASE_BYTES).map(|()| id)
-            });
-            let mut ids = granted.collect::<std::result::Result<Vec<_>, _>>()?;
+                work_limit.copy(LISTED_LEASE_BYTES)?;
+                ids.push(id);
+            }
             ids.sort_by_cached_key(|id| leases.deadline_millis(*id));
             Ok(ids)
         })

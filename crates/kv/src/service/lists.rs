@@ -1,4 +1,7 @@
 //! Long lists, which a front end streams part by part. All parts are from one revision.
+//!
+//! A list reads from a *pinned* state: a copy-on-write clone of the store. The clone costs nothing
+//! at first, but keeps the values that later writes replace. That memory is charged to the client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +28,9 @@ impl Session<'_> {
         self.wait_for(consistency).await?;
         let copy = self.read_local(|state| {
             let state = state.require(Requirement::Read(&query.keys))?;
-            query.revision.map_or(Ok(()), |revision| state.check_revision(revision))?;
+            if let Some(revision) = query.revision {
+                state.check_revision(revision)?;
+            }
             Ok(self.pin(state.clone(), 0))
         })?;
         let (service, caller) = (self.service.clone(), self.caller.clone());
@@ -39,8 +44,12 @@ impl Session<'_> {
         let state = Arc::new(state);
         let copy = Arc::downgrade(&state);
         let charging = tokio::spawn(async move {
-            while let Some(bytes) = copy.upgrade().map(|copy| log.read_stale(|current| copy.unshared_bytes(current))) {
-                charge.resize(charge.bytes().max(bytes.saturating_sub(free_bytes) as usize));
+            while let Some(copy) = copy.upgrade() {
+                let unshared_bytes = log.read_stale(|current| copy.unshared_bytes(current));
+                // This task must not keep the copy alive while it sleeps.
+                drop(copy);
+                let charged_bytes = unshared_bytes.saturating_sub(free_bytes) as usize;
+                charge.resize(charge.bytes().max(charged_bytes));
                 sleep(CHARGE_INTERVAL).await;
             }
         });
@@ -79,10 +88,11 @@ impl Parts {
         let part = Query { limit: rest.limit.min(PART_KEYS_MAX.get()), ..rest.clone() };
         let copy = self.copy.clone();
         let read = move |current: Guarded<'_>, work_limit: &WorkLimit| {
+            // The permissions come from the current state, and the keys from the copy.
             current.require(Requirement::Read(&part.keys))?;
             copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX.get(), work_limit)
         };
-        // All parts together are long work, so they take turns with those of other clients.
+        // One part is small, but the whole list is not. So each part queues as a long read.
         let page = self.service.session(&self.caller).read_long(read).await.map(|page| page.value).map_err(Error::from);
         if let Ok(page) = &page {
             self.rest = rest_after(rest, page);
@@ -99,7 +109,10 @@ impl Parts {
 /// Returns the query for the keys after `page`, or `None` if the list is complete.
 pub fn rest_after(query: Query<'static>, page: &Page) -> Option<Query<'static>> {
     let limit = query.limit - page.entries.len() as u64;
-    let last = page.entries.last().filter(|_| page.more && limit > 0)?;
+    if !page.more || limit == 0 {
+        return None;
+    }
+    let last = page.entries.last()?;
     Some(Query { keys: query.keys.after(&last.key), limit, count: false, ..query })
 }
 

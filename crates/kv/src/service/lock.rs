@@ -70,6 +70,7 @@ impl Session<'_> {
         enqueued.await.map_err(|_| self.reject(Error::Unknown))?
     }
 
+    /// Waits until all older keys are deleted. Returns `None` if the deadline passes first.
     async fn wait_in_queue(
         &self,
         name: &[u8],
@@ -79,18 +80,20 @@ impl Session<'_> {
         let own = waiter.key.clone();
         let own_key = KeyRange::One(own.key.to_vec().into());
         let order = Order { by: OrderBy::CreateRevision, descending: true };
-        let previous = Query { created: 0..=own.create_revision - 1, order, ..holder_query(name) };
-        while let Revisioned { header, value: Some(previous) } = self.first(previous.clone()).await? {
+        let predecessor_query = Query { created: 0..=own.create_revision - 1, order, ..holder_query(name) };
+        while let Revisioned { header, value: Some(previous) } = self.first(predecessor_query.clone()).await? {
             let key = KeyRange::One(previous.key.to_vec().into());
             let deleted =
                 self.wait_for_event(key, header.revision, Requirement::Write(&own_key), |event| event.after.is_none());
-            let outcome = match deadline {
-                Some(deadline) => timeout_at(deadline, deleted).await,
-                None => Ok(deleted.await),
+            match deadline {
+                None => deleted.await?,
+                Some(deadline) => match timeout_at(deadline, deleted).await {
+                    Ok(outcome) => outcome?,
+                    Err(_elapsed) => return Ok(self.now(None)),
+                },
             };
-            let Ok(outcome) = outcome else { return Ok(self.now(None)) };
-            outcome?;
         }
+
         // The lease may have expired, or another call may have re-created the key at the back.
         let found = self.get(&own.key, None, Consistency::Stale).await?;
         let is_held = match found.value.as_ref().map(|found| found.revisions) {
@@ -100,7 +103,8 @@ impl Session<'_> {
             Some(revisions) if revisions.modify != waiter.mod_revision => {
                 self.rewrite(&own.key, own.create_revision, None).await?
             }
-            _ => found.map(|found| found.is_some()),
+            Some(_) => found.map(|_| true),
+            None => found.map(|_| false),
         };
         if !is_held.value {
             return Err(is_held.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
@@ -128,7 +132,9 @@ impl Session<'_> {
     pub async fn next_holder(&self, name: &[u8], known: Option<&KeyEntry>) -> Result<KeyEntry> {
         loop {
             let Revisioned { header, value } = self.holder(name).await?;
-            if let Some(value) = value.filter(|holder| Some(holder) != known) {
+            if let Some(value) = value
+                && Some(&value) != known
+            {
                 return Ok(Revisioned { header, value });
             }
             self.wait_for_event(holder_query(name).keys, header.revision, Requirement::User, |_| true).await?;
@@ -197,15 +203,19 @@ impl Waiter {
         let session = service.session(&caller);
         let lease = if lease == 0 { session.grant(0, DEFAULT_TTL_MILLIS, None).await?.value } else { lease };
         let key = queue_key(&name, lease);
+
         let attach = LeaseOption::Lease(lease);
         let put = |prev| Op::Put { key: key[..].into(), value: Some(value[..].into()), lease: attach, prev };
         let or_else = vec![put(true), Op::Get(holder_query(&name))];
         let block = Block { when: vec![equals(&key, Operand::CreateRevision(0))], then: vec![put(false)], or_else };
         let Revisioned { header, value: result } = session.transact(vec![block], None).await?;
+
         let (create_revision, keeps_key) = match &result.results[..] {
+            // The key existed. It must stay if it already holds the lock.
             [OpResult::Put { prev: Some(previous) }, OpResult::Got(holder)] => {
                 (previous.revisions.create, holder.entries.iter().any(|holder| holder.key == key))
             }
+            // This transaction has created the key.
             _ => (header.revision, false),
         };
         let key = LockKey { key, create_revision, lease };
@@ -219,16 +229,18 @@ impl Drop for Waiter {
             return;
         }
         let service = self.service.clone();
-        // The end of its login may be why the call has ended. The member vouches for the user instead.
+        // The call may have ended because its token or password was revoked. So the cleanup uses a
+        // certificate login for the same user, which depends on neither.
         let caller = Caller { login: self.caller.user().map(Login::certificate), ..self.caller.clone() };
         let key = self.key.key.clone();
         let is_unchanged = Some(Operand::ModRevision(self.mod_revision));
         tokio::spawn(async move {
             // The cluster may have no leader at the moment. Without the permission, the key stays until
             // its lease expires.
-            while let Err(error) = service.session(&caller).delete_if(&key, is_unchanged.clone()).await
-                && !matches!(error.value, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_)))
-            {
+            while let Err(error) = service.session(&caller).delete_if(&key, is_unchanged.clone()).await {
+                if matches!(error.value, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_))) {
+                    break;
+                }
                 sleep(CLEANUP_RETRY_DELAY).await;
             }
         });
@@ -242,6 +254,7 @@ fn queue_key(name: &[u8], lease: u64) -> Bytes {
     [name, suffix.as_bytes()].concat().into()
 }
 
+/// Returns the query for the oldest key in the queue of a lock.
 fn holder_query(name: &[u8]) -> Query<'static> {
     let order = Order { by: OrderBy::CreateRevision, descending: false };
     Query { limit: 1, order, ..Query::new(KeyRange::Prefix([name, b"/"].concat().into())) }

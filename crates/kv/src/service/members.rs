@@ -1,4 +1,7 @@
-//! Cluster membership.
+//! Lists and changes the members of the cluster for clients.
+//!
+//! The log implements the changes. This module adds the permission checks, the audit events, and
+//! etcd's errors for a change that is already in effect.
 
 use super::shared_call::SharedCall;
 use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
@@ -7,8 +10,8 @@ use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection};
 
-/// The questions that this member asks its peers for clients. Any user may ask, so each question is
-/// in flight only once.
+/// The requests that this member sends to its peers on behalf of clients. Any user can cause them,
+/// so concurrent clients share one request of each kind.
 #[derive(Debug, Default)]
 pub(super) struct PeerReports {
     lags: SharedCall<Option<Lags>>,
@@ -35,11 +38,12 @@ impl<'a> Session<'a> {
         }
         self.authorize(Requirement::User).await?;
         let log = &self.service.log;
-        let lags = match (consistency, log.clone()) {
-            (Consistency::Linearizable, log) => {
+        let lags = match consistency {
+            Consistency::Linearizable => {
+                let log = log.clone();
                 self.service.peer_reports.lags.run(async move { log.lags().await }).await
             }
-            (Consistency::Stale, _) => None,
+            Consistency::Stale => None,
         };
         let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
         let members = status.members.into_iter().map(|member| ListedMember {

@@ -1,4 +1,8 @@
 //! Lets a server that measures its memory defragment the store, and limit its growth.
+//!
+//! The server's memory monitor calls these methods. A *defragmentation* copies values to new
+//! allocations, so that the allocator can release sparsely used pages. Values that a copy of the
+//! store still shares cannot move.
 
 use std::time::Duration;
 
@@ -104,13 +108,19 @@ impl Service {
     /// Sets whether new long reads wait. Each holds a copy of the store, so overlapping ones would keep
     /// a defragmentation from ever moving a value.
     pub fn delay_long_reads(&self, is_delayed: bool) {
-        self.long_reads_delayed_since
-            .send_modify(|since| *since = is_delayed.then(|| since.unwrap_or_else(Instant::now)));
+        self.long_reads_delayed_since.send_modify(|since| {
+            if !is_delayed {
+                *since = None;
+            } else if since.is_none() {
+                *since = Some(Instant::now());
+            }
+        });
     }
 
     /// Waits while long reads are delayed, but for at most 5 s.
     pub(super) async fn wait_for_defragmentation(&self) {
         let mut delayed_since = self.long_reads_delayed_since.subscribe();
+        // Reads wait only during the first seconds of each minute of the delay.
         let may_run =
             |since: &Option<Instant>| since.is_none_or(|since| since.elapsed().as_secs() % 60 >= DELAYED_SECONDS_MAX);
         drop(timeout(READ_DELAY_MAX, delayed_since.wait_for(may_run)).await);

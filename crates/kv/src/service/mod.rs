@@ -1,4 +1,8 @@
-//! The service of one member, and the operations that it offers.
+//! The service of one member: what each operation means, independent of the client protocol.
+//!
+//! The front ends (HTTP, etcd and Redis) call it through a [`Session`]. Writes go through the
+//! replicated log, and reads use the local store. A read or a write is *long* if it exceeds the
+//! ordinary work limit. Only a few long ones run at a time.
 //!
 //! ```text
 //! session.rs   the operations of one caller   revisioned.rs  a result and its revision
@@ -101,8 +105,8 @@ const LONG_READS_MAX: usize = 2;
 /// Concurrent long commands. Every other write waits behind them on all members.
 const LONG_WRITES_MAX: usize = 1;
 
-/// The large writes of this member may take the log's limit on writes in flight, divided by this.
-/// Further ones wait. The rest is for small writes, and for those of other members.
+/// This member's large writes may fill a quarter of the log's limit on bytes in flight. Further
+/// ones wait. The rest is for small writes, and for the writes of other members.
 const LARGE_WRITES_DIVISOR: usize = 4;
 
 /// Concurrent backups. Each holds a copy of the state.
@@ -147,6 +151,19 @@ pub struct Hashes {
     pub log_hash: String,
 }
 
+impl Hashes {
+    /// Returns the hashes of `state`, or `None` if the caller lacks the role `root`.
+    fn for_caller(caller: &Caller, state: &State) -> Option<Self> {
+        if caller.authorize(state, Requirement::Root).is_err() {
+            return None;
+        }
+        Some(Hashes {
+            state_hash: format!("{:016x}", state.content_hash()),
+            log_hash: format!("{:016x}", state.log_hash()),
+        })
+    }
+}
+
 /// The key-value service of one member. [`Service::session`] returns the operations of a caller.
 ///
 /// Clones share the same member.
@@ -157,8 +174,10 @@ pub struct Service {
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
+    /// Set while a defragmentation makes new long reads wait.
     long_reads_delayed_since: tokio::sync::watch::Sender<Option<tokio::time::Instant>>,
     memory: Arc<Mutex<Option<MemoryStatus>>>,
+    /// The keys that are reserved for the next attempt of a script.
     claims: Arc<Claims>,
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
@@ -167,6 +186,7 @@ pub struct Service {
     peer_reports: Arc<PeerReports>,
     long_reads: Arc<FairSemaphore>,
     long_writes: Arc<FairSemaphore>,
+    /// One permit for each byte of the large writes in flight.
     large_write_bytes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
     scheduler: Arc<script::Scheduler>,
@@ -371,10 +391,7 @@ impl Service {
             node,
             settings,
             applied: state.applied(),
-            hashes: caller.filter(|caller| caller.authorize(state, Requirement::Root).is_ok()).map(|_| Hashes {
-                state_hash: format!("{:016x}", state.content_hash()),
-                log_hash: format!("{:016x}", state.log_hash()),
-            }),
+            hashes: caller.and_then(|caller| Hashes::for_caller(caller, state)),
             revision: state.revision(),
             compacted: state.compacted(),
             keys: state.len(),
@@ -384,7 +401,8 @@ impl Service {
 
     /// Returns statistics of the local store, for metrics.
     pub fn stats(&self) -> StoreStats {
-        // Outside the lock of the state, which the holder of the watchers' lock may be waiting for.
+        // Count before locking the state. Another thread may hold the watchers' lock while it waits
+        // for the state.
         let watchers = self.watchers.count();
         self.log.read_stale(|state| StoreStats {
             applied: state.applied(),

@@ -25,8 +25,8 @@ use crate::store::{Requirement, TxnResult};
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 150 };
 
-/// Commands in a batch that exceeded its work limit. A few of them may use up a long one, too, and
-/// the rest is then sent again.
+/// The commands in a long envelope. A few expensive commands can use up even its work limit, and
+/// all later ones are then proposed again. A small batch keeps that cheap.
 const LONG_BATCH_COMMANDS_MAX: Threshold = Threshold { normal: 64, tiny: 1 };
 
 /// Why an operation in a pipeline failed.
@@ -128,7 +128,10 @@ impl<'a> Pipeline<'a> {
 
     /// Returns whether [`next`](Self::next) will propose a batch before it returns.
     pub fn will_write(&self) -> bool {
-        match self.queue.front().filter(|_| self.failure.is_none()) {
+        if self.failure.is_some() {
+            return false;
+        }
+        match self.queue.front() {
             Some(Operation::Write(_)) => true,
             // Joining a later write saves the round trip of a barrier.
             Some(Operation::Read(_)) => !self.is_caught_up && self.batch_len() > 0,
@@ -148,8 +151,10 @@ impl<'a> Pipeline<'a> {
 
     /// Like [`run`](Self::run), after the pipeline's read barrier. So a stale read is linearizable.
     pub async fn run_read<T>(&mut self, read: impl Future<Output = Result<T, Error>>) -> Result<T, PipelineError> {
-        let caught_up = if self.failure.is_none() { self.catch_up().await } else { Ok(()) };
-        self.record(caught_up)?;
+        if self.failure.is_none() {
+            let caught_up = self.catch_up().await;
+            self.record(caught_up)?;
+        }
         self.run(read).await
     }
 
@@ -172,7 +177,8 @@ impl<'a> Pipeline<'a> {
             return vec![Err(failure)];
         }
         let results = match self.catch_up().await {
-            // After each rejected script, all later ones would run again.
+            // On a full disk, scripts run one by one. In a batch, each rejected script would make
+            // all later ones run again.
             Ok(()) => self.session.run_scripts(if self.is_disk_full { 1 } else { count }, script).await,
             Err(error) => vec![Err(error)],
         };

@@ -3,9 +3,9 @@
 //! The quota is a shared setting, and the member that receives a request checks it. The store never
 //! does, because members learn of a new quota at different times, and must apply the same writes.
 //!
-//! Each voter also measures its *capacity*, the largest store that its memory can hold now. The lowest
-//! capacity caps the quota. It is a size and not an alarm, so it takes effect at exactly that size,
-//! although the members exchange it only once per second.
+//! Each voter also measures its *capacity*, the largest store that its memory can hold now. The
+//! lowest capacity caps the quota. Members exchange capacities only once per second, but check each
+//! write against them, so the store cannot overshoot between two reports.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,11 +26,13 @@ use crate::store::{ApplyError, added_bytes};
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 const CAPACITY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A report outlasts a few rounds, because a burst of writes can delay a voter just when it matters.
+/// How long a voter's last reported capacity counts. A burst of writes can delay the next report
+/// just when the limit matters.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(4);
 
-/// A capacity leaves room to delete all keys. Once the store exceeds it by the capacity divided by this,
-/// one deletion may take only that much.
+/// A deletion takes memory before it frees any. Within its capacity, a voter can delete all keys at
+/// once. If the store exceeds the capacity by over an eighth, one deletion may take only an eighth
+/// of the capacity.
 const DELETION_DIVISOR: u64 = 8;
 
 /// Deleting this many keys takes no more memory than a large write, so it is always allowed.
@@ -43,16 +45,18 @@ const FULL_DIVISOR: u64 = 50;
 /// the check, so that they do not wait for the lock while entries are applied.
 const MARGIN_BYTES: u64 = 128 << 20;
 
-/// Results that are stored for retries may use the quota divided by this, or the minimum. They are
-/// counted apart from the data, so that too much data does not block deletions with a key.
+/// Results that are stored for retries may use a quarter of the quota, and at least 16 MiB. They
+/// are counted apart from the data, so that a full store still accepts a deletion with an
+/// `Idempotency-Key`.
 const RESULTS_DIVISOR: u64 = 4;
 const RESULTS_BYTES_MIN: u64 = 16 << 20;
 
+/// One member's view of the quota, and the space that its writes in flight have reserved.
 #[derive(Debug, Default)]
 pub struct Quota {
     /// Whether the store is known to be at least [`MARGIN_BYTES`] below the quota.
     has_margin: AtomicBool,
-    /// The quota at the monitor's last tick. It spares each write the lock of the shared settings.
+    /// The quota at the monitor's last tick, so that a write need not lock the shared settings.
     cached_bytes_max: AtomicU64,
     /// The bytes that the writes in flight may add.
     reserved_bytes: AtomicU64,
@@ -83,11 +87,16 @@ impl Limit {
 }
 
 /// The space of a write in flight. Dropping it releases the space.
-pub struct Reservation<'a>(Option<(&'a AtomicU64, u64)>);
+pub enum Reservation<'a> {
+    /// The write takes no space, or the store is far below its quota.
+    Nothing,
+    /// `bytes` were added to the quota's `reserved_bytes`.
+    Bytes { reserved_bytes: &'a AtomicU64, bytes: u64 },
+}
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        if let Some((reserved_bytes, bytes)) = self.0 {
+        if let Reservation::Bytes { reserved_bytes, bytes } = *self {
             reserved_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
@@ -97,7 +106,10 @@ impl Quota {
     /// Returns the limit in effect.
     pub fn limit(&self, log: &Handle<Store>) -> Limit {
         let setting = Limit { bytes: Quota::setting_bytes(log), capped_by: None };
-        self.capacity.lock().filter(|capacity| capacity.bytes < setting.bytes).unwrap_or(setting)
+        match *self.capacity.lock() {
+            Some(capacity) if capacity.bytes < setting.bytes => capacity,
+            Some(_) | None => setting,
+        }
     }
 
     /// Returns the value of the shared setting.
@@ -111,17 +123,18 @@ impl Quota {
     /// Fails with [`Error::StoreFull`] or [`Error::MemoryFull`] if the store has no space for it.
     pub fn reserve(&self, log: &Handle<Store>, command: &Command<'_>) -> Result<Reservation<'_>, Error> {
         if self.has_margin.load(Ordering::Relaxed) {
-            return Ok(Reservation(None));
+            return Ok(Reservation::Nothing);
         }
         if command.blocks().iter().flat_map(Block::ops).any(|op| deleted_range(op).is_some()) {
             self.check_deletion(log, command)?;
         }
         if command.space() != Space::Takes {
-            return Ok(Reservation(None));
+            return Ok(Reservation::Nothing);
         }
+
         let bytes = added_bytes(command);
         let reserved_bytes = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let reservation = Reservation(Some((&self.reserved_bytes, bytes)));
+        let reservation = Reservation::Bytes { reserved_bytes: &self.reserved_bytes, bytes };
         let total_bytes = log.read_stale(|store| store.size_bytes()) + reserved_bytes;
         if total_bytes <= self.cached_bytes_max.load(Ordering::Relaxed) {
             return Ok(reservation);
@@ -131,19 +144,23 @@ impl Quota {
         if total_bytes > limit.bytes { Err(limit.error()) } else { Ok(reservation) }
     }
 
-    /// Fails if deleting ranges could get a voter killed, which its replay would then repeat.
+    /// Fails if deleting ranges could exhaust a voter's memory. After its restart, the voter would
+    /// replay the deletion and run out of memory again.
     fn check_deletion(&self, log: &Handle<Store>, command: &Command<'_>) -> Result<(), Error> {
         let Some(Limit { bytes, capped_by: Some(member) }) = *self.capacity.lock() else { return Ok(()) };
-        let spare_bytes = bytes / DELETION_DIVISOR;
+        let allowance_bytes = bytes / DELETION_DIVISOR;
         log.read_stale(|store| {
-            let keys_max = (spare_bytes / store.deletion_bytes(1)).max(DELETION_KEYS_MIN);
+            if store.size_bytes() <= bytes + allowance_bytes {
+                return Ok(());
+            }
+
+            let keys_max = (allowance_bytes / store.deletion_bytes(1)).max(DELETION_KEYS_MIN);
             let branch_keys = |ops: &[Op<'_>]| -> u64 {
                 ops.iter().filter_map(deleted_range).map(|range| store.count(range).keys as u64).sum()
             };
             let block_keys = |block: &Block<'_>| branch_keys(&block.then).max(branch_keys(&block.or_else));
-            let keys = || command.blocks().iter().map(block_keys).sum::<u64>();
-            let fits = store.size_bytes() <= bytes + spare_bytes || keys() <= keys_max;
-            if fits { Ok(()) } else { Err(Error::DeletionTooLarge { member, keys_max }) }
+            let keys: u64 = command.blocks().iter().map(block_keys).sum();
+            if keys <= keys_max { Ok(()) } else { Err(Error::DeletionTooLarge { member, keys_max }) }
         })
     }
 
@@ -164,10 +181,12 @@ impl Quota {
             let quota = limit.bytes;
             self.cached_bytes_max.store(quota, Ordering::Relaxed);
             self.has_margin.store(bytes + MARGIN_BYTES <= quota, Ordering::Relaxed);
+
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
             let has_too_many_results = log.read_stale(|store| store.stored_results_bytes()) > results_bytes_max;
             self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);
-            // A capacity varies a little, which must not fill the log.
+
+            // Hysteresis: a capacity varies a little, and must not cause a log line each time.
             let is_full = limit.is_reached(if was_full { bytes + bytes / FULL_DIVISOR } else { bytes });
             match (was_full, is_full, limit.capped_by) {
                 (false, true, None) => {
@@ -202,33 +221,39 @@ impl Quota {
 }
 
 fn deleted_range<'o>(op: &'o Op<'_>) -> Option<&'o KeyRange<'o>> {
-    match op {
-        Op::Delete { keys, .. } if !matches!(keys, KeyRange::One(_)) => Some(keys),
-        _ => None,
+    let Op::Delete { keys, .. } = op else { return None };
+    match keys {
+        KeyRange::One(_) => None,
+        KeyRange::Prefix(_) | KeyRange::Span { .. } => Some(keys),
     }
 }
 
 /// The recent capacity of each voter, with the time of its report.
 #[derive(Default)]
-struct Reports(BTreeMap<u64, (u64, Instant)>);
+struct Reports(BTreeMap<u64, Report>);
+
+struct Report {
+    capacity_bytes: u64,
+    received: Instant,
+}
 
 impl Reports {
     /// Records the voters that have applied the log up to `applied`. A member that is further behind
     /// holds other data, or is loading a snapshot.
     fn update(&mut self, positions: &Positions, applied: u64) {
-        self.0.retain(|_, (_, reported)| reported.elapsed() < REPORT_AGE_MAX);
+        self.0.retain(|_, report| report.received.elapsed() < REPORT_AGE_MAX);
         for (id, position) in positions {
             if let Some(bytes) = position.capacity_bytes
                 && position.role != Role::Learner
                 && position.applied >= applied
             {
-                self.0.insert(*id, (bytes, Instant::now()));
+                self.0.insert(*id, Report { capacity_bytes: bytes, received: Instant::now() });
             }
         }
     }
 
     fn lowest(&self) -> Option<Limit> {
-        let limits = self.0.iter().map(|(id, (bytes, _))| Limit { bytes: *bytes, capped_by: Some(*id) });
+        let limits = self.0.iter().map(|(id, report)| Limit { bytes: report.capacity_bytes, capped_by: Some(*id) });
         limits.min_by_key(|limit| limit.bytes)
     }
 }

@@ -1,4 +1,8 @@
 //! Reads of keys and ranges at the current or a past revision, and the start of a watch.
+//!
+//! A linearizable read first waits at a *read barrier*, until this member has applied all
+//! acknowledged writes. It then runs on the local store: as a *short* read under the store's lock,
+//! or as a *long* read on a copy if it needs too much work. See `session.rs`.
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::Threshold;
@@ -33,10 +37,12 @@ impl Session<'_> {
             let found = match revision {
                 None => state.get(key),
                 Some(revision) => {
-                    state.check_revision(revision).and_then(|()| state.get_at(key, revision, work_limit))?
+                    state.check_revision(revision)?;
+                    state.get_at(key, revision, work_limit)?
                 }
             };
-            work_limit.copy(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found)
+            work_limit.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
+            Ok(found)
         };
         if let Some(result) = self.read_short(|state, work_limit| get(key, state, work_limit)) {
             return result;
@@ -58,10 +64,12 @@ impl Session<'_> {
             let state = state.require(Requirement::Root)?;
             let revision = revision.unwrap_or(state.revision());
             state.check_revision(revision)?;
-            state.range_at(&KeyRange::ALL, revision, work_limit).try_fold(1, |sum: u64, found| {
+            let mut hash: u64 = 1;
+            for found in state.range_at(&KeyRange::ALL, revision, work_limit) {
                 let (key, version) = found?;
-                Ok(sum.rotate_left(1) ^ xxh3_64(&to_bytes(&(key, version.read()))))
-            })
+                hash = hash.rotate_left(1) ^ xxh3_64(&to_bytes(&(key, version.read())));
+            }
+            Ok(hash)
         })
         .await
     }
@@ -72,8 +80,12 @@ impl Session<'_> {
         let random = getrandom::u64().expect("the system provides random numbers");
         self.read_local(|state| {
             let state = state.require(Requirement::Read(&keys))?;
-            let position = random.checked_rem(state.count(&keys).keys as u64);
-            Ok(position.and_then(|position| state.key_at(&keys, position as usize)).map(Bytes::copy_from_slice))
+            let count = state.count(&keys).keys as u64;
+            if count == 0 {
+                return Ok(None);
+            }
+            let position = (random % count) as usize;
+            Ok(state.key_at(&keys, position).map(Bytes::copy_from_slice))
         })
     }
 
@@ -129,8 +141,8 @@ impl Session<'_> {
     /// Resumes a watch at the position of an earlier watcher on any member.
     pub async fn resume(&self, keys: KeyRange<'static>, position: WatchPosition) -> Result<Watcher> {
         // A joining member replays old states, in which authentication may be off.
-        self.wait_for(if self.service.log.is_joining() { Consistency::Linearizable } else { Consistency::Stale })
-            .await?;
+        let consistency = if self.service.log.is_joining() { Consistency::Linearizable } else { Consistency::Stale };
+        self.wait_for(consistency).await?;
         self.authorize(Requirement::Read(&keys)).await?;
         let (log, watchers) = (self.service.log.clone(), self.service.watchers.clone());
         Ok(self.now(Watcher::new(log, watchers, keys, position, self.caller.clone())))

@@ -1,7 +1,8 @@
 //! The memory for the results of commands.
 //!
-//! The store builds the results of many clients at once, and never waits for memory. So the
-//! proposer reserves the most that they can take, and keeps what they do take until a front end has
+//! The store builds the results of many clients at once, and never waits for memory. So before a
+//! member proposes an envelope, it reserves the worst-case size of the results in the client's
+//! budget. After the commit, the reservation takes their real size, and lasts until a front end has
 //! encoded them. See `docs/design/limits.md`.
 
 use bytes::Bytes;
@@ -14,10 +15,12 @@ use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Pag
 /// returns.
 #[inline]
 pub(super) fn bytes_max(envelope: &Envelope<'_>) -> usize {
-    // A result shares larger values with the store. But a stored result is a copy, and a long one
-    // can keep megabytes of replaced values in memory.
-    let counts_all = envelope.is_long || envelope.idempotency_key.is_some();
-    let entry_bytes = KeyEntry::OVERHEAD_BYTES + if counts_all { VALUE_BYTES_MAX } else { COPIED_VALUE_BYTES_MAX };
+    // A result normally copies only small values, and shares large ones with the store. Large
+    // values count in two cases: a result that is stored for retries copies them, and the result of
+    // a long envelope can keep megabytes of replaced values alive.
+    let counts_large_values = envelope.is_long || envelope.idempotency_key.is_some();
+    let entry_bytes =
+        KeyEntry::OVERHEAD_BYTES + if counts_large_values { VALUE_BYTES_MAX } else { COPIED_VALUE_BYTES_MAX };
     let mut bytes = 0;
     for command in &envelope.commands {
         for block in command.blocks() {
@@ -28,7 +31,8 @@ pub(super) fn bytes_max(envelope: &Envelope<'_>) -> usize {
     if bytes <= UNRESERVED_BYTES_MAX { bytes } else { bytes.min(Cost::limit_of(envelope).bytes) }
 }
 
-/// `entry_bytes` is the size of an entry without its key.
+/// Returns the worst-case size of one result. `entry_bytes` is the size of an entry without its
+/// key.
 #[inline]
 fn op_bytes_max(op: &Op<'_>, entry_bytes: usize) -> usize {
     let (keys, count, entry_bytes) = match op {
@@ -40,11 +44,14 @@ fn op_bytes_max(op: &Op<'_>, entry_bytes: usize) -> usize {
     };
     match keys {
         KeyRange::One(key) => key.len() + entry_bytes,
-        _ => (count as usize).saturating_mul(KEY_BYTES_MAX + entry_bytes).min(Cost::LONG.bytes),
+        KeyRange::Prefix(_) | KeyRange::Span { .. } => {
+            (count as usize).saturating_mul(KEY_BYTES_MAX + entry_bytes).min(Cost::LONG.bytes)
+        }
     }
 }
 
-/// Returns the largest reservation. A larger one could wait for the memory of idle connections.
+/// Returns the cap on a reservation. A larger one might never be granted, because idle connections
+/// hold a part of the budget.
 pub(super) fn reservation_bytes_max(account: &Account) -> usize {
     account.budget().bytes_max() / 4
 }
@@ -64,7 +71,9 @@ pub(super) fn attach(mut charge: Charge, results: &mut Results) {
             returned.add(&mut txn.results);
         }
     }
-    if let Some(last) = returned.last.filter(|_| returned.bytes > UNRESERVED_BYTES_MAX) {
+    if returned.bytes > UNRESERVED_BYTES_MAX
+        && let Some(last) = returned.last
+    {
         charge.resize(returned.bytes);
         *last = charge.attach(std::mem::take(last));
     }
@@ -74,6 +83,7 @@ pub(super) fn attach(mut charge: Charge, results: &mut Results) {
 #[derive(Default)]
 struct Returned<'r> {
     bytes: usize,
+    /// The last key or value. It carries the charge, so dropping it releases the reservation.
     last: Option<&'r mut Bytes>,
 }
 

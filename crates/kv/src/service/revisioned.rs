@@ -36,7 +36,10 @@ impl<T, E> Revisioned<std::result::Result<T, E>> {
     /// Attaches the header to the value or to the error.
     pub(super) fn split<F: From<E>>(self) -> Result<T, F> {
         let Revisioned { header, value } = self;
-        value.map(|value| Revisioned { header, value }).map_err(|error| Revisioned { header, value: error.into() })
+        match value {
+            Ok(value) => Ok(Revisioned { header, value }),
+            Err(error) => Err(Revisioned { header, value: error.into() }),
+        }
     }
 }
 

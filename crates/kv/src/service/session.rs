@@ -1,4 +1,12 @@
-//! The operations of one caller.
+//! A [`Session`] runs operations in the name of one caller.
+//!
+//! The sibling modules add the operations. This one has what they share: the permission checks, and
+//! the two ways to read the local store.
+//!
+//! - A *short* read runs under the store's lock, so writes wait for it. A work limit bounds the
+//!   keys that it visits and the bytes that it returns.
+//! - A read that exceeds this limit starts again as a *long* read, on another thread and on a
+//!   copy-on-write clone of the state.
 
 use std::sync::Arc;
 
@@ -26,8 +34,10 @@ pub(super) struct Guarded<'a> {
 }
 
 impl<'a> Guarded<'a> {
+    /// Returns the state if the caller meets the requirement.
     pub fn require(self, requirement: Requirement<'_>) -> Result<&'a State, ApplyError> {
-        self.session.authorize_in(self.state, requirement).map(|()| self.state)
+        self.session.authorize_in(self.state, requirement)?;
+        Ok(self.state)
     }
 }
 
@@ -76,6 +86,7 @@ impl<'a> Session<'a> {
         Revisioned { header: self.service.position(), value }
     }
 
+    /// Returns an error with the current position of this member.
     pub(super) fn reject(&self, error: impl Into<Error>) -> Revisioned<Error> {
         self.now(error.into())
     }
@@ -89,15 +100,16 @@ impl<'a> Session<'a> {
         if self.check(requirement).is_ok() {
             return Ok(());
         }
-        // A browser sends its password only after a denial, also to a member without a quorum.
+        // Without a leader, an anonymous client is denied immediately. A browser asks for its
+        // password only after a denial, and must be able to log in at a member without a quorum.
         if self.caller.login.is_some() || self.service.leadership().leader != 0 {
             self.wait_for(Consistency::Linearizable).await?;
         }
         self.check(requirement).map_err(|denial| self.reject(self.deny(denial, requirement)))
     }
 
-    /// Counts the connection toward the caller's user if the login is valid, as each authorized
-    /// request does. This lifts the share of an unauthenticated connection.
+    /// Assigns the connection to the caller's user if the login is valid, as each authorized
+    /// request does. This removes the 1 MiB limit that applies before login.
     pub fn claim_connection(&self) {
         self.is_permitted(Requirement::User);
     }
@@ -111,7 +123,7 @@ impl<'a> Session<'a> {
     pub(super) fn check(&self, requirement: Requirement<'_>) -> Result<(), Denial> {
         self.service.log.read_stale(|state| {
             self.caller.authorize(state, requirement)?;
-            // Without authentication, the name is only a claim.
+            // While authentication is off, names are unverified, so all clients count as one user.
             self.account().set_user(if state.auth().is_enabled() { self.caller.identity().user } else { "" });
             Ok(())
         })
@@ -145,7 +157,8 @@ impl<'a> Session<'a> {
         let work_limit = WorkLimit::new(Cost { keys: SHORT_READ_KEYS.get(), bytes: SHORT_READ_BYTES.get() });
         match self.read_local(|state| read(state, &work_limit)) {
             Err(Revisioned { value: Error::Apply(error), .. }) if error.exceeds_work_limit() => None,
-            result => self.account().has_space(RESULT_COPIES * work_limit.spent().bytes).then_some(result),
+            result if self.account().has_space(RESULT_COPIES * work_limit.spent().bytes) => Some(result),
+            Ok(_) | Err(_) => None,
         }
     }
 
@@ -172,7 +185,7 @@ impl<'a> Session<'a> {
             if charge.try_grow(bytes) {
                 return Ok((result, charge));
             }
-            // Waiting with the result would hold the memory that the budget lacks.
+            // The budget is exhausted. Free the result, wait for the memory, and read again.
             drop(result);
             charge.grow(bytes).await.map_err(|error| session.reject(error))?;
             let (result, bytes) = session.read_copy(read).await?;
@@ -215,10 +228,12 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Keeps a large charge until a front end has encoded and dropped the result that `entry` is part
-/// of.
+/// Ties a large charge to an entry of a result, so that it lasts until a front end has encoded and
+/// dropped that result.
 pub(super) fn attach_to_result(charge: Charge, entry: Option<&mut KeyEntry>) {
-    if let Some(entry) = entry.filter(|_| charge.bytes() > SMALL_BYTES_MAX) {
+    if charge.bytes() > SMALL_BYTES_MAX
+        && let Some(entry) = entry
+    {
         entry.key = charge.attach(std::mem::take(&mut entry.key));
     }
 }

@@ -1,4 +1,7 @@
 //! Lets concurrent requests share one call, without a stale result.
+//!
+//! For example, request A starts a call to the peers, and B and C arrive while it is in flight. Its
+//! result may predate them, so they wait. B then starts a second call, and C shares that result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,9 +12,16 @@ use tokio::sync::Mutex;
 /// A call that is in flight at most once.
 #[derive(Debug)]
 pub struct SharedCall<T> {
+    /// The number of calls that have started.
     started: AtomicU64,
     /// The number and the result of the last call. The call in flight holds the lock.
-    last: Arc<Mutex<Option<(u64, T)>>>,
+    last: Arc<Mutex<Option<Finished<T>>>>,
+}
+
+#[derive(Debug)]
+struct Finished<T> {
+    number: u64,
+    result: T,
 }
 
 impl<T> Default for SharedCall<T> {
@@ -24,16 +34,19 @@ impl<T: Clone + Send + 'static> SharedCall<T> {
     /// Returns the result of a call that has started after this request. Runs `call` if there is
     /// none.
     pub async fn run(&self, call: impl Future<Output = T> + Send + 'static) -> T {
-        let earlier = self.started.load(Ordering::SeqCst);
+        let started_before = self.started.load(Ordering::SeqCst);
         let mut last = self.last.clone().lock_owned().await;
-        if let Some((_, result)) = last.as_ref().filter(|(number, _)| *number > earlier) {
-            return result.clone();
+        if let Some(finished) = &*last
+            && finished.number > started_before
+        {
+            return finished.result.clone();
         }
+
         let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
         // The task keeps the lock if the request is canceled.
         let task = tokio::spawn(async move {
             let result = call.await;
-            *last = Some((number, result.clone()));
+            *last = Some(Finished { number, result: result.clone() });
             result
         });
         blocking::finished(task).await

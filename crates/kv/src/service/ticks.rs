@@ -1,7 +1,7 @@
 //! The entries that a leader writes in its own name: ticks, and the limit of the history.
 //!
-//! Every write advances the store's clock. A tick is an envelope without commands, for a deadline
-//! that is due while no client writes.
+//! The store's clock advances only with log entries. If a lease is due to expire while no client
+//! writes, the leader writes a *tick*: an envelope without commands.
 
 use std::time::Duration;
 
@@ -25,20 +25,24 @@ pub async fn run(log: &Handle<Store>, term: u64) {
             let now_millis = store.time_at(log.now()).clock_millis;
             (now_millis, store.time_term() < term)
         });
-        // The first entry of a term gives the leases their grace.
-        let wait =
-            due_millis.map(|due| Duration::from_millis(if is_new_term { 0 } else { due.saturating_sub(now_millis) }));
-        if wait == Some(Duration::ZERO) {
+        let wait = match due_millis {
+            None => POLL_INTERVAL,
+            // The first entry of a term starts the grace period of the leases, so it is due now.
+            Some(_) if is_new_term => Duration::ZERO,
+            Some(due_millis) => Duration::from_millis(due_millis.saturating_sub(now_millis)),
+        };
+
+        if wait.is_zero() {
             propose(log, Envelope::default()).await;
         } else if new_history_limit(log).is_some() {
             limit_history(log).await;
         } else {
-            timeout(wait.map_or(POLL_INTERVAL, |wait| wait.min(POLL_INTERVAL)), next_tick.changed()).await.ok();
+            timeout(wait.min(POLL_INTERVAL), next_tick.changed()).await.ok();
         }
     }
 }
 
-/// Returns the voters' limit for the history, if the store needs it and has another one.
+/// Returns the history limit from the voters' settings, or `None` if the store needs no change.
 fn new_history_limit(log: &Handle<Store>) -> Option<u64> {
     let current = log.read_stale(|store| store.history_bytes_max());
     // A lower limit drops changes for good, so it waits until all voters' values are known.

@@ -1,11 +1,10 @@
 //! Authentication: finds the user that a password or a token names.
 //!
-//! Wrong credentials are not an error here. They yield a login that proves nothing, and the store
-//! denies its requests. So they are ignored while authentication is off, and a client can already use
-//! its password when an operator enables it.
+//! Wrong credentials are not an error here. They yield a [`Login`] with `Proof::Invalid`, and the
+//! store denies its requests. While authentication is off, the store ignores the proof. So a client
+//! can start sending its password before an operator enables authentication.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +36,7 @@ const RENEWED_TOKENS_MAX: Threshold = Threshold { normal: 10_000, tiny: 1 };
 #[derive(Clone, Copy)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Credentials<'a> {
-    /// A user name and a password. `last` spares a connection the hashing of a repeated password.
+    /// A user name and a password. `last` avoids the hash if a connection repeats its password.
     Password { user: &'a [u8], password: &'a [u8], last: &'a LastPassword },
     /// A token from an earlier login.
     Token(&'a [u8]),
@@ -62,18 +61,24 @@ impl Logins {
         let mut known_version = 0;
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            // These come first, so that the copy of the state is not older than any of them.
+            // List the tokens before copying the state. Otherwise a token that is issued in between
+            // would seem to have ended.
             let hashes = Vec::from_iter(self.tokens.lock().keys().copied());
             let auth = log.read_stale(|state| state.auth().clone());
             let mut has_ended = false;
-            for hash in hashes.iter().filter(|hash| auth.tokens().get(hash).is_none()) {
-                has_ended |= self.tokens.lock().remove(hash).is_some_and(|login| Arc::strong_count(&login) > 1);
+            for hash in &hashes {
+                if auth.tokens().get(hash).is_none() {
+                    let removed = self.tokens.lock().remove(hash);
+                    has_ended |= removed.as_ref().is_some_and(is_held_by_client);
+                }
             }
+
             // After a change of users, the dispatcher has already woken the watchers.
             if has_ended {
                 watchers.wake_all();
             }
-            if std::mem::replace(&mut known_version, auth.version()) != auth.version() || has_ended {
+            if has_ended || auth.version() != known_version {
+                known_version = auth.version();
                 self.revoked.notify_waiters();
             }
         }
@@ -90,11 +95,13 @@ impl Logins {
             if due.is_empty() {
                 continue;
             }
-            match log.write(Command::RenewTokens(due.clone()).encode().expect("the list is limited")).await {
+
+            let command = Command::RenewTokens(due.clone()).encode().expect("the list is limited");
+            match log.write(command).await {
                 Ok(_) => {
                     count_reached("login: tokens are renewed");
                     let due = BTreeSet::<_>::from_iter(due);
-                    self.tokens.lock().retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
+                    self.tokens.lock().retain(|hash, login| is_held_by_client(login) || !due.contains(hash));
                 }
                 Err(error) => debug!(%error, "cannot renew tokens; retrying"),
             }
@@ -102,8 +109,13 @@ impl Logins {
     }
 }
 
+/// Returns whether a request or a stream holds a login, besides the map in [`Logins`].
+fn is_held_by_client(login: &Arc<Login>) -> bool {
+    Arc::strong_count(login) > 1
+}
+
 impl Session<'_> {
-    /// Returns this caller with the login that its credentials prove. It replaces a certificate's.
+    /// Returns this caller with the login that `credentials` prove, instead of its previous one.
     ///
     /// Fails only if this member cannot decide: it is overloaded, or cannot catch up with a leader.
     pub async fn log_in(&self, credentials: Credentials<'_>) -> std::result::Result<Caller, Error> {
@@ -128,10 +140,10 @@ impl Session<'_> {
         }
         let credentials = Credentials::Password { user: user.as_bytes(), password: password.as_bytes(), last };
         let caller = self.log_in(credentials).await.map_err(|error| self.reject(error))?;
-        let mut token = String::new();
-        random_bytes().iter().for_each(|byte| write!(token, "{byte:02x}").expect("writing to a String succeeds"));
-        let issued =
-            self.service.session(&caller).write(Command::IssueToken(Sha256::digest(&token).into()), None).await?;
+
+        let token = raftkv_base::hex(&random_bytes());
+        let command = Command::IssueToken(Sha256::digest(&token).into());
+        let issued = self.service.session(&caller).write(command, None).await?;
         Ok(issued.map(|_| token))
     }
 
@@ -170,12 +182,15 @@ impl Session<'_> {
         })
     }
 
+    /// Verifies a password. After a mismatch, the member catches up, and verifies it again if the
+    /// stored hash has changed.
     async fn prove(&self, attempt: Attempt<'_>) -> std::result::Result<Proof, Error> {
         let look_up =
             || self.service.log.read_stale(|state| (state.auth().version(), state.auth().user(attempt.user).cloned()));
         let (auth_version, user) = look_up();
         let stored = user.as_ref().and_then(|user| user.password.as_ref());
-        // The names of the users are no secret from a client that may do everything.
+        // Hashing for an unknown user only hides which users exist. A client that may do everything
+        // can list them anyway.
         let skips_hash = stored.is_none() && self.ignores_credentials();
         if !skips_hash && self.service.logins.passwords.verify(attempt, stored).await? {
             return Ok(self.accept(attempt.user, auth_version));
@@ -203,12 +218,14 @@ impl Session<'_> {
 
     /// Catches up, because another member may just have issued the token or changed the password.
     async fn catch_up_before_rejecting(&self) -> std::result::Result<(), Error> {
-        // Credentials that are ignored must not keep a client from a member without a quorum.
+        // If credentials are ignored anyway, a login must also succeed on a member without a
+        // quorum.
         let are_ignored = self.ignores_credentials();
         if are_ignored && self.service.leadership().leader == 0 {
             return Ok(());
         }
-        self.service.caught_up().await.or_else(|error| if are_ignored { Ok(()) } else { Err(error) })
+        let caught_up = self.service.caught_up().await;
+        if are_ignored { Ok(()) } else { caught_up }
     }
 
     fn ignores_credentials(&self) -> bool {

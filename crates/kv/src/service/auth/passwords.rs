@@ -1,9 +1,10 @@
 //! Hashes and verifies passwords, and limits the rate at which they can be guessed.
 //!
-//! An argon2id hash takes about 40 ms and 19 MiB. So a member remembers each verified password as an
-//! HMAC, and HTTP Basic authentication costs no further hash. That shortcut would let an attacker
-//! send many guesses at once and wait only for a quick response. Therefore the attempts of one address
-//! for one user take turns, and a miss keeps its lock until it has been hashed.
+//! An argon2id hash takes about 40 ms and 19 MiB. So a member caches each verified password as an
+//! HMAC, and HTTP Basic authentication costs no further hash. But a cache hit is fast, so an
+//! attacker could send many guesses at once, and abandon those without a quick response. Therefore
+//! the attempts of one address for one user hold a lock, and a cache miss keeps that lock until its
+//! password has been hashed.
 //!
 //! ```text
 //! the connection's last password ─▶ lock of (address, user) ─▶ cache ─▶ lock of address ─▶ hash
@@ -43,8 +44,8 @@ const QUEUED_MAX: usize = 1024;
 /// How long an attempt may wait behind others of its address for the same user.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a miss keeps its lock if the queue has no space for it. This applies to all names, or
-/// the delay would reveal the users.
+/// How long a cache miss keeps its lock if the hashing queue is full. Unknown user names wait just
+/// as long, or the delay would reveal which users exist.
 const REJECTED_LOCK_TIME: Duration = Duration::from_secs(1);
 
 /// Memory for the task of an attempt, which outlives a canceled request.
@@ -64,18 +65,24 @@ impl fmt::Debug for LastPassword {
 }
 
 impl LastPassword {
-    /// A mismatch forgets the password, because a proxy lets other clients guess on this connection.
+    /// Returns whether `digest` is that of the last password.
+    ///
+    /// A mismatch clears the last password. Behind a proxy, other clients share the connection, and
+    /// could otherwise guess without a rate limit.
     fn confirms(&self, digest: &Digest) -> bool {
         let mut last = self.0.lock();
-        last.take_if(|last| last != digest);
-        last.is_some()
+        let is_same = last.as_ref() == Some(digest);
+        if !is_same {
+            *last = None;
+        }
+        is_same
     }
 }
 
 /// A password that a client has sent.
 #[derive(Clone, Copy)]
 pub(crate) struct Attempt<'a> {
-    /// Records a failure.
+    /// The session in whose name a failure is audited.
     pub session: Session<'a>,
     pub address: IpAddr,
     pub user: &'a str,
@@ -83,6 +90,7 @@ pub(crate) struct Attempt<'a> {
     pub last: &'a LastPassword,
 }
 
+/// The cache of verified passwords, and the queue for hashing.
 pub(crate) struct Passwords {
     /// Keyed with random bytes, which never leave the process.
     hmac: Hmac<Sha256>,
@@ -90,7 +98,9 @@ pub(crate) struct Passwords {
     cache: Mutex<BTreeMap<String, Digest>>,
     user_locks: KeyedLocks<(IpAddr, String)>,
     address_locks: KeyedLocks<IpAddr>,
+    /// One permit for each hash that waits or runs.
     queued: Semaphore,
+    /// One permit for each hash that runs.
     hashing: Semaphore,
 }
 
@@ -111,14 +121,15 @@ impl Passwords {
     pub async fn hash(self: &Arc<Self>, address: IpAddr, password: &[u8]) -> Result<PasswordHash, Error> {
         let (passwords, password) = (self.clone(), password.to_vec());
         // The task keeps its permit if the client leaves, because the hash still runs.
-        blocking::finished(tokio::spawn(async move { passwords.queue_hashing(address, move || hash(&password)).await }))
-            .await
+        let task = tokio::spawn(async move { passwords.queue_hashing(address, move || hash(&password)).await });
+        blocking::finished(task).await
     }
 
     /// Returns whether a password matches `stored`. Without a stored hash, it takes as long to fail.
     pub async fn verify(self: &Arc<Self>, attempt: Attempt<'_>, stored: Option<&PasswordHash>) -> Result<bool, Error> {
         let hash = stored.map_or("", |stored| &stored.0);
-        // Without the length, the start of a password could stand in for another user's hash.
+        // The length separates the two inputs. Otherwise an empty hash and a password that starts
+        // with another hash would have the same digest as that hash and the rest of the password.
         let hmac = self.hmac.clone().chain_update(hash.len().to_le_bytes()).chain_update(hash);
         let digest = hmac.chain_update(attempt.password).finalize();
         if attempt.last.confirms(&digest) {
@@ -141,6 +152,7 @@ impl Passwords {
         if self.cache.lock().get(user) == Some(&digest) {
             return Ok(true);
         }
+
         let charge = session.account().charge(ATTEMPT_BYTES);
         let passwords = self.clone();
         let user = user.to_owned();
@@ -154,7 +166,8 @@ impl Passwords {
             if verified == Ok(true) {
                 passwords.cache.lock().insert(user, digest);
             } else {
-                // An unknown name may be a password in the wrong field.
+                // Do not log an unknown name. It may be a password that was typed into the wrong
+                // field.
                 let user = has_password.then_some(&*user);
                 let action = match verified {
                     Ok(_) => format_args!("login failed: wrong user name or password"),
@@ -179,8 +192,12 @@ impl Passwords {
     ) -> Result<T, Error> {
         let lock = self.address_locks.of(network(address));
         let own_max = if self.queued.available_permits() > QUEUED_MAX / 2 { QUEUED_PER_ADDRESS_MAX } else { 1 };
-        let place = self.queued.try_acquire().ok().filter(|_| Arc::strong_count(&lock) <= own_max);
-        let _place = place.ok_or(Error::TooManyLogins)?;
+        // Each queued hash of this address holds one reference to the lock.
+        if Arc::strong_count(&lock) > own_max {
+            return Err(Error::TooManyLogins);
+        }
+        let _place = self.queued.try_acquire().map_err(|_| Error::TooManyLogins)?;
+
         let _lock = lock.lock().await;
         let _permit = self.hashing.acquire().await.expect("the semaphore is never closed");
         Ok(blocking::run(hash).await)
@@ -193,6 +210,7 @@ fn hash(password: &[u8]) -> PasswordHash {
 
 fn matches(password: &[u8], stored: Option<&PasswordHash>) -> bool {
     let Some(stored) = stored else {
+        // Take as long as for an existing user.
         std::hint::black_box(hash(password));
         return false;
     };

@@ -1,9 +1,12 @@
 //! Reads and changes users and roles.
+//!
+//! The front ends call these operations. This module validates a change and hashes its password,
+//! and the store applies it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raftkv_log::Rejection;
+use raftkv_log::{Failure, Rejection};
 
 use crate::command::{
     Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PASSWORD_BYTES_MAX, PasswordHash, ROOT, is_valid_name,
@@ -91,17 +94,18 @@ impl Service {
             let command = Command::Auth(AuthChange::Bootstrap.into()).encode().expect("the command is small");
             // If the store rejects the command, another member has been first. If its outcome is
             // unknown, the client's own request is still not applied.
-            Box::pin(self.log.write(command)).await.map_err(|error| match error.into() {
-                Error::Unknown => Error::NotApplied(Rejection::NoLeader),
-                other => other,
-            })?;
+            match Box::pin(self.log.write(command)).await {
+                Ok(_) => {}
+                Err(Failure::Rejected(rejection)) => return Err(Error::NotApplied(rejection)),
+                Err(Failure::Unknown) => return Err(Error::NotApplied(Rejection::NoLeader)),
+            }
         }
         self.may_bootstrap_auth.store(false, Ordering::Release);
         Ok(())
     }
 }
 
-/// Returns a role. `root` needs no creation, and shows the permission that it implies.
+/// Returns a role. The built-in role `root` always exists, and is shown with access to all keys.
 fn role(auth: &Auth, name: &str) -> Option<Arc<Role>> {
     match name {
         ROOT => Some(Arc::new(Role::new([(Bounds::of(&KeyRange::ALL), Access::ReadWrite)].into()))),
@@ -109,6 +113,7 @@ fn role(auth: &Auth, name: &str) -> Option<Arc<Role>> {
     }
 }
 
+/// Checks the names and the key range of a change.
 fn validate(change: &AuthChange) -> std::result::Result<(), Error> {
     let (names, keys) = match change {
         AuthChange::Bootstrap | AuthChange::Enable | AuthChange::Disable => (vec![], None),
@@ -121,11 +126,18 @@ fn validate(change: &AuthChange) -> std::result::Result<(), Error> {
             (vec![role], Some(keys))
         }
     };
-    let len = |keys: &Bounds| keys.start.len().max(keys.end.as_ref().map_or(0, |end| end.len().saturating_sub(1)));
-    match keys {
-        _ if !names.into_iter().all(|name| is_valid_name(name)) => Err(Error::InvalidName),
-        Some(keys) if keys.is_empty() => Err(Error::EmptyRange),
-        Some(keys) if len(keys) > KEY_BYTES_MAX => Err(Error::KeyTooLong { max: KEY_BYTES_MAX }),
-        _ => Ok(()),
+    if !names.into_iter().all(|name| is_valid_name(name)) {
+        return Err(Error::InvalidName);
     }
+
+    let Some(keys) = keys else { return Ok(()) };
+    if keys.is_empty() {
+        return Err(Error::EmptyRange);
+    }
+    // The range of a single key ends at that key plus a zero byte.
+    let end_bytes = keys.end.as_ref().map_or(0, |end| end.len().saturating_sub(1));
+    if keys.start.len() > KEY_BYTES_MAX || end_bytes > KEY_BYTES_MAX {
+        return Err(Error::KeyTooLong { max: KEY_BYTES_MAX });
+    }
+    Ok(())
 }
