@@ -21,18 +21,28 @@ const BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 500 };
 /// Runs the script with the given number.
 pub(super) type Body = Arc<dyn Fn(&mut TxnContext<'_>, usize) + Send + Sync>;
 
+/// The scripts that one connection contributes to a batch.
+pub(super) struct Submission {
+    pub caller: Caller,
+    pub body: Body,
+    /// The numbers to pass to `body`.
+    pub scripts: Range<usize>,
+}
+
 /// Runs the scripts of several connections. This blocks the thread.
 ///
-/// Returns the effects for each connection that the batch has reached. They end before the first
-/// script that needs higher limits, or for which the batch has no space.
-pub(super) fn run(service: &Service, jobs: &[(Caller, Body, Range<usize>)], limits: RunLimits) -> Vec<Vec<Effects>> {
+/// Returns one list of effects per submission, until the batch is full. A list ends early at a
+/// script that needs higher limits, or when the batch is full.
+pub(super) fn run(service: &Service, submissions: &[Submission], limits: RunLimits) -> Vec<Vec<Effects>> {
     let mut state = service.log.read_stale(|state| state.without_history());
     let base_revision = state.revision();
     let started = Instant::now();
     let mut bytes = 0;
+    // A slow script runs alone.
     let is_full = |bytes| !limits.is_fast || bytes >= BYTES_MAX.get() || started.elapsed() >= TIME_MAX;
+
     let mut batch = Vec::new();
-    for (caller, body, scripts) in jobs {
+    for Submission { caller, body, scripts } in submissions {
         let mut effects = Vec::new();
         for nth in scripts.clone() {
             let mut context = TxnContext::new(service.session(caller), &state, base_revision, limits);

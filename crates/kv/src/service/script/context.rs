@@ -23,9 +23,9 @@ const SCRIPT_BYTES: usize = 256;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunLimits {
     pub time: Duration,
-    /// For the script's own memory, and again for the stored data that it reads or copies.
+    /// Limits the script's own memory and, separately, the stored data that it reads or copies.
     pub memory_bytes: usize,
-    /// For the keys that it reads, and again for its writes.
+    /// Limits the keys that the script reads and, separately, its writes.
     pub operations: usize,
     /// The size of its conditions and writes in the log.
     pub log_bytes: usize,
@@ -37,7 +37,8 @@ pub(super) struct RunLimits {
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     pub script: Script<'static>,
-    /// Its entry will expire that key, so even a script without writes needs one.
+    /// Whether the script has read a key whose TTL has passed. Only a log entry expires that key,
+    /// so the script must be committed even if it has no writes.
     pub has_read_overdue_key: bool,
     log_bytes: usize,
     /// The memory of the script's output.
@@ -56,8 +57,10 @@ pub struct TxnContext<'a> {
     session: Session<'a>,
     /// The state before this script. The conditions refer to it.
     before: &'a State,
-    /// Later revisions are those of earlier scripts in the batch.
+    /// The committed revision on which the batch runs. Higher revisions are uncommitted writes of
+    /// earlier scripts in the batch.
     base_revision: u64,
+    /// The state with the writes of this script so far.
     state: State,
     /// The store's time at the start of the script.
     time: Timestamp,
@@ -92,7 +95,10 @@ impl<'a> TxnContext<'a> {
     /// Returns the state after the script and its effects, or `None` if it must run again with
     /// higher limits.
     pub(super) fn finish(self) -> Option<(State, Effects)> {
-        (!(self.needs_higher_limits && self.limits.is_fast)).then_some((self.state, self.effects))
+        if self.needs_higher_limits && self.limits.is_fast {
+            return None;
+        }
+        Some((self.state, self.effects))
     }
 
     /// Returns the session of the script's caller.
@@ -140,22 +146,25 @@ impl<'a> TxnContext<'a> {
     pub fn atomically<T, E>(&mut self, part: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
         let state = self.state.without_history();
         let writes = self.effects.script.block.then.len();
-        part(self).inspect_err(|_| {
+        let result = part(self);
+        if result.is_err() {
             self.state = state;
             self.effects.script.block.then.truncate(writes);
-        })
+        }
+        result
     }
 
     /// Runs a block without nested blocks or historical reads. A failed block changes nothing.
     ///
     /// The commit does not validate the number of keys that the deletion of a range returns.
     pub fn run(&mut self, block: Block<'_>) -> Result<TxnResult, Error> {
-        self.try_run(block).inspect_err(|error| {
-            self.needs_higher_limits |= match error {
-                Error::Apply(error) => error.exceeds_work_limit(),
-                error => *error == Error::TxnTooLarge,
-            };
-        })
+        let result = self.try_run(block);
+        match result {
+            Err(Error::TxnTooLarge) => self.ask_for_higher_limits(),
+            Err(Error::Apply(error)) if error.exceeds_work_limit() => self.ask_for_higher_limits(),
+            Ok(_) | Err(_) => {}
+        }
+        result
     }
 
     fn try_run(&mut self, block: Block<'_>) -> Result<TxnResult, Error> {
@@ -163,15 +172,27 @@ impl<'a> TxnContext<'a> {
         let (txn, block) = (command.blocks(), &command.blocks()[0]);
         service.check_txn(txn)?;
         self.authorize(Requirement::Txn(txn))?;
+        // This only checks the quota. The commit reserves the space.
         service.quota.reserve(&service.log, &command)?;
         if self.before.alarm().is_some() && command.space() == Space::Takes {
             return Err(ApplyError::NoSpace.into());
         }
-        block.when.iter().try_for_each(|compare| self.record_read(&compare.keys))?;
-        block.ops().filter(|op| !is_blind(op)).filter_map(Op::keys).try_for_each(|keys| self.record_read(&keys))?;
+
+        for compare in &block.when {
+            self.record_read(&compare.keys)?;
+        }
+        for op in block.ops() {
+            if !is_blind_write(op)
+                && let Some(keys) = op.keys()
+            {
+                self.record_read(&keys)?;
+            }
+        }
+
         let writes = || block.ops().filter(|op| op.is_write());
         let bytes: usize = writes().map(|op| size_bytes(op) as usize).sum();
         self.check_limits(self.effects.script.block.then.len() + writes().count(), bytes)?;
+
         let Output::Txn(result) = self.state.transact(self.time(), txn, None, &self.work_limit)? else {
             unreachable!("a transaction returns its results")
         };
@@ -191,6 +212,7 @@ impl<'a> TxnContext<'a> {
         self.session.authorize_in(self.before, requirement)
     }
 
+    /// Adds the conditions that make the commit fail if `keys` change in the meantime.
     fn record_read(&mut self, keys: &KeyRange<'_>) -> Result<(), Error> {
         self.authorize(Requirement::Read(keys))?;
         if let KeyRange::One(key) = keys {
@@ -203,13 +225,15 @@ impl<'a> TxnContext<'a> {
         if self.read_ranges.len() == RANGE_COMPARES_MAX {
             return Err(Error::TxnTooLarge);
         }
-        // A condition on the range does not notice a deletion.
+        // A condition on each existing key detects changes and deletions. The condition on the
+        // range below detects new keys.
         let work_limit = WorkLimit::new(Cost { keys: self.limits.operations, bytes: 0 });
         for found in before.range_at(&keys, before.revision(), &work_limit) {
-            self.record_key(found.map_err(|_| Error::TxnTooLarge)?.0)?;
+            let (key, _) = found.map_err(|_| Error::TxnTooLarge)?;
+            self.record_key(key)?;
         }
         let operand = Operand::CreateRevision(self.base_revision + 1);
-        self.require(Compare { keys: keys.clone(), relation: Relation::Less, operand })?;
+        self.add_condition(Compare { keys: keys.clone(), relation: Relation::Less, operand })?;
         self.read_ranges.push(keys);
         Ok(())
     }
@@ -222,13 +246,13 @@ impl<'a> TxnContext<'a> {
             return Ok(());
         }
         let keys = KeyRange::One(owned(key));
-        self.require(Compare { keys, relation: Relation::Equal, operand: Operand::ModRevision(revision) })?;
+        self.add_condition(Compare { keys, relation: Relation::Equal, operand: Operand::ModRevision(revision) })?;
         self.read_keys.insert(key.to_vec());
         self.effects.has_read_overdue_key |= self.before.is_overdue(key, self.time());
         Ok(())
     }
 
-    fn require(&mut self, condition: Compare<'static>) -> Result<(), Error> {
+    fn add_condition(&mut self, condition: Compare<'static>) -> Result<(), Error> {
         let bytes = size_bytes(&condition) as usize;
         self.check_limits(self.read_keys.len() + 1, bytes)?;
         self.effects.log_bytes += bytes;
@@ -238,11 +262,17 @@ impl<'a> TxnContext<'a> {
 }
 
 /// Returns whether an operation is a write whose effect does not depend on the keys before it.
-fn is_blind(op: &Op<'_>) -> bool {
+fn is_blind_write(op: &Op<'_>) -> bool {
     match op {
         Op::Put { value: Some(_), prev: false, lease, .. } => !matches!(lease, LeaseOption::Keep { .. }),
         Op::Delete { keys, prev: false } => !matches!(keys, KeyRange::One(_)),
-        _ => false,
+        Op::Put { .. }
+        | Op::Delete { .. }
+        | Op::Get(_)
+        | Op::Add { .. }
+        | Op::Append { .. }
+        | Op::Txn(_)
+        | Op::Step(_) => false,
     }
 }
 

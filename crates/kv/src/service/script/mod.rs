@@ -10,6 +10,7 @@ pub(super) mod context;
 mod queue;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -58,14 +59,17 @@ impl Session<'_> {
         let body: Body = Arc::new(move |context, nth| {
             let output = script(context, nth);
             let mut outputs = last_outputs.lock();
+            // A script that runs again invalidates its own output, and those of later scripts.
             outputs.truncate(nth);
             outputs.push(output);
         });
+
         let mut results = self.submit(Lane::Fast, body.clone(), count).await;
         if results.is_empty() {
             outputs.lock().clear();
             results = self.submit(Lane::Slow, body, 1).await;
         }
+
         let mut outputs = std::mem::take(&mut *outputs.lock()).into_iter();
         let with_output = |result: Result<(), Error>| {
             let output = outputs.next();
@@ -74,18 +78,23 @@ impl Session<'_> {
         results.into_iter().map(with_output).collect()
     }
 
-    /// Returns no result if the first script needs higher limits.
+    /// Queues scripts, and waits for their results. The list is empty if the first script needs
+    /// higher limits.
     async fn submit(&self, lane: Lane, body: Body, count: usize) -> Vec<Result<(), Error>> {
         let caller = self.caller.clone();
         let charge = self.account().charge(0);
         let (reply, results) = oneshot::channel();
         let job = Job { caller, body, count, results: Vec::new(), arrived: Instant::now(), charge, reply: Some(reply) };
-        let start = |id: &QueueId| {
-            tokio::spawn(Queue::new(self.service.clone(), id.clone()).serve());
-            Vec::new()
-        };
+
         let id = QueueId { user: self.caller.identity().user.to_owned(), lane };
-        self.service.scheduler.arrivals.lock().entry(id).or_insert_with_key(start).push(job);
+        match self.service.scheduler.arrivals.lock().entry(id) {
+            Entry::Occupied(mut queue) => queue.get_mut().push(job),
+            Entry::Vacant(vacant) => {
+                tokio::spawn(Queue::new(self.service.clone(), vacant.key().clone()).serve());
+                vacant.insert(vec![job]);
+            }
+        }
+
         // A queue only drops a job when the runtime shuts down.
         results.await.unwrap_or_else(|_| vec![Err(Error::Unknown); count])
     }

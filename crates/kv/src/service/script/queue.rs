@@ -1,4 +1,9 @@
 //! A queue of one user's scripts. It runs a batch, commits it, and repeats.
+//!
+//! A *job* holds the scripts that one connection has submitted, and a *batch* runs those of several
+//! jobs on one copy of the state. A commit has a *conflict* if another write has changed a key that
+//! a script has read. The queue then holds a *claim* on the keys that the script has read: all
+//! members hold back their writes to them until the script has run again.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -11,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::batch::{self, Body};
+use super::batch::{self, Body, Submission};
 use super::context::{Effects, RunLimits};
 use crate::command::{Claim, Command, Compare, OPS_MAX, Script, hash};
 use crate::service::error::DISK_FULL;
@@ -72,9 +77,15 @@ pub(super) struct Job {
     pub reply: Option<oneshot::Sender<Vec<Result<(), Error>>>>,
 }
 
-/// A script that waits for its commit, with the position of its job in the queue.
-type Pending = (usize, Command<'static>);
+/// The scripts of a batch that wait for their commit.
+#[derive(Default)]
+struct Uncommitted {
+    scripts: Vec<Command<'static>>,
+    /// For each script, the position of its job in the queue.
+    owners: Vec<usize>,
+}
 
+/// The state of the task that serves one user's scripts in one lane.
 pub(super) struct Queue {
     service: Service,
     id: QueueId,
@@ -82,6 +93,7 @@ pub(super) struct Queue {
     claim_id: u64,
     /// Whether the last commit had a conflict, so that other writes wait for this queue.
     has_claim: bool,
+    /// How long the last commit took.
     commit_time: Duration,
 }
 
@@ -101,19 +113,22 @@ impl Queue {
         let mut may_wait = true;
         let mut last_caller = None;
         while let Some(caller) = self.next_caller() {
-            let (owners, scripts): (Vec<_>, Vec<_>) = self.run_batch(&caller).await.into_iter().unzip();
-            if may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await {
-                // Another queue has had its turn, so the batch is stale. The next one does not wait
-                // again.
-                count_reached("script: a batch has waited for a claim");
-                may_wait = false;
-                continue;
+            let Uncommitted { scripts, owners } = self.run_batch(&caller).await;
+            if may_wait {
+                let has_waited = service.claims.wait(&scripts, Some(self.claim_id)).await;
+                if has_waited {
+                    // Another queue has claimed keys that this batch writes, so the batch is stale
+                    // now. It runs again, and then commits without waiting, so it cannot starve.
+                    count_reached("script: a batch has waited for a claim");
+                    may_wait = false;
+                    continue;
+                }
             }
             self.commit(service.session(&caller), &owners, scripts).await;
             may_wait = true;
             last_caller = Some(caller);
         }
-        // The client may have left after a conflict, while others wait for its claim.
+        // Release the claim of a client that has left after a conflict.
         if let Some(caller) = last_caller {
             self.commit(service.session(&caller), &[], Vec::new()).await;
         }
@@ -123,7 +138,11 @@ impl Queue {
     fn next_caller(&mut self) -> Option<Caller> {
         let mut arrivals = self.service.scheduler.arrivals.lock();
         self.jobs.append(arrivals.get_mut(&self.id).expect("only its task removes a queue"));
-        self.jobs.iter_mut().filter(|job| job.arrived.elapsed() > QUEUE_TIMEOUT).for_each(|job| job.fail(BUSY));
+        for job in &mut self.jobs {
+            if job.arrived.elapsed() > QUEUE_TIMEOUT {
+                job.fail(BUSY);
+            }
+        }
         self.jobs.retain(|job| job.reply.as_ref().is_some_and(|reply| !reply.is_closed()));
         if self.jobs.is_empty() {
             arrivals.remove(&self.id);
@@ -131,51 +150,60 @@ impl Queue {
         self.jobs.first().map(|job| job.caller.clone())
     }
 
-    /// Runs the jobs with the identity of `caller`, because an envelope has only one.
-    async fn run_batch(&mut self, caller: &Caller) -> Vec<Pending> {
+    /// Runs the jobs that have the same identity as `caller`, because an envelope carries only one
+    /// identity.
+    async fn run_batch(&mut self, caller: &Caller) -> Uncommitted {
         let is_of_caller = |job: &Job| job.caller.identity() == caller.identity();
         self.jobs.sort_by_key(|job| !is_of_caller(job));
         let jobs = self.jobs.iter().take_while(|job| is_of_caller(job));
-        let jobs = Vec::from_iter(jobs.map(|job| (job.caller.clone(), job.body.clone(), job.results.len()..job.count)));
+        let submissions = Vec::from_iter(jobs.map(Job::remaining));
+
         let (limits, memory) = match self.reserve_memory(caller).await {
             Ok(reserved) => reserved,
             Err(error) => {
                 self.jobs[0].fail(error);
-                return Vec::new();
+                return Uncommitted::default();
             }
         };
         let threads = self.service.scheduler.threads(self.id.lane);
-        let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Vec::new() };
+        let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Uncommitted::default() };
         let service = self.service.clone();
         let started = Instant::now();
         let run = blocking::run(move || {
             // A stuck thread keeps its permit and its memory.
             let _held = (thread, memory);
-            batch::run(&service, &jobs, limits)
+            batch::run(&service, &submissions, limits)
         });
-        let Some(batch) = self.unless_stuck(run).await else { return Vec::new() };
+        let Some(batch) = self.unless_stuck(run).await else { return Uncommitted::default() };
 
-        let timeout_millis =
-            (CLAIM_TIMEOUT_MIN + CLAIMED_ATTEMPTS * (started.elapsed() + self.commit_time)).as_millis() as u32;
-        let mut pending = Vec::new();
+        let attempt_time = started.elapsed() + self.commit_time;
+        let claim_timeout = CLAIM_TIMEOUT_MIN + CLAIMED_ATTEMPTS * attempt_time;
+        self.prepare_commit(caller, batch, claim_timeout)
+    }
+
+    /// Turns the effects of a batch into commands, and finishes the scripts that need no commit.
+    fn prepare_commit(&mut self, caller: &Caller, batch: Vec<Vec<Effects>>, claim_timeout: Duration) -> Uncommitted {
+        let timeout_millis = claim_timeout.as_millis() as u32;
+        let mut uncommitted = Uncommitted::default();
         for (position, effects) in batch.into_iter().enumerate() {
             let job = &mut self.jobs[position];
             job.count = job.results.len() + effects.len();
             // After a conflict, the job still holds the outputs of its committed scripts.
             job.charge.resize(job.charge.bytes().max(effects.iter().map(Effects::size_bytes).sum()));
             for Effects { mut script, has_read_overdue_key, .. } in effects {
-                if pending.is_empty() && script.block.then.is_empty() && !has_read_overdue_key {
-                    // It has only read, and only what is committed.
+                if uncommitted.scripts.is_empty() && script.block.then.is_empty() && !has_read_overdue_key {
+                    // The script has no writes, and has read only committed data.
                     self.jobs[position].results.push(Ok(()));
                 } else {
                     let conditions = self.sort_claimable(caller, &mut script.block.when);
                     script.claim = Claim { id: self.claim_id, conditions, timeout_millis };
-                    pending.push((position, Command::Script(script.into())));
+                    uncommitted.scripts.push(Command::Script(script.into()));
+                    uncommitted.owners.push(position);
                 }
             }
             self.jobs[position].reply_if_done();
         }
-        pending
+        uncommitted
     }
 
     /// Returns the limits of a script. The memory of the fast queues is bounded by their threads.
@@ -184,7 +212,8 @@ impl Queue {
         if self.id.lane == Lane::Fast {
             return Ok((FAST, charge));
         }
-        // Each script takes at most a third of the memory for large requests.
+        // The limit applies twice: to the script's own memory, and to the data that it reads.
+        // Together, they take at most a third of the memory for large requests.
         let memory_bytes = SLOW.memory_bytes.min(caller.account.budget().large_bytes_max() / 6);
         charge.grow(2 * memory_bytes).await?;
         Ok((RunLimits { memory_bytes, ..SLOW }, charge))
@@ -203,7 +232,9 @@ impl Queue {
         );
         loop {
             self.jobs.append(self.service.scheduler.arrivals.lock().entry(self.id.clone()).or_default());
-            self.jobs.drain(..).for_each(|mut job| job.fail(BUSY));
+            for mut job in self.jobs.drain(..) {
+                job.fail(BUSY);
+            }
             if timeout(SLOW.time, &mut batch).await.is_ok() {
                 return None;
             }
@@ -223,8 +254,8 @@ impl Queue {
         conditions.partition_point(may_claim) as u32
     }
 
-    /// Commits scripts up to the first that fails. That one runs again after a conflict, and so do
-    /// all later ones. `owners` has the position of each script's job.
+    /// Commits scripts up to the first that fails. After a conflict, that script and all later ones
+    /// run again. `owners` has the position of each script's job.
     async fn commit(&mut self, session: Session<'_>, owners: &[usize], mut scripts: Vec<Command<'_>>) {
         if scripts.is_empty() {
             if !self.has_claim {
@@ -244,19 +275,22 @@ impl Queue {
             }
         }
         scripts.truncate(reservations.len());
+
         let callers = Vec::from_iter(owners.iter().map(|position| &self.jobs[*position].caller));
         let mut envelope = session.envelope(scripts.into());
         let outcome = session.propose_with_retries(&mut envelope, &callers).await;
         self.commit_time = started.elapsed();
         self.has_claim = false;
+
         match outcome {
             Ok(applied) => {
                 let mut results = applied.output;
-                if results.last().is_some_and(|last| last.result.is_ok() && !last.has_succeeded()) {
+                let has_conflict = results.last().is_some_and(|last| last.result.is_ok() && !last.has_succeeded());
+                if has_conflict {
                     self.has_claim = true;
                     results.pop();
                 }
-                self.finish(owners, results.into_iter().map(|done| Ok(done.result.map(drop)?)));
+                self.finish(owners, results.into_iter().map(|done| done.result.map(drop).map_err(Error::Apply)));
             }
             // The later scripts run again, because they may only read or delete.
             Err(DISK_FULL) => self.finish(owners, [Err(DISK_FULL)]),
@@ -264,6 +298,7 @@ impl Queue {
         }
     }
 
+    /// Passes results to their jobs, and replies to the jobs that are done.
     fn finish(&mut self, owners: &[usize], results: impl IntoIterator<Item = Result<(), Error>>) {
         for (position, result) in owners.iter().zip(results) {
             self.jobs[*position].results.push(result);
@@ -279,6 +314,11 @@ impl Queue {
 }
 
 impl Job {
+    /// Returns the scripts that have no result yet.
+    fn remaining(&self) -> Submission {
+        Submission { caller: self.caller.clone(), body: self.body.clone(), scripts: self.results.len()..self.count }
+    }
+
     /// Ends the job with an error for its next script.
     fn fail(&mut self, error: Error) {
         self.results.push(Err(error));
@@ -287,7 +327,9 @@ impl Job {
     }
 
     fn reply_if_done(&mut self) {
-        if let Some(reply) = self.reply.take_if(|_| self.results.len() == self.count) {
+        if self.results.len() == self.count
+            && let Some(reply) = self.reply.take()
+        {
             // The client may have disconnected.
             reply.send(std::mem::take(&mut self.results)).ok();
         }
