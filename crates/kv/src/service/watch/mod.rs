@@ -1,21 +1,25 @@
 //! Delivers key changes to watchers in order, without gaps or duplicates.
 //!
-//! A watcher has no queue. It reads the history of the store from its own position, so a slow one
-//! costs nothing. A dispatcher reads each change once and wakes the matching watchers.
+//! A watcher has no queue. It reads the store's *history* of recent changes from its own position.
+//! One task, the *dispatcher*, reads each change once and wakes the matching watchers.
 //!
 //! For example, a watcher of `a` has read everything up to revision 6 and sleeps. Revision 7
 //! changes `b` and revision 8 changes `a`. The dispatcher reads both and wakes the watcher for
 //! revision 8, where it continues in the history.
 //!
-//! If the history has dropped a watcher's next change, the watcher continues in the
-//! backlog. If the change is not there either, the watcher skips to the start of the
-//! history, provided that the store can prove that its keys did not change in between.
+//! The history is limited. Changes that it drops while a watcher still needs them stay in the
+//! *backlog*. The backlog may take half of the client memory budget, and is charged to the slowest
+//! watcher.
+//!
+//! Changes that are in neither place form a *gap*. A watcher skips a gap if the store can prove
+//! that its keys did not change there, and fails otherwise.
 
 mod pacer;
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
@@ -113,10 +117,26 @@ struct Interests {
     /// The version of the users and roles when the dispatcher last looked.
     auth_version: u64,
     last_id: u64,
-    watchers: BTreeMap<u64, (KeyRange<'static>, Arc<Signal>)>,
+    watchers: BTreeMap<u64, Interest>,
+    /// The IDs of the watchers of single keys.
     keys: BTreeMap<Vec<u8>, BTreeSet<u64>>,
-    /// The watchers of ranges, by the prefix that all their keys share, and first by its length.
+    /// The IDs of the watchers of ranges, by the prefix that all keys of the range share. The outer
+    /// key is the prefix's length, so a change needs one lookup for each length in use.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<u64>>>,
+}
+
+/// What the dispatcher knows of one watcher.
+#[derive(Debug)]
+struct Interest {
+    keys: KeyRange<'static>,
+    signal: Arc<Signal>,
+}
+
+/// The watcher that is furthest behind.
+#[derive(Clone, Copy)]
+struct Slowest {
+    id: u64,
+    needed_revision: u64,
 }
 
 /// Wakes one watcher.
@@ -133,7 +153,12 @@ struct Signal {
 impl Signal {
     /// Returns the oldest revision that the watcher has yet to read.
     fn needed_revision(&self) -> Option<u64> {
-        [&self.reading, &self.revision].into_iter().map(|revision| revision.load(Ordering::Acquire)).find(|at| *at != 0)
+        let reading = self.reading.load(Ordering::Acquire);
+        if reading != 0 {
+            return Some(reading);
+        }
+        let signaled = self.revision.load(Ordering::Acquire);
+        if signaled != 0 { Some(signaled) } else { None }
     }
 
     fn wake(&self, revision: u64) {
@@ -158,7 +183,7 @@ impl Watchers {
     /// Makes each watcher check whether it is still permitted.
     pub(super) fn wake_all(&self) {
         let interests = self.interests.lock();
-        interests.watchers.values().for_each(|(_, signal)| signal.wake(interests.position.revision));
+        interests.wake_all(interests.position.revision);
     }
 }
 
@@ -172,12 +197,12 @@ impl Interests {
         let id = self.last_id;
         match keys {
             KeyRange::One(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
-            range => {
-                let prefix = range.common_prefix();
+            KeyRange::Prefix(_) | KeyRange::Span { .. } => {
+                let prefix = keys.common_prefix();
                 self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(id)
             }
         };
-        self.watchers.insert(id, (keys.clone(), signal));
+        self.watchers.insert(id, Interest { keys: keys.clone(), signal });
         id
     }
 
@@ -190,11 +215,11 @@ impl Interests {
                 }
             }
         }
-        let Some((keys, _)) = self.watchers.remove(&id) else { return };
+        let Some(Interest { keys, .. }) = self.watchers.remove(&id) else { return };
         match keys {
             KeyRange::One(key) => remove(&mut self.keys, &key, id),
-            range => {
-                let prefix = range.common_prefix();
+            KeyRange::Prefix(_) | KeyRange::Span { .. } => {
+                let prefix = keys.common_prefix();
                 if let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) {
                     remove(prefixes, prefix, id);
                     if prefixes.is_empty() {
@@ -205,27 +230,57 @@ impl Interests {
         }
     }
 
-    /// Returns the watcher that needs the oldest of the revisions that are `available`, and that revision.
-    fn slowest(&self, available: impl Fn(u64) -> bool) -> Option<(u64, u64)> {
-        let needs = self.watchers.iter().filter_map(|(id, (_, signal))| Some((signal.needed_revision()?, *id)));
-        needs.filter(|(revision, _)| available(*revision)).min().map(|(revision, id)| (id, revision))
+    /// Returns the slowest of the watchers whose next revision is still available.
+    fn slowest(&self, is_available: impl Fn(u64) -> bool) -> Option<Slowest> {
+        let mut slowest: Option<Slowest> = None;
+        for (id, interest) in &self.watchers {
+            let Some(needed_revision) = interest.signal.needed_revision() else { continue };
+            let is_slower = slowest.is_none_or(|slowest| needed_revision < slowest.needed_revision);
+            if is_slower && is_available(needed_revision) {
+                slowest = Some(Slowest { id: *id, needed_revision });
+            }
+        }
+        slowest
     }
 
-    /// Wakes each watcher that `changes` concern, at its first match or earlier. It reads the rest
-    /// from the history.
+    fn wake_all(&self, revision: u64) {
+        for interest in self.watchers.values() {
+            interest.signal.wake(revision);
+        }
+    }
+
+    /// Wakes the watchers that `changes` concern. Each change is a key with its revision.
+    ///
+    /// A watcher gets the revision of its first match, or an earlier one, and reads on from there.
     fn wake(&self, changes: &[(Vec<u8>, u64)]) {
-        let mut woken = BTreeSet::new();
-        let sorted = LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(|(key, _)| &key[..])));
+        let mut visited_prefixes = BTreeSet::new();
+        let changed_keys = LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(|(key, _)| &key[..])));
+        let has_any_change = |keys: &KeyRange<'_>| {
+            let first = changed_keys.range::<[u8], _>((Bound::Included(keys.start()), Bound::Unbounded)).next();
+            first.is_some_and(|key| keys.reaches(key))
+        };
+
         for (key, revision) in changes {
-            let by_prefix = self.prefixes.range(..=key.len()).filter_map(|(len, prefixes)| {
+            if let Some(ids) = self.keys.get(key) {
+                for id in ids {
+                    self.watchers[id].signal.wake(*revision);
+                }
+            }
+
+            for (len, prefixes) in self.prefixes.range(..=key.len()) {
                 let prefix = &key[..*len];
-                prefixes.get(prefix).filter(|_| woken.insert(prefix))
-            });
-            for (keys, signal) in self.keys.get(key).into_iter().chain(by_prefix).flatten().map(|id| &self.watchers[id])
-            {
-                // A span covers only a part of its prefix.
-                if keys.contains(key) || sorted.range(keys.start()..).next().is_some_and(|key| keys.reaches(key)) {
-                    signal.wake(*revision);
+                let Some(ids) = prefixes.get(prefix) else { continue };
+                let is_first_visit = visited_prefixes.insert(prefix);
+                if !is_first_visit {
+                    continue;
+                }
+                for id in ids {
+                    // A span covers only a part of its prefix. The prefix is visited only once, so
+                    // the span is compared with the other changes now, too.
+                    let Interest { keys, signal } = &self.watchers[id];
+                    if keys.contains(key) || has_any_change(keys) {
+                        signal.wake(*revision);
+                    }
                 }
             }
         }
@@ -257,6 +312,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
         }
         interests.position
     };
+
     let mut changes = Vec::new();
     let mut next = from;
     let (scan, oldest, auth_version) = log.read_stale(|state| {
@@ -274,7 +330,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     interests.auth_version = auth_version;
     if has_auth_changed || scan == Scan::Gap {
         // Each watcher checks whether it is still permitted, and whether missing changes concern it.
-        interests.watchers.values().for_each(|(_, signal)| signal.wake(from.revision));
+        interests.wake_all(from.revision);
     }
     if scan == Scan::Gap {
         count_reached("watch: the dispatcher skips a gap");
@@ -295,8 +351,8 @@ enum Scan {
     Gap,
 }
 
-/// Passes the changes from `next` on to `take`, each with its number within its revision, until it
-/// returns false. `next` moves past those that it has taken.
+/// Calls `take` for each change from `next` on, until `take` returns false. Its second argument is
+/// the change's number within its revision. `next` moves past the accepted changes.
 fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> Scan {
     let from = *next;
     let mut run = |changes: &mut dyn Iterator<Item = Change<'_>>, last_revision: u64| {
@@ -322,14 +378,18 @@ fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
 /// `keys`, or an earlier one if that is far away.
 fn next_match(state: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> WatchPosition {
     let is_in_history = next.revision >= state.compacted();
-    let kept = state.backlog.find(next.revision).filter(|_| !is_in_history);
+    // The search covers either the rest of the history, or one chunk of the backlog.
+    let backlog_chunk = if is_in_history { None } else { state.backlog.find(next.revision) };
+    let history_chunks = state.chunks_from(next.revision).take_while(|_| is_in_history);
+
     let work_limit = WorkLimit::new(Cost { keys: CHANGES_MAX.get(), bytes: 0 });
-    for chunk in kept.as_deref().into_iter().chain(state.chunks_from(next.revision).take_while(|_| is_in_history)) {
+    for chunk in backlog_chunk.as_deref().into_iter().chain(history_chunks) {
         if let Some((revision, offset)) = chunk.find_any(keys, next.revision, next.offset) {
             return WatchPosition { revision, offset };
         }
         next = WatchPosition::start_of(chunk.last() + 1);
-        // A large chunk is searched in any case. Otherwise each watcher would read all of it.
+        // The limit is checked after the search, so that even a large chunk is searched by its
+        // index. Otherwise each watcher would scan all of its changes.
         if chunk.count_search(&work_limit).is_err() {
             break;
         }
@@ -339,13 +399,14 @@ fn next_match(state: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> Wa
 
 /// Releases the part of the backlog that all watchers have read, and charges the rest to the slowest.
 pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
-    let mut charged: Option<(u64, Charge)> = None;
+    // The charge for the backlog, and the watcher whose account holds it.
+    let mut charge: Option<Charge> = None;
+    let mut charged_id = 0;
     let mut checked_revision = 0;
     loop {
         sleep(RELEASE_INTERVAL).await;
         let (backlog, oldest, newest) =
             log.read_stale(|state| (state.backlog.clone(), state.compacted(), state.revision()));
-        let backlog = &backlog;
         if checked_revision == newest && backlog.bytes() == 0 {
             continue;
         }
@@ -353,29 +414,30 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
         let interests = watchers.interests.lock();
         let slowest = interests.slowest(|revision| revision >= oldest || backlog.find(revision).is_some());
         let dispatched = interests.position.revision;
+
         let mut needed = None;
-        if let Some((_, signal)) = interests.watchers.values().next() {
-            let revision = slowest.map_or(dispatched, |(_, revision)| revision.min(dispatched));
+        if let Some(any_watcher) = interests.watchers.values().next() {
+            let revision = slowest.map_or(dispatched, |slowest| slowest.needed_revision.min(dispatched));
             // Installing a snapshot replaces the backlog with one that keeps nothing.
-            backlog.keep(revision, backlog_bytes_max(&signal.account));
+            backlog.keep(revision, backlog_bytes_max(&any_watcher.signal.account));
             needed = Some(revision);
         }
         let released = backlog.release_before(needed);
         if !released.is_empty() {
             blocking::drop_later(released);
         }
-        if let Some((id, _)) = slowest
+
+        if let Some(Slowest { id, .. }) = slowest
             && backlog.bytes() > 0
         {
-            let known = charged.take().filter(|(charged_id, _)| *charged_id == id);
-            let mut charge = match known {
-                Some((_, charge)) => charge,
-                None => interests.watchers[&id].1.account.charge(0),
-            };
-            charge.resize(backlog.bytes() as usize);
-            charged = Some((id, charge));
+            if charged_id != id {
+                charge = None;
+                charged_id = id;
+            }
+            let account = &interests.watchers[&id].signal.account;
+            charge.get_or_insert_with(|| account.charge(0)).resize(backlog.bytes() as usize);
         } else {
-            charged = None;
+            charge = None;
         }
     }
 }
@@ -397,7 +459,7 @@ pub struct Watcher {
     /// The last read reached the newest change.
     is_caught_up: bool,
     /// The watcher starts below an explicit compaction.
-    is_rejected: bool,
+    starts_compacted: bool,
     gap: Option<Gap>,
     _charge: Charge,
 }
@@ -407,6 +469,7 @@ pub struct Watcher {
 struct Gap {
     /// The first revision after the gap.
     end: u64,
+    /// The part of the watched range that is still to be checked.
     unchecked: KeyRange<'static>,
 }
 
@@ -427,11 +490,12 @@ impl Watcher {
         caller: Caller,
     ) -> Self {
         let account = &caller.account;
-        // The range is kept here, and twice in the index.
         account.mark_as_watcher();
+        // The range is kept here, and twice in the index.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (newest, explicitly_compacted, backlog) =
             log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog.clone()));
+
         let revision = AtomicU64::new(0);
         let waker = AtomicWaker::new();
         let reading = AtomicU64::new(next.revision);
@@ -443,8 +507,20 @@ impl Watcher {
             interests.add(&keys, newest, signal.clone())
         };
         watchers.arrived.notify_one();
-        let is_rejected = next.revision < explicitly_compacted;
-        Watcher { log, watchers, caller, keys, id, signal, next, is_caught_up: false, is_rejected, gap: None, _charge }
+        let starts_compacted = next.revision < explicitly_compacted;
+        Watcher {
+            log,
+            watchers,
+            caller,
+            keys,
+            id,
+            signal,
+            next,
+            is_caught_up: false,
+            starts_compacted,
+            gap: None,
+            _charge,
+        }
     }
 
     /// Lets other clients go first if watchers have kept the thread busy. Call it before each read.
@@ -464,6 +540,7 @@ impl Watcher {
     pub fn read_until(&mut self, last: u64) -> Result<Events, ApplyError> {
         self.check_start()?;
         self.skip_unrelated_changes();
+
         let mut events = Vec::new();
         let mut bytes = 0;
         let mut read = 0;
@@ -492,7 +569,9 @@ impl Watcher {
             }
             Ok::<_, ApplyError>((scan, state.revision()))
         })?;
-        self.watchers.pacer.spend(bytes + CHANGE_BYTES * if scan == Scan::Gap { CHANGES_MAX.get() } else { read });
+
+        let examined = if scan == Scan::Gap { CHANGES_MAX.get() } else { read };
+        self.watchers.pacer.spend(bytes + CHANGE_BYTES * examined);
         if scan == Scan::Gap {
             self.cross_gap()?;
         }
@@ -500,7 +579,8 @@ impl Watcher {
         Ok(Events { events, revision, continues: scan == Scan::WithinRevision })
     }
 
-    /// Checks some more keys for changes in the gap, and skips it after the last one.
+    /// Checks the next part of the watched range for changes in the gap. Skips the gap once the
+    /// whole range is checked.
     fn cross_gap(&mut self) -> Result<(), ApplyError> {
         // On a copy, because a key may have thousands of versions to search.
         let state = self.log.read_stale(Store::clone);
@@ -514,8 +594,10 @@ impl Watcher {
             }
             Err(error) => {
                 count_reached("watch: a gap cancels a watcher");
-                let is_limit = self.next.revision >= state.explicitly_compacted();
-                self.watchers.canceled.fetch_add(is_limit.into(), Ordering::Relaxed);
+                let is_due_to_history_limit = self.next.revision >= state.explicitly_compacted();
+                if is_due_to_history_limit {
+                    self.watchers.canceled.fetch_add(1, Ordering::Relaxed);
+                }
                 return Err(error);
             }
         }
@@ -523,7 +605,7 @@ impl Watcher {
     }
 
     fn check_start(&self) -> Result<(), ApplyError> {
-        if self.is_rejected {
+        if self.starts_compacted {
             let revision = self.next.revision;
             let oldest = self.log.read_stale(|store| store.compacted());
             return Err(ApplyError::Compacted { revision, oldest });
@@ -531,7 +613,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Also publishes the revision that the backlog must keep for this watcher.
+    /// Records whether the watcher is caught up, and which revision the backlog must keep for it.
     fn set_caught_up(&mut self, is_caught_up: bool) {
         self.is_caught_up = is_caught_up;
         let reading = self.gap.as_ref().map_or(self.next.revision, |gap| gap.end);
