@@ -1,4 +1,7 @@
 //! The state of one connection: its settings, watched keys and queued transaction.
+//!
+//! After `MULTI`, commands collect in a [`Queue`]. `EXEC` takes them, together with the keys from
+//! `WATCH`, as a [`Transaction`]. `transaction.rs` runs it.
 
 use std::mem;
 use std::sync::Arc;
@@ -24,11 +27,13 @@ const ARGUMENTS_MAX: usize = 7 * OPS_MAX;
 /// Memory for an argument besides its bytes, with its share of the operation and the result.
 pub const ARGUMENT_BYTES: usize = 192;
 
+/// What a connection remembers between commands.
 #[derive(Debug)]
 pub struct Client {
     pub id: u64,
-    /// The client as its certificate identifies it, and as `AUTH` has identified it since.
+    /// The caller before any `AUTH`, with the login of its certificate. `RESET` returns to it.
     connected: Caller,
+    /// The caller with its current login.
     pub caller: Caller,
     pub protocol: Protocol,
     pub name: Bytes,
@@ -38,26 +43,26 @@ pub struct Client {
     pub watched: Watched,
     pub has_quit: bool,
     pub sentinel: Arc<Sentinel>,
-    /// Whether the first command after the login was `SENTINEL`.
+    /// Whether the first command after the login was `SENTINEL`, or `None` before that command.
     pub is_for_sentinel: Option<bool>,
-    /// A connection ends with the period of its start, so the commands of a transaction are either
-    /// all served or all rejected.
+    /// The span of time, with or without a leader, in which the connection was opened. The
+    /// connection closes when that span ends, so the commands of a transaction are either all
+    /// served or all rejected.
     pub period: Period,
     pub subscriptions: Subscriptions,
 }
 
 impl Client {
     pub fn new(id: u64, caller: Caller, database: Database, sentinel: Arc<Sentinel>, period: Period) -> Self {
-        let (protocol, name, watched) = Default::default();
         Client {
             id,
             connected: caller.clone(),
             caller,
-            protocol,
-            name,
+            protocol: Protocol::default(),
+            name: Bytes::new(),
             database,
             queue: None,
-            watched,
+            watched: Watched::default(),
             has_quit: false,
             sentinel,
             is_for_sentinel: None,
@@ -90,7 +95,9 @@ impl Client {
 
     /// Ends `MULTI` and `WATCH`. Returns the commands to run, or `None` without `MULTI`.
     pub fn take_transaction(&mut self) -> Option<Transaction> {
-        self.queue.take().map(|queue| Transaction { queue, watched: mem::take(&mut self.watched) })
+        let queue = self.queue.take()?;
+        let watched = mem::take(&mut self.watched);
+        Some(Transaction { queue, watched })
     }
 
     pub fn set_name(&mut self, name: &Bytes) -> Frame {

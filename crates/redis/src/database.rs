@@ -1,4 +1,7 @@
 //! Databases as key prefixes. Database 0 is the whole keyspace, and database 1 is `redis/db1/`.
+//!
+//! Clients never see the prefix: [`Prefix`] adds it to the keys of each command, and strips it from
+//! the keys in each reply.
 
 use std::borrow::Cow;
 
@@ -50,8 +53,10 @@ impl Database {
 
     /// Returns the database that an argument of `SELECT` names.
     pub fn select(self, number: &[u8]) -> Result<Self, Frame> {
-        let number = u8::try_from(integer(number)?).ok().filter(|number| usize::from(*number) < PREFIXES.len());
-        Ok(Database { number: Some(number.ok_or_else(|| Frame::error("DB index is out of range"))?), ..self })
+        match u8::try_from(integer(number)?) {
+            Ok(number) if usize::from(number) < PREFIXES.len() => Ok(Database { number: Some(number), ..self }),
+            Ok(_) | Err(_) => Err(Frame::error("DB index is out of range")),
+        }
     }
 
     /// Rejects all access to keys until the next `SELECT`.
@@ -65,10 +70,12 @@ impl Database {
     }
 
     pub fn prefix(self) -> Result<Prefix, Frame> {
-        let unselected = || {
-            Frame::error("no database is selected because SELECT failed or was not applied; select one from 0 to 15")
+        let Some(number) = self.number else {
+            return Err(Frame::error(
+                "no database is selected because SELECT failed or was not applied; select one from 0 to 15",
+            ));
         };
-        Ok(Prefix(PREFIXES[usize::from(self.number.ok_or_else(unselected)?)].as_bytes()))
+        Ok(Prefix(PREFIXES[usize::from(number)].as_bytes()))
     }
 
     /// Checks that `FLUSHDB` may delete the keys of this database.

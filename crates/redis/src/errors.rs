@@ -5,16 +5,27 @@ use raftkv_kv::{self as kv, ApplyError, Denial, Error, PipelineError};
 
 use super::resp::{ErrorCode, Frame};
 
-/// Returns the outcome of a command with this reply.
+/// Returns the outcome of a command with this reply, for the metrics.
 pub fn outcome(reply: &Frame) -> Outcome {
-    match reply {
-        Frame::Error(ErrorCode::Unknown, _) => Outcome::Unknown,
-        Frame::Error(ErrorCode::TryAgain | ErrorCode::Oom, _) => Outcome::ServerError,
-        Frame::Error(..) => Outcome::ClientError,
-        _ => Outcome::Ok,
+    let Frame::Error(code, _) = reply else { return Outcome::Ok };
+    match code {
+        ErrorCode::Unknown => Outcome::Unknown,
+        ErrorCode::TryAgain | ErrorCode::Oom => Outcome::ServerError,
+        ErrorCode::Err
+        | ErrorCode::NotApplied
+        | ErrorCode::ExecAbort
+        | ErrorCode::NoAuth
+        | ErrorCode::NoPerm
+        | ErrorCode::NoProto
+        | ErrorCode::NoScript
+        | ErrorCode::NotBusy
+        | ErrorCode::Unsupported
+        | ErrorCode::WrongPass
+        | ErrorCode::Script => Outcome::ClientError,
     }
 }
 
+/// Returns the reply for an error. Its code tells the client whether a retry is safe.
 pub fn error_reply(error: PipelineError) -> Frame {
     let PipelineError::Failed(error) = error else { return ErrorCode::TryAgain.reply(error.to_string()) };
     let code = match error {
@@ -28,7 +39,22 @@ pub fn error_reply(error: PipelineError) -> Frame {
         Error::Apply(ApplyError::Denied(_)) => ErrorCode::NoAuth,
         Error::StoreFull | Error::MemoryFull { .. } | Error::DeletionTooLarge { .. } => ErrorCode::Oom,
         Error::Apply(ApplyError::NoSpace) => return ErrorCode::Oom.reply(format!("not applied: {error}")),
-        _ => match error.outcome() {
+        Error::EmptyKey
+        | Error::KeyTooLong { .. }
+        | Error::ValueTooLarge { .. }
+        | Error::TxnTooLarge
+        | Error::OverBudget { .. }
+        | Error::BackupRuns
+        | Error::AnotherCluster
+        | Error::BeforeHistory(_)
+        | Error::FutureTime { .. }
+        | Error::InvalidName
+        | Error::InvalidPassword
+        | Error::EmptyRange
+        | Error::TooManyLogins
+        | Error::Apply(_)
+        | Error::NotApplied(_)
+        | Error::Unknown => match error.outcome() {
             kv::Outcome::Rejected => ErrorCode::Err,
             kv::Outcome::Unavailable => ErrorCode::TryAgain,
             kv::Outcome::Unknown => ErrorCode::Unknown,

@@ -15,7 +15,7 @@ const STEPS_PER_BYTE_MAX: usize = 64;
 /// A shorter key gets as many steps as one of this length.
 const KEY_BYTES_MIN: usize = 16;
 
-/// Matching more keys than this may take milliseconds.
+/// Matching more bytes of keys than this may take milliseconds, so it is offloaded.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
 /// Long matches run one at a time, so that they leave CPUs for other clients. Each waiting one blocks
@@ -33,12 +33,18 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 pub fn filter(pattern: &[u8], entries: Vec<KeyEntry>, account: &Account) -> Result<Frame, Frame> {
     let bytes = entries.iter().map(KeyEntry::size_bytes).sum();
     let _held = account.charge(bytes);
-    // A prefix costs less than the read that has found the keys.
+    // A pattern such as `user:*` is never long: it costs less than the read that has found the
+    // keys.
     let is_long = bytes > INLINE_BYTES_MAX && pattern[prefix(pattern).len()..] != *b"*";
-    let busy = |_| ErrorCode::TryAgain.reply("too many patterns are being matched");
-    let _waiting = is_long.then(|| WAITING_MATCHES.try_acquire()).transpose().map_err(busy)?;
+    let _waiting = if is_long {
+        let busy = |_| ErrorCode::TryAgain.reply("too many patterns are being matched");
+        Some(WAITING_MATCHES.try_acquire().map_err(busy)?)
+    } else {
+        None
+    };
+
     offload(bytes > INLINE_BYTES_MAX, || {
-        let _turn = is_long.then(|| LONG_MATCH.lock());
+        let _turn = if is_long { Some(LONG_MATCH.lock()) } else { None };
         let mut matching = Vec::new();
         for KeyEntry { key, .. } in entries {
             if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {
@@ -52,37 +58,45 @@ pub fn filter(pattern: &[u8], entries: Vec<KeyEntry>, account: &Account) -> Resu
 /// Returns whether a key matches, or `None` if that takes too many steps.
 pub fn matches(pattern: &[u8], key: &[u8]) -> Option<bool> {
     let mut steps_left = STEPS_PER_BYTE_MAX * key.len().max(KEY_BYTES_MIN);
-    let (mut at, mut offset) = (0, 0);
-    // The last star, and the offset in the key up to which it reaches.
-    let mut star: Option<(usize, usize)> = None;
-    while offset < key.len() {
-        let (is_match, len) = one(&pattern[at..], key[offset]);
+    let mut in_pattern = 0;
+    let mut in_key = 0;
+    let mut last_star = None;
+    while in_key < key.len() {
+        let (is_match, len) = match_element(&pattern[in_pattern..], key[in_key]);
         steps_left = steps_left.checked_sub(len)?;
-        match is_match {
-            _ if pattern.get(at) == Some(&b'*') => {
-                at += 1;
-                star = Some((at, offset));
-            }
-            true => {
-                at += len;
-                offset += 1;
-            }
-            // The last star matches one more byte.
-            false => match &mut star {
-                Some((after, reached)) => {
-                    *reached += 1;
-                    (at, offset) = (*after, *reached);
-                }
-                None => return Some(false),
-            },
+        if pattern.get(in_pattern) == Some(&b'*') {
+            // A star first matches nothing.
+            in_pattern += 1;
+            last_star = Some(Star { pattern_end: in_pattern, key_end: in_key });
+        } else if is_match {
+            in_pattern += len;
+            in_key += 1;
+        } else if let Some(star) = &mut last_star {
+            // Backtrack, and let the last star match one more byte.
+            star.key_end += 1;
+            in_pattern = star.pattern_end;
+            in_key = star.key_end;
+        } else {
+            return Some(false);
         }
     }
-    let stars = pattern[at..].iter().take_while(|byte| **byte == b'*').count();
-    (stars <= steps_left).then_some(at + stars == pattern.len())
+
+    // The key has ended, so only stars may remain.
+    let stars = pattern[in_pattern..].iter().take_while(|byte| **byte == b'*').count();
+    if stars > steps_left {
+        return None;
+    }
+    Some(in_pattern + stars == pattern.len())
+}
+
+/// The offsets after a `*` in the pattern, and after the bytes of the key that it matches so far.
+struct Star {
+    pattern_end: usize,
+    key_end: usize,
 }
 
 /// Returns whether the first element of a pattern matches a byte, and the length of the element.
-fn one(pattern: &[u8], byte: u8) -> (bool, usize) {
+fn match_element(pattern: &[u8], byte: u8) -> (bool, usize) {
     match pattern {
         [] => (false, 0),
         [b'?', ..] => (true, 1),

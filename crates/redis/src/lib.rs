@@ -54,15 +54,17 @@ pub async fn serve(api: Arc<Api>, listener: TcpListener, advertised: String, tls
     if let Ok(address) = listener.local_addr() {
         api.redis_port.get_or_init(|| address.port());
     }
-    let (limits, open) = (api.limits.net.clone(), api.metrics.redis_connections.clone());
+    let (limits, open_connections) = (api.limits.net.clone(), api.metrics.redis_connections.clone());
+
     let own = Endpoint::parse(api.service.id(), &advertised).expect("the address has a host and a port");
     let (sentinel, service) = (Arc::new(Sentinel::new(own)), api.service.clone());
     let tracking = sentinel.clone();
     tokio::spawn(stop.clone().run_until_cancelled_owned(async move { tracking.run(&service).await }));
+
     let scripts = Arc::new(Scripts::new(api.limits.allows_redis_scripts, limits.budget.clone()));
     let cursors = Arc::new(Cursors::new(limits.budget.clone()));
     let port = RedisPort { api, sentinel, scripts, cursors, last_client_id: Arc::default() };
-    raftkv_net::serve(vec![listener], tls, port, limits, open, stop).await;
+    raftkv_net::serve(vec![listener], tls, port, limits, open_connections, stop).await;
 }
 
 /// The state that all Redis connections share.

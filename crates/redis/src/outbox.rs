@@ -24,7 +24,8 @@ pub struct Outbox {
     account: Account,
 }
 
-/// Encoded replies, which hold their share of both limits until they are written.
+/// Encoded replies. They count toward the client's limit and the memory budget until they are
+/// written.
 pub struct Unread {
     replies: Replies,
     _permit: OwnedSemaphorePermit,
@@ -43,8 +44,11 @@ impl Outbox {
         let _charge = self.account.charge_unsent(bytes);
         let _permit = self.reserve(bytes.min(CLIENT_BYTES_MAX)).await;
         self.queue.send(Unread { replies, _permit, _charge }).map_err(|_| io::ErrorKind::BrokenPipe)?;
+
         // While the budget is short, a client must read its replies before its next command runs.
-        if !self.account.has_space(CLIENT_BYTES_MAX - self.capacity.available_permits()) {
+        let unread_bytes = CLIENT_BYTES_MAX - self.capacity.available_permits();
+        if !self.account.has_space(unread_bytes) {
+            // All permits are free only once the queue is empty.
             drop(self.reserve(CLIENT_BYTES_MAX).await);
         }
         Ok(())

@@ -35,7 +35,7 @@ pub enum BadInput {
     Malformed(&'static str),
     #[error("the command is larger than {} MiB", COMMAND_BYTES_MAX >> 20)]
     TooLarge,
-    /// A web page may have made a browser send it.
+    /// An HTTP request. A malicious web page can make a browser send one with commands in its body.
     #[error("this port speaks the Redis protocol, not HTTP")]
     Http,
 }
@@ -68,10 +68,13 @@ impl Parser {
     }
 
     fn read_array(&mut self, buffer: &mut BytesMut) -> Result<Input, BadInput> {
-        // The ranges of a partial command are not kept, because no account is charged for them.
+        // First continue a partial command where the last call has stopped. Once it is complete,
+        // parse it again from its start. Keeping the ranges in between would take memory that no
+        // account is charged for.
         if let Some(needed) = self.check_strings(buffer, drop)? {
             return Ok(Input::Partial(needed));
         }
+
         let Some((count, start)) = header(buffer, 0, b'*')? else { return Ok(Input::Partial(buffer.len() + 1)) };
         if count > ARGUMENTS_MAX {
             return Err(BadInput::Malformed("too many arguments"));
@@ -99,7 +102,8 @@ impl Parser {
                 Some(b"\r\n") => found(start..end),
                 Some(_) => return Err(BadInput::Malformed("a string is longer than its length says")),
             }
-            (self.checked, self.strings_left) = (end + 2, self.strings_left - 1);
+            self.checked = end + 2;
+            self.strings_left -= 1;
         }
         Ok(None)
     }
@@ -114,6 +118,7 @@ impl Parser {
             }
             return Ok(Input::Partial(available + 1));
         };
+
         let line = buffer.split_to(end).freeze();
         buffer.advance(1);
         let names_host = line.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"Host:"));
@@ -125,12 +130,12 @@ impl Parser {
     }
 }
 
-/// Reads a number after this mark, up to the end of its line. Returns it with the offset after the
-/// line, or `None` if more bytes are needed.
-fn header(buffer: &[u8], at: usize, mark: u8) -> Result<Option<(usize, usize)>, BadInput> {
+/// Reads a line such as `*3` or `$5` at the offset `at`. Returns its number and the offset after
+/// the line, or `None` if more bytes are needed.
+fn header(buffer: &[u8], at: usize, type_byte: u8) -> Result<Option<(usize, usize)>, BadInput> {
     const DIGITS_MAX: usize = 10;
     let Some((first, rest)) = buffer.get(at..).and_then(<[u8]>::split_first) else { return Ok(None) };
-    if *first != mark {
+    if *first != type_byte {
         return Err(BadInput::Malformed("an argument is no string"));
     }
     let digits = rest.iter().take(DIGITS_MAX + 1).take_while(|byte| byte.is_ascii_digit()).count();
@@ -151,6 +156,16 @@ pub enum Protocol {
     #[default]
     Resp2,
     Resp3,
+}
+
+impl Protocol {
+    /// Returns the number by which `HELLO` names the protocol.
+    pub fn version(self) -> i64 {
+        match self {
+            Protocol::Resp2 => 2,
+            Protocol::Resp3 => 3,
+        }
+    }
 }
 
 /// The kind of an error reply. It tells the client whether a retry is safe.
@@ -235,16 +250,23 @@ impl Frame {
         ErrorCode::Err.reply(text)
     }
 
+    /// Returns an error reply as `Err`, and any other as `Ok`.
+    pub fn into_result(self) -> Result<Frame, Frame> {
+        if let Frame::Error(..) = self { Err(self) } else { Ok(self) }
+    }
+
     /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
-        size_of::<Frame>()
-            + match self {
-                Frame::Status(text) | Frame::Error(_, text) => text.len(),
-                Frame::Bulk(bytes) => bytes.len(),
-                Frame::Array(frames) => frames.iter().map(Frame::memory_bytes).sum(),
-                Frame::Map(pairs) => pairs.iter().map(|(key, value)| key.memory_bytes() + value.memory_bytes()).sum(),
-                _ => 0,
-            }
+        let heap_bytes = match self {
+            Frame::Status(text) | Frame::Error(_, text) => text.len(),
+            Frame::Bulk(bytes) => bytes.len(),
+            Frame::Array(frames) => frames.iter().map(Frame::memory_bytes).sum(),
+            Frame::Map(pairs) => pairs.iter().map(|(key, value)| key.memory_bytes() + value.memory_bytes()).sum(),
+            Frame::Simple(_) | Frame::Integer(_) | Frame::Nil | Frame::NilArray => 0,
+            // Only the replies of scripts are measured, and they never have these.
+            Frame::Push(_) | Frame::Sequence(_) => 0,
+        };
+        size_of::<Frame>() + heap_bytes
     }
 
     pub fn write(&self, protocol: Protocol, replies: &mut Replies) {
@@ -270,11 +292,11 @@ impl Frame {
                 frames.iter().for_each(|frame| frame.write(protocol, replies));
             }
             Frame::Map(pairs) => {
-                let (mark, len) = match protocol {
+                let (type_byte, len) = match protocol {
                     Protocol::Resp2 => (b'*', 2 * pairs.len()),
                     Protocol::Resp3 => (b'%', pairs.len()),
                 };
-                line(out, mark, itoa::Buffer::new().format(len));
+                line(out, type_byte, itoa::Buffer::new().format(len));
                 for (key, value) in pairs {
                     key.write(protocol, replies);
                     value.write(protocol, replies);
@@ -287,8 +309,10 @@ impl Frame {
 /// Encoded replies. They share large values with the store.
 #[derive(Debug, Default)]
 pub struct Replies {
+    /// The finished chunks.
     earlier: Vec<Bytes>,
     earlier_bytes: usize,
+    /// The chunk that is being written.
     last: Vec<u8>,
 }
 
@@ -313,8 +337,8 @@ impl Replies {
     }
 }
 
-fn line(out: &mut Vec<u8>, mark: u8, text: &str) {
-    out.push(mark);
+fn line(out: &mut Vec<u8>, type_byte: u8, text: &str) {
+    out.push(type_byte);
     out.extend_from_slice(text.as_bytes());
     out.extend_from_slice(b"\r\n");
 }

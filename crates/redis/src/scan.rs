@@ -1,4 +1,7 @@
 //! `SCAN`, which iterates over the keys with a cursor, and `RANDOMKEY`.
+//!
+//! A Redis cursor is a number, but a scan must continue after a key. So the member stores the last
+//! key of each page under a random number, and returns that number as the cursor.
 
 use std::sync::Arc;
 
@@ -52,12 +55,14 @@ impl Cursors {
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -> Parsed<'a> {
     let prefix = database.prefix()?;
-    let (query, pattern, previous) = parse(cursors, prefix, arguments)?;
+    let ScanRequest { query, pattern, cursor } = parse(cursors, prefix, arguments)?;
     Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
         let (mut page, account) = (page(result), context.kv.account());
         prefix.strip_all(&mut page.entries);
-        let last = page.entries.last().filter(|_| page.more);
-        let next = last.map_or(0, |last| cursors.keep(account, &last.key, previous));
+        let next = match page.entries.last() {
+            Some(last) if page.more => cursors.keep(account, &last.key, cursor),
+            Some(_) | None => 0,
+        };
         match glob::filter(&pattern, page.entries, account) {
             Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
             Err(error) => error,
@@ -75,29 +80,42 @@ pub async fn random_key(kv: &Session<'_>, database: Database) -> Result<Frame, E
     Ok(key.map_or(Frame::Nil, |key| Frame::Bulk(prefix.strip(&key))))
 }
 
-fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<(Query<'static>, Bytes, u64), Frame> {
-    let (mut pattern, mut count, mut has_type) = (Bytes::from_static(b"*"), COUNT_DEFAULT, true);
+/// The arguments of `SCAN`.
+struct ScanRequest {
+    query: Query<'static>,
+    pattern: Bytes,
+    cursor: u64,
+}
+
+fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<ScanRequest, Frame> {
+    let (mut pattern, mut count, mut wants_strings) = (Bytes::from_static(b"*"), COUNT_DEFAULT, true);
     let (options, []) = arguments[2..].as_chunks::<2>() else { return Err(syntax_error()) };
     for [option, value] in options {
         if is(option, "MATCH") {
             pattern = value.clone();
         } else if is(option, "COUNT") {
-            count =
-                u64::try_from(integer(value)?).ok().filter(|count| *count > 0).ok_or_else(syntax_error)?.min(COUNT_MAX);
+            let requested = integer(value)?;
+            if requested <= 0 {
+                return Err(syntax_error());
+            }
+            count = requested.cast_unsigned().min(COUNT_MAX);
         } else if is(option, "TYPE") {
-            has_type = is(value, "string");
+            wants_strings = is(value, "string");
         } else {
             return Err(syntax_error());
         }
     }
+
     let keys = KeyRange::Prefix(prefix.key(glob::prefix(&pattern)).into());
-    let previous = integer(&arguments[1]).map_err(|_| Frame::error("invalid cursor"))?.cast_unsigned();
-    let keys = match previous {
+    let cursor = integer(&arguments[1]).map_err(|_| Frame::error("invalid cursor"))?.cast_unsigned();
+    let keys = match cursor {
         0 => keys,
         number => match cursors.find(number) {
             Some(last) => keys.after(&prefix.key(&last)),
             None => return Err(Frame::error("this member does not know the cursor; start the scan again with 0")),
         },
     };
-    Ok((Query { limit: if has_type { count } else { 0 }, ..names(keys) }, pattern, previous))
+    // All values are strings, so another type matches no key.
+    let limit = if wants_strings { count } else { 0 };
+    Ok(ScanRequest { query: Query { limit, ..names(keys) }, pattern, cursor })
 }

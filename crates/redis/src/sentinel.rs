@@ -1,7 +1,10 @@
 //! Tracks what clients need for failover: which member to name as the master.
+//!
+//! Redis clients ask a *Sentinel* for the address of the *master*, under a master name from their
+//! configuration. Each member answers as a Sentinel, and accepts any name. It prefers the raft
+//! leader, which saves a forwarding step for each write.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +48,7 @@ impl Endpoint {
     }
 }
 
+/// This member's view of the master, which all its connections share.
 #[derive(Debug)]
 pub struct Sentinel {
     own: Endpoint,
@@ -77,7 +81,11 @@ impl Sentinel {
     pub fn update_master(&self, node: &NodeStatus) -> Option<Endpoint> {
         if node.leader != 0 {
             let new = Some(self.choose_master(node));
-            self.master.send_if_modified(|master| mem::replace(master, new) != *master);
+            self.master.send_if_modified(|master| {
+                let has_changed = *master != new;
+                *master = new;
+                has_changed
+            });
         }
         self.master.borrow().clone()
     }
@@ -116,6 +124,7 @@ impl Sentinel {
     }
 }
 
+/// Returns whether a peer's messages reach this member. This member itself has no `connection`.
 fn is_connected(member: &MemberStatus) -> bool {
     member.connection.as_ref().is_none_or(|peer| peer.stream_in)
 }

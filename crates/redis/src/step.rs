@@ -1,4 +1,8 @@
 //! Translates a command into a [`Step`]: one block of a transaction, and its reply.
+//!
+//! A *block* has conditions, the operations to run if they hold, and those to run otherwise. For
+//! example, `SETNX k v` has the condition that `k` is missing, and one put. This module also has
+//! the functions with which the commands parse arguments and build operations and replies.
 
 use bytes::Bytes;
 use raftkv_kv::{
@@ -73,6 +77,7 @@ pub fn names(keys: KeyRange<'_>) -> Query<'_> {
     Query { keys_only: true, ..Query::new(keys) }
 }
 
+/// Returns a put. Without a `value`, the key keeps its value. `prev` returns the previous one.
 pub fn put<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: LeaseOption, prev: bool) -> Op<'a> {
     Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }
 }
@@ -87,7 +92,7 @@ pub fn found(result: TxnResult) -> impl Iterator<Item = Option<KeyValue>> {
         OpResult::Got(page) => page.entries.into_iter().next().map(|entry| entry.found),
         OpResult::Put { prev } => prev,
         OpResult::Deleted { prev, .. } => prev.into_iter().next().map(|entry| entry.found),
-        _ => None,
+        OpResult::Added { .. } | OpResult::Appended { .. } | OpResult::Txn(_) => None,
     })
 }
 
@@ -107,9 +112,13 @@ pub fn one_if_done(result: TxnResult) -> Frame {
 }
 
 pub fn integer(text: &[u8]) -> Result<i64, Frame> {
-    let number =
-        std::str::from_utf8(text).ok().filter(|text| !text.starts_with('+')).and_then(|text| text.parse().ok());
-    number.ok_or_else(|| Frame::error("value is not an integer or out of range"))
+    let invalid = || Frame::error("value is not an integer or out of range");
+    let text = std::str::from_utf8(text).map_err(|_| invalid())?;
+    // Rust accepts a plus sign, but Redis does not.
+    if text.starts_with('+') {
+        return Err(invalid());
+    }
+    text.parse().map_err(|_| invalid())
 }
 
 /// Returns whether an argument is this word, in any case.
@@ -139,7 +148,8 @@ pub fn quote(argument: &[u8]) -> String {
     format!("'{}'", argument[..argument.len().min(64)].escape_ascii())
 }
 
-/// As in Redis, the end of a TTL must fit into a 64-bit Unix time. This one does until 2109.
+/// The longest TTL. As in Redis, the current Unix time plus a TTL must fit into 64 bits. The margin
+/// of 2^42 ms ensures that until the year 2109.
 const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
 
 /// The unit of a time argument in milliseconds, and whether it is a Unix time.
@@ -170,9 +180,12 @@ impl TimeUnit {
 
     /// Returns the lease of a key, or `None` if the number is not positive.
     pub fn lease(self, text: &[u8]) -> Result<Option<LeaseOption>, Frame> {
-        let lease = if self.is_timestamp { LeaseOption::UnixMillis } else { LeaseOption::TtlMillis };
         let millis = self.millis(text)?;
-        Ok((millis > 0).then(|| lease(millis as u64)))
+        if millis <= 0 {
+            return Ok(None);
+        }
+        let millis = millis.cast_unsigned();
+        Ok(Some(if self.is_timestamp { LeaseOption::UnixMillis(millis) } else { LeaseOption::TtlMillis(millis) }))
     }
 
     /// Like [`TimeUnit::lease`], but the number must be positive.
@@ -181,7 +194,10 @@ impl TimeUnit {
     }
 
     fn millis(self, text: &[u8]) -> Result<i64, Frame> {
-        let millis = integer(text)?.checked_mul(self.millis);
-        millis.filter(|millis| self.is_timestamp || *millis <= TTL_MILLIS_MAX).ok_or_else(invalid_expire_time)
+        let millis = integer(text)?.checked_mul(self.millis).ok_or_else(invalid_expire_time)?;
+        if !self.is_timestamp && millis > TTL_MILLIS_MAX {
+            return Err(invalid_expire_time());
+        }
+        Ok(millis)
     }
 }

@@ -1,4 +1,7 @@
 //! Subscriptions to Sentinel's channels. Only `+switch-master` carries messages.
+//!
+//! raftkv has no general publish/subscribe. But Sentinel clients subscribe to learn of a new
+//! master, so a connection accepts the channels of Redis Sentinel, and rejects all others.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -27,6 +30,7 @@ const EVENTS: &str = "switch-master sdown odown tilt slave replica sentinel dup-
 const SUBSCRIPTIONS_MAX: usize = 128;
 const PATTERN_BYTES_MAX: usize = 64;
 
+/// Whether a subscription names one channel, or is a glob pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Channel,
@@ -46,12 +50,14 @@ impl Kind {
         name == DOTNET_CHANNEL || channels.any(|channel| self.matches(name, channel.as_bytes()))
     }
 
+    /// Returns the reply for one name. `count` is the number of subscriptions afterwards.
     fn confirm(self, action: &str, name: Frame, count: usize) -> Frame {
         let prefix = if self == Kind::Pattern { "p" } else { "" };
         Frame::Push(vec![Frame::text(format!("{prefix}{action}")), name, Frame::Integer(count as i64)])
     }
 }
 
+/// The subscriptions of one connection.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     names: BTreeSet<(Kind, Bytes)>,
@@ -72,10 +78,14 @@ impl Subscriptions {
     /// Waits for a new master, and returns the messages about it. A slow client skips to the newest
     /// master, so nothing accumulates. It is cancel safe.
     pub async fn next_messages(&mut self, sentinel: &Sentinel, account: &Account) -> Frame {
-        let Some(master) = self.master.as_mut().filter(|_| !self.names.is_empty()) else { return pending().await };
+        if self.is_empty() {
+            return pending().await;
+        }
+        let Some(master) = &mut self.master else { return pending().await };
         let changed = master.wait_for(|master| *master != self.announced).await;
         let new = changed.expect("the sentinel has the sender").clone().expect("a master is only ever replaced");
         let old = self.announced.replace(new.clone()).unwrap_or_else(|| new.clone());
+
         let addresses = format!(" {} {} {} {}", old.host, old.port, new.host, new.port);
         let mut messages = Vec::new();
         for master_name in sentinel.names(account) {
@@ -106,12 +116,14 @@ impl Subscriptions {
             self.announced = master.borrow().clone();
             self.master = Some(master);
         }
-        let add = |name: &Bytes| {
+
+        let mut replies = Vec::with_capacity(names.len());
+        for name in names {
             // A slice would keep the whole read buffer in memory.
             self.names.insert((kind, Bytes::copy_from_slice(name)));
-            kind.confirm("subscribe", Frame::Bulk(name.clone()), self.names.len())
-        };
-        Frame::Sequence(names.iter().map(add).collect())
+            replies.push(kind.confirm("subscribe", Frame::Bulk(name.clone()), self.names.len()));
+        }
+        Frame::Sequence(replies)
     }
 
     /// `UNSUBSCRIBE [channel …]` and `PUNSUBSCRIBE [pattern …]`
@@ -124,10 +136,12 @@ impl Subscriptions {
         if names.is_empty() {
             return kind.confirm("unsubscribe", Frame::Nil, subscribed.len());
         }
-        let remove = |name: Bytes| {
+
+        let mut replies = Vec::with_capacity(names.len());
+        for name in names {
             subscribed.remove(&(kind, name.clone()));
-            kind.confirm("unsubscribe", Frame::Bulk(name), subscribed.len())
-        };
-        Frame::Sequence(names.into_iter().map(remove).collect())
+            replies.push(kind.confirm("unsubscribe", Frame::Bulk(name), subscribed.len()));
+        }
+        Frame::Sequence(replies)
     }
 }

@@ -1,4 +1,8 @@
 //! `WATCH` and `EXEC`: commands that are applied atomically.
+//!
+//! A transaction normally becomes one command of the store, with a condition on the revision of
+//! each watched key. If it contains an *optimistic* command, which must read before it can decide
+//! what to write, the whole transaction runs as a script instead.
 
 use bytes::Bytes;
 use raftkv_kv::{
@@ -24,6 +28,7 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
         Ok(prefix) => keys.iter().map(|key| Bytes::from(prefix.key(key))).collect(),
         Err(error) => return Ok(error),
     };
+
     let watched = &mut client.watched;
     let bytes: usize = keys.iter().map(Bytes::len).sum();
     if watched.keys.len() + keys.len() > OPS_MAX || watched.bytes + bytes > TRANSACTION_BYTES_MAX {
@@ -31,6 +36,7 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
         return Ok(Frame::error(reason));
     }
     keys.iter().try_for_each(|key| check_key(key))?;
+
     let then = keys.iter().map(|key| Op::Get(names(KeyRange::One(key[..].into())))).collect();
     let result = kv.read_stale(vec![Block { then, ..Block::default() }]).await?.value;
     let revisions = found(result).map(|found| found.map_or(0, |found| found.revisions.modify));
@@ -45,7 +51,10 @@ impl Transaction {
         if self.queue.is_aborted {
             return Some(ErrorCode::ExecAbort.reply("Transaction discarded because of previous errors."));
         }
-        self.watched.has_failed.then_some(Frame::NilArray)
+        if self.watched.has_failed {
+            return Some(Frame::NilArray);
+        }
+        None
     }
 
     /// Returns whether the transaction can only run as a script.
@@ -62,7 +71,7 @@ impl Transaction {
             Ok(_) => Frame::NilArray,
             Err(error) => error_reply(error.into()),
         };
-        (database, Box::new(run))
+        Call { database, run: Box::new(run) }
     }
 
     /// Returns the blocks that run all commands at one revision, and the commands' reply functions.
@@ -96,9 +105,9 @@ impl Transaction {
 
 /// Returns the reply of `EXEC` for the result of [`Transaction::steps`].
 pub fn reply(context: ReplyContext<'_>, replies: Vec<ToReply<'_>>, result: Result<TxnResult, PipelineError>) -> Frame {
-    let reply = |(to_reply, result): (ToReply<'_>, OpResult)| match result {
-        OpResult::Txn(done) => to_reply(context, done),
-        other => unreachable!("each operation runs a block: {other:?}"),
+    let reply = |(to_reply, result): (ToReply<'_>, OpResult)| {
+        let OpResult::Txn(done) = result else { unreachable!("each operation runs a block: {result:?}") };
+        to_reply(context, done)
     };
     match result {
         Ok(done) if done.succeeded => Frame::Array(replies.into_iter().zip(done.results).map(reply).collect()),
@@ -114,28 +123,29 @@ pub fn reply(context: ReplyContext<'_>, replies: Vec<ToReply<'_>>, result: Resul
 /// Runs the commands of a transaction that contains an optimistic command. Stops at the first that
 /// fails.
 fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -> Result<Frame, Frame> {
-    let replies = commands.iter().map(|(database, arguments)| {
+    let mut replies = Vec::new();
+    for (database, arguments) in commands {
         context.database = *database;
         let command = commands::find(arguments)?;
         let reply = if command.has(Flag::Selects) { Frame::OK } else { context.execute(command, arguments)? };
         context.txn.hold(reply.memory_bytes());
-        // Only scripts check the limits themselves.
+        // The Lua sandbox enforces these limits, but plain commands do not.
         if context.txn.time_left().is_zero() || context.txn.memory_left_bytes() == 0 {
             context.txn.ask_for_higher_limits();
             return Err(Frame::error("the transaction exceeded its time or memory limit"));
         }
-        Ok(reply)
-    });
-    replies.collect::<Result<_, _>>().map(Frame::Array)
+        replies.push(reply);
+    }
+    Ok(Frame::Array(replies))
 }
 
 /// Converts the error of a command into the reply of `EXEC`.
 fn abort(error: Frame) -> Frame {
     use ErrorCode::{ExecAbort, NoAuth, NoPerm, Oom, TryAgain};
-    match error {
-        // Any other transaction fails with these codes, too.
-        Frame::Error(NoAuth | NoPerm | Oom | TryAgain, _) => error,
-        Frame::Error(_, reason) => ExecAbort.reply(format!("not applied: {reason}")),
-        other => other,
+    let Frame::Error(code, reason) = &error else { return error };
+    // A transaction without a script fails with these codes, too.
+    if matches!(code, NoAuth | NoPerm | Oom | TryAgain) {
+        return error;
     }
+    ExecAbort.reply(format!("not applied: {reason}"))
 }

@@ -1,4 +1,7 @@
 //! Commands that only change the state of the connection.
+//!
+//! `arguments[0]` is the command's name. An `Ok` may be an error reply, while an `Err` is a failure
+//! of the service, which can also affect the rest of the pipeline.
 
 use bytes::Bytes;
 use raftkv_api::Api;
@@ -31,7 +34,7 @@ async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) ->
         Err(Error::Apply(ApplyError::Denied(Denial::InvalidCredentials))) => {
             Ok(ErrorCode::WrongPass.reply("invalid username-password pair or user is disabled."))
         }
-        admitted => admitted.map(|()| Frame::OK),
+        authorized => authorized.map(|()| Frame::OK),
     }
 }
 
@@ -46,13 +49,17 @@ pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Resul
         }
         Some(_) => return Ok(ErrorCode::NoProto.reply("unsupported protocol version")),
     };
+
     let mut options = arguments.get(2..).unwrap_or_default();
     while !options.is_empty() {
-        let reply;
-        (reply, options) = match options {
-            [option, name, rest @ ..] if is(option, "SETNAME") => (client.set_name(name), rest),
+        let reply = match options {
+            [option, name, rest @ ..] if is(option, "SETNAME") => {
+                options = rest;
+                client.set_name(name)
+            }
             [option, user, password, rest @ ..] if is(option, "AUTH") => {
-                (log_in(api, client, user, password).await?, rest)
+                options = rest;
+                log_in(api, client, user, password).await?
             }
             _ => return Ok(Frame::error(format!("Syntax error in HELLO option {}", quote(&options[0])))),
         };
@@ -60,13 +67,13 @@ pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Resul
             return Ok(reply);
         }
     }
+
     api.session(&client.caller).authorize(Requirement::User).await?;
     client.protocol = protocol;
-    let version = if protocol == Protocol::Resp3 { 3 } else { 2 };
     let facts = [
         ("server", Frame::text("redis")),
         ("version", Frame::text(REDIS_VERSION)),
-        ("proto", Frame::Integer(version)),
+        ("proto", Frame::Integer(protocol.version())),
         ("id", Frame::Integer(client.id.cast_signed())),
         ("mode", Frame::text(client.mode())),
         // Any member with a leader accepts any command.
@@ -109,9 +116,10 @@ pub fn client(client: &mut Client, arguments: &[Bytes]) -> Frame {
             client.caller.address,
             String::from_utf8_lossy(&client.name),
             client.database.number().map_or(-1, i16::from),
-            if client.protocol == Protocol::Resp3 { 3 } else { 2 },
+            client.protocol.version(),
         )),
-        // The name and version of the library, and hints for a cache that evicts keys.
+        // These are accepted and ignored: the library's name and version, and hints for Redis's
+        // memory policy.
         [kind, _, _] if is(kind, "SETINFO") => Frame::OK,
         [kind, _] if is(kind, "NO-EVICT") || is(kind, "NO-TOUCH") => Frame::OK,
         _ => unknown_subcommand(

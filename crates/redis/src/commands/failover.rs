@@ -1,4 +1,7 @@
-//! `SENTINEL` and `ROLE`, and the commands that remain to a subscriber or without a leader.
+//! The commands with which Redis clients fail over: `SENTINEL`, `ROLE` and the subscriptions.
+//!
+//! Each member acts as a Redis Sentinel, and normally names the raft leader as the master. This
+//! module also restricts the commands of a subscribed connection, and of a member without a leader.
 
 use bytes::Bytes;
 use raftkv_api::Api;
@@ -72,9 +75,10 @@ pub fn role(api: &Api) -> Frame {
 
 /// Returns the Replication section of `INFO`.
 pub fn replication(api: &Api, client: &Client) -> Vec<(&'static str, String)> {
-    let mut facts = match client.period.is_available {
-        true => vec![("role", "master".to_owned())],
-        false => vec![("role", "slave".to_owned()), ("master_link_status", "down".to_owned())],
+    let mut facts = if client.period.is_available {
+        vec![("role", "master".to_owned())]
+    } else {
+        vec![("role", "slave".to_owned()), ("master_link_status", "down".to_owned())]
     };
     facts.extend([
         ("connected_slaves", 0.to_string()),
@@ -88,15 +92,17 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
     let default_name = Bytes::from(DEFAULT_NAME);
     let (kind, name) = match arguments {
         [_, kind] if is(kind, "MASTERS") || is(kind, "MYID") => (kind, &default_name),
-        // Clients split the messages about a name at spaces.
+        // A name must have no spaces, because they separate the fields of `+switch-master`.
         [_, _, name] if name.len() > NAME_BYTES_MAX || name.iter().any(|byte| *byte <= b' ') => {
             return Ok(no_such_master());
         }
         [_, kind, name] => (kind, name),
         _ => return Ok(unsupported()),
     };
+
     let node = api.service.node_status().await?;
-    let master = client.sentinel.update_master(&node).filter(|_| client.period.is_available);
+    let last_master = client.sentinel.update_master(&node);
+    let master = if client.period.is_available { last_master } else { None };
     let others: Vec<_> = node.members.iter().filter(|member| member.id != node.id).filter_map(Endpoint::of).collect();
     let describe_master = |master: &Endpoint| {
         let quorum = node.members.iter().filter(|member| member.votes).count() / 2 + 1;
@@ -104,11 +110,14 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
         let numbers = [("config-epoch", node.term), ("num-slaves", 0), sentinels, ("quorum", quorum as u64)];
         describe(Frame::Bulk(name.clone()), master, "master", &numbers)
     };
+
     Ok(match &kind.to_ascii_uppercase()[..] {
         b"GET-MASTER-ADDR-BY-NAME" => {
             client.sentinel.remember(&client.caller.account, name);
-            let address = |master: Endpoint| vec![Frame::text(master.host), Frame::text(master.port.to_string())];
-            master.map(address).map_or(Frame::NilArray, Frame::Array)
+            match master {
+                Some(master) => Frame::Array(vec![Frame::text(master.host), Frame::text(master.port.to_string())]),
+                None => Frame::NilArray,
+            }
         }
         b"MASTER" => {
             client.sentinel.remember(&client.caller.account, name);
@@ -125,6 +134,7 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
     })
 }
 
+/// Returns the fields with which Sentinel describes a master or another Sentinel.
 fn describe(name: Frame, endpoint: &Endpoint, flags: &str, numbers: &[(&str, u64)]) -> Frame {
     let ip = Frame::text(&endpoint.host);
     let port = Frame::text(endpoint.port.to_string());

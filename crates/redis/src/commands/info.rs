@@ -24,7 +24,7 @@ const DATABASES: [&str; PREFIXES.len()] = [
 static RUN_ID: LazyLock<String> = LazyLock::new(|| {
     let mut bytes = [0; 20];
     getrandom::fill(&mut bytes).expect("the system has random numbers");
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    raftkv_base::hex(&bytes)
 });
 
 pub fn server(api: &Api, client: &Client) -> Fields {
@@ -76,18 +76,20 @@ pub fn stats(api: &Api) -> Fields {
     ]
 }
 
-/// Returns the databases that have keys and that the caller may read. Every user sees database 0,
-/// with the `public` numbers if it may not read all keys.
+/// Returns the databases that have keys and that the caller may read.
+///
+/// Every user sees database 0. A user that may not read all keys gets `public` for it: the totals
+/// that the member's status shows anyway.
 pub fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
     let mut fields = Vec::new();
     for (name, prefix) in DATABASES.into_iter().zip(PREFIXES) {
-        let KeyCount { keys, with_lease } =
-            match kv.count_stale(&KeyRange::Prefix(prefix.as_bytes().into())).map_err(Error::from) {
-                Ok(count) => count.value,
-                Err(Error::Apply(ApplyError::Denied(_))) if prefix.is_empty() => public,
-                Err(Error::Apply(ApplyError::Denied(_))) => continue,
-                Err(error) => return Err(error),
-            };
+        let range = KeyRange::Prefix(prefix.as_bytes().into());
+        let KeyCount { keys, with_lease } = match kv.count_stale(&range).map_err(Error::from) {
+            Ok(count) => count.value,
+            Err(Error::Apply(ApplyError::Denied(_))) if prefix.is_empty() => public,
+            Err(Error::Apply(ApplyError::Denied(_))) => continue,
+            Err(error) => return Err(error),
+        };
         if keys > 0 {
             // Redis also reports an average TTL of 0 while it has no estimate.
             fields.push((name, format!("keys={keys},expires={with_lease},avg_ttl=0")));

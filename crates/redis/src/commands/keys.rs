@@ -1,4 +1,9 @@
 //! Commands on keys and their expiry.
+//!
+//! Each function translates a command into a [`Step`]: its operations on the store, and a closure
+//! that builds the reply. `arguments[0]` is the command's name, and the command table has already
+//! checked the number of arguments. The store implements a TTL as a lease, so a key has a TTL if
+//! its lease is not 0.
 
 use bytes::Bytes;
 use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, Timestamp, TxnResult};
@@ -7,7 +12,7 @@ use crate::glob;
 use crate::resp::Frame;
 use crate::step::{Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, page, put, syntax_error};
 
-fn one(key: &Bytes) -> KeyRange<'_> {
+fn single_key(key: &Bytes) -> KeyRange<'_> {
     KeyRange::One((&key[..]).into())
 }
 
@@ -19,12 +24,13 @@ pub fn del(arguments: &[Bytes]) -> Parsed<'_> {
 
 /// A key that is named twice counts twice.
 pub fn exists(arguments: &[Bytes]) -> Parsed<'_> {
-    let reads = arguments[1..].iter().map(|key| Op::Get(names(one(key)))).collect();
+    let reads = arguments[1..].iter().map(|key| Op::Get(names(single_key(key)))).collect();
     Ok(Step::new(reads, |result| Frame::Integer(found(result).flatten().count() as i64)))
 }
 
+/// `TYPE key`
 pub fn kind(arguments: &[Bytes]) -> Parsed<'_> {
-    Ok(Step::new(vec![Op::Get(names(one(&arguments[1])))], |result| match found(result).next().flatten() {
+    Ok(Step::new(vec![Op::Get(names(single_key(&arguments[1])))], |result| match found(result).next().flatten() {
         Some(_) => Frame::Simple("string"),
         None => Frame::Simple("none"),
     }))
@@ -33,7 +39,11 @@ pub fn kind(arguments: &[Bytes]) -> Parsed<'_> {
 /// `EXPIRE key time [NX | XX]`
 pub fn expire(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
     let key = &arguments[1];
-    let change = unit.lease(&arguments[2])?.map_or_else(|| delete(key, false), |lease| put(key, None, lease, false));
+    let change = match unit.lease(&arguments[2])? {
+        Some(lease) => put(key, None, lease, false),
+        // As in Redis, a time that is not positive deletes the key.
+        None => delete(key, false),
+    };
     let step = Step::new(vec![change], one_if_done).if_exists(key);
     Ok(match &arguments[3..] {
         [] => step,
@@ -50,7 +60,8 @@ pub fn persist(arguments: &[Bytes]) -> Parsed<'_> {
 }
 
 pub fn ttl(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
-    // An overdue key exists until its expiry is committed, and clients take 0 for no TTL.
+    // The minimum is 1 ms. An overdue key exists until its expiry is committed, and clients would
+    // read 0 as "no TTL".
     expiry(arguments, unit_millis, |deadline, now| deadline.saturating_sub(now.clock_millis).max(1))
 }
 
@@ -62,13 +73,14 @@ pub fn expire_time(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
 
 /// Replies with the milliseconds that `convert` returns for a key's deadline, rounded to the unit.
 fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(u64, Timestamp) -> u64) -> Parsed<'_> {
-    Ok(Step::with_context(vec![Op::Get(names(one(&arguments[1])))], move |context, result| {
+    Ok(Step::with_context(vec![Op::Get(names(single_key(&arguments[1])))], move |context, result| {
         let page = page(result);
         Frame::Integer(match page.deadline_millis {
             Some(deadline) => {
                 let millis = convert(deadline, context.now()).saturating_add(unit_millis / 2);
                 i64::try_from(millis / unit_millis).unwrap_or(i64::MAX)
             }
+            // Redis replies -2 for a missing key, and -1 for a key without a TTL.
             None if page.entries.is_empty() => -2,
             None => -1,
         })
@@ -79,7 +91,9 @@ fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(u64, Timestamp) -> 
 pub fn time(_: &[Bytes]) -> Parsed<'_> {
     Ok(Step::with_context(Vec::new(), |context, _| {
         let millis = context.now().unix_millis;
-        Frame::Array([millis / 1000, millis % 1000 * 1000].map(|number| Frame::text(number.to_string())).into())
+        let seconds = millis / 1000;
+        let micros = millis % 1000 * 1000;
+        Frame::Array(vec![Frame::text(seconds.to_string()), Frame::text(micros.to_string())])
     }))
 }
 
@@ -96,6 +110,7 @@ pub fn dbsize(_: &[Bytes]) -> Parsed<'_> {
     Ok(Step::new(vec![Op::Get(query)], |result| Frame::Integer(page(result).count.unwrap_or(0) as i64)))
 }
 
+/// `FLUSHDB` and `FLUSHALL`. The caller restricts the range to the database.
 pub fn flush(arguments: &[Bytes]) -> Parsed<'_> {
     if arguments.len() > 2 || !arguments[1..].iter().all(|option| is(option, "ASYNC") || is(option, "SYNC")) {
         return Err(syntax_error());

@@ -1,4 +1,9 @@
 //! The command table. Each command has one row in [`COMMANDS`].
+//!
+//! The pipeline and scripts look a command up with [`find`], and its [`Run`] says how to execute
+//! it. Most commands become a [`Step`], which the store evaluates by itself. An *optimistic*
+//! command, such as `RENAME`, instead reads a copy of the state, and commits its writes if those
+//! keys are unchanged.
 
 pub mod connection;
 pub mod failover;
@@ -18,6 +23,7 @@ use super::database::Database;
 use super::resp::{ErrorCode, Frame};
 use super::step::{Parsed, Step, TimeUnit, invalid_expire_time, is, quote, unknown_subcommand, wrong_number};
 
+/// A row of the command table.
 #[derive(Debug)]
 pub struct Command {
     pub name: &'static str,
@@ -84,8 +90,9 @@ pub enum Run {
     Client(fn(&mut Client, &[Bytes]) -> Frame),
     /// As one transaction, or as a script if it has an optimistic command.
     Exec,
-    /// These two are steps in a pipeline, but need more than their arguments.
+    /// As a step that also needs the cursors of this member.
     Scan,
+    /// As a step that also needs the number of voters.
     Wait,
     Standalone(Standalone),
 }
@@ -102,16 +109,22 @@ pub enum Standalone {
     Watch,
 }
 
-/// Which arguments are keys: the positions of the first and the last key, and the step between two.
-/// -1 is the last argument.
+/// Which arguments are keys, as `COMMAND INFO` reports it.
 #[derive(Debug, Clone, Copy)]
-pub struct KeySpec([i64; 3]);
+pub struct KeySpec {
+    /// The position of the first key, or 0 if there is none.
+    first: i64,
+    /// The position of the last key. -1 is the last argument.
+    last: i64,
+    /// The distance between two keys.
+    step: i64,
+}
 
 impl KeySpec {
-    const NONE: Self = KeySpec([0, 0, 0]);
-    const FIRST: Self = KeySpec([1, 1, 1]);
-    const ALL: Self = KeySpec([1, -1, 1]);
-    const PAIRS: Self = KeySpec([1, -1, 2]);
+    const NONE: Self = KeySpec { first: 0, last: 0, step: 0 };
+    const FIRST: Self = KeySpec { first: 1, last: 1, step: 1 };
+    const ALL: Self = KeySpec { first: 1, last: -1, step: 1 };
+    const PAIRS: Self = KeySpec { first: 1, last: -1, step: 2 };
 }
 
 type Parse = for<'a> fn(&'a [Bytes]) -> Parsed<'a>;
@@ -119,6 +132,7 @@ type Parse = for<'a> fn(&'a [Bytes]) -> Parsed<'a>;
 /// The flags of a command that runs at once in every state of the connection.
 const ALWAYS_ALLOWED: &[Flag] = &[Public, Unqueued, WithoutLeader, Subscriber];
 
+/// Returns a row for a command without keys. The other constructors build on it.
 const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static str) -> Command {
     Command {
         name,
@@ -327,7 +341,14 @@ impl Command {
         match self.run {
             Run::Optimistic(kind) | Run::Script(kind) => Some(kind),
             Run::Expire(unit) if compares() => Some(Optimistic::ExpireIf(unit)),
-            _ => None,
+            Run::Keys(_)
+            | Run::Expire(_)
+            | Run::Stateless(_)
+            | Run::Client(_)
+            | Run::Exec
+            | Run::Scan
+            | Run::Wait
+            | Run::Standalone(_) => None,
         }
     }
 
@@ -339,7 +360,7 @@ impl Command {
     /// Returns what the command does to the keys of a database, as a step of a transaction.
     pub fn step<'a>(&self, arguments: &'a [Bytes], database: Database) -> Parsed<'a> {
         let in_database = |parsed: Parsed<'a>| {
-            let step = parsed.map_err(|error| self.name_in(error))?;
+            let step = parsed.map_err(|error| self.add_name_to_error(error))?;
             let database = if self.has(FlushesAll) { database.reset() } else { database };
             if self.has(FlushesAll) || self.has(FlushesDatabase) {
                 database.check_flush()?;
@@ -351,22 +372,28 @@ impl Command {
             Run::Expire(unit) => in_database(keys::expire(arguments, unit)),
             // The later commands of the transaction were queued with the new database.
             Run::Client(_) if self.has(Selects) => Ok(Step::new(Vec::new(), |_| Frame::OK)),
-            Run::Stateless(run) => match run(arguments) {
-                error @ Frame::Error(..) => Err(error),
-                reply => Ok(Step::new(Vec::new(), |_| reply)),
-            },
-            _ => Err(Frame::error(format!("{} is not allowed in a transaction", self.name))),
+            Run::Stateless(run) => {
+                let reply = run(arguments).into_result()?;
+                Ok(Step::new(Vec::new(), |_| reply))
+            }
+            Run::Optimistic(_)
+            | Run::Script(_)
+            | Run::Client(_)
+            | Run::Exec
+            | Run::Scan
+            | Run::Wait
+            | Run::Standalone(_) => Err(Frame::error(format!("{} is not allowed in a transaction", self.name))),
         }
     }
 
-    /// Adds the command's name to the error in which Redis has it.
-    fn name_in(&self, error: Frame) -> Frame {
-        match &error {
-            Frame::Error(_, text) if error == invalid_expire_time() => {
-                Frame::error(format!("{text} in '{}' command", self.name.to_lowercase()))
-            }
-            _ => error,
+    /// Appends the name of the command to "invalid expire time", as Redis does.
+    fn add_name_to_error(&self, error: Frame) -> Frame {
+        if let Frame::Error(_, text) = &error
+            && error == invalid_expire_time()
+        {
+            return Frame::error(format!("{text} in '{}' command", self.name.to_lowercase()));
         }
+        error
     }
 }
 
@@ -396,7 +423,8 @@ fn detail(command: &Command) -> Frame {
     let flag = Frame::Simple(if command.writes { "write" } else { "readonly" });
     let mut detail =
         vec![Frame::text(command.name.to_lowercase()), Frame::Integer(command.arguments), Frame::Array(vec![flag])];
-    detail.extend(command.keys.0.map(Frame::Integer));
+    let KeySpec { first, last, step } = command.keys;
+    detail.extend([first, last, step].map(Frame::Integer));
     detail.extend((0..4).map(|_| Frame::Array(Vec::new())));
     Frame::Array(detail)
 }

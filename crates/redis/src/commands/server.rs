@@ -45,6 +45,7 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
     let public = KeyCount { keys: status.keys, with_lease: status.leases };
     let keyspace =
         if is_wanted("Keyspace") { info::keyspace(&api.session(&client.caller), public)? } else { Vec::new() };
+
     let sections = [
         ("Server", info::server(api, client)),
         ("Clients", info::clients(api)),
@@ -64,10 +65,14 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
         ("Cluster", vec![("cluster_enabled", number(0))]),
         ("Keyspace", keyspace),
     ];
+
     let mut text = String::new();
     for (name, facts) in sections.iter().filter(|(name, _)| is_wanted(name)) {
-        let facts = facts.iter().map(|(name, value)| format!("{name}:{value}\r\n"));
-        text += &format!("# {name}\r\n{}\r\n", facts.collect::<String>());
+        text += &format!("# {name}\r\n");
+        for (field, value) in facts {
+            text += &format!("{field}:{value}\r\n");
+        }
+        text += "\r\n";
     }
     Ok(Frame::text(text))
 }
@@ -75,6 +80,7 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
 /// `WAIT replicas timeout`. It never waits, because a majority has every acknowledged write.
 pub async fn wait(api: &Api) -> Parsed<'static> {
     let members = api.service.node_status().await.map_err(|error| error_reply(error.into()))?.members;
+    // The size of a majority, minus one member.
     let others = members.iter().filter(|member| member.votes).count() / 2;
     Ok(Step::new(Vec::new(), move |_| Frame::Integer(others as i64)))
 }

@@ -1,4 +1,8 @@
 //! Commands on string values.
+//!
+//! Each function translates a command into a [`Step`]: its operations on the store, and a closure
+//! that builds the reply. `arguments[0]` is the command's name, and the command table has already
+//! checked the number of arguments.
 
 use bytes::Bytes;
 use raftkv_kv::{LeaseOption, Op, OpResult, TxnResult};
@@ -20,7 +24,7 @@ pub fn get(arguments: &[Bytes]) -> Parsed<'_> {
 /// `SET key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT … | PXAT … | KEEPTTL]`
 pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
     let (key, new) = (&arguments[1], &arguments[2]);
-    let (mut must_exist, mut lease, mut returns) = (None, None, false);
+    let (mut must_exist, mut lease, mut returns_previous) = (None, None, false);
     let mut options = arguments[3..].iter();
     while let Some(option) = options.next() {
         match TimeUnit::of_option(option) {
@@ -28,18 +32,20 @@ pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
                 lease = Some(unit.positive_lease(options.next().ok_or_else(syntax_error)?)?)
             }
             None if is(option, "KEEPTTL") && lease.is_none() => lease = Some(LeaseOption::Keep { must_exist: false }),
-            None if is(option, "GET") => returns = true,
+            None if is(option, "GET") => returns_previous = true,
             None if is(option, "NX") && must_exist.is_none() => must_exist = Some(false),
             None if is(option, "XX") && must_exist.is_none() => must_exist = Some(true),
             _ => return Err(syntax_error()),
         }
     }
-    let write = put(key, Some(new), lease.unwrap_or(LeaseOption::None), returns);
-    let mut step = match returns {
-        true => Step::new(vec![write], first_value),
-        false => Step::new(vec![write], |result| if result.succeeded { Frame::OK } else { Frame::Nil }),
+
+    let write = put(key, Some(new), lease.unwrap_or(LeaseOption::None), returns_previous);
+    let mut step = if returns_previous {
+        Step::new(vec![write], first_value)
+    } else {
+        Step::new(vec![write], |result| if result.succeeded { Frame::OK } else { Frame::Nil })
     };
-    if returns && must_exist.is_some() {
+    if returns_previous && must_exist.is_some() {
         step.block.or_else.push(read(key));
     }
     Ok(match must_exist {
@@ -98,8 +104,11 @@ pub fn mset(arguments: &[Bytes]) -> Parsed<'_> {
 }
 
 pub fn msetnx(arguments: &[Bytes]) -> Parsed<'_> {
-    let step = set_many(arguments, one_if_done)?;
-    Ok(arguments[1..].iter().step_by(2).fold(step, |step, key| step.if_missing(key)))
+    let mut step = set_many(arguments, one_if_done)?;
+    for key in arguments[1..].iter().step_by(2) {
+        step = step.if_missing(key);
+    }
+    Ok(step)
 }
 
 pub fn append(arguments: &[Bytes]) -> Parsed<'_> {
@@ -125,14 +134,15 @@ pub fn getrange(arguments: &[Bytes]) -> Parsed<'_> {
         if start < 0 && end < start {
             return Frame::Bulk(Bytes::new());
         }
+        // As in Redis, an index before the start means the first byte, also for `end`.
         let offset = |index: i64| if index < 0 { (len + index).max(0) } else { index };
         let (start, end) = (offset(start), offset(end).saturating_add(1).min(len));
-        // -100 is before the first byte, and an end there selects nothing but that byte.
         let part = if start < end { whole.slice(start as usize..end as usize) } else { Bytes::new() };
         Frame::Bulk(part)
     }))
 }
 
+/// `INCR`, `DECR` and their variants.
 pub fn add(key: &Bytes, by: i64) -> Parsed<'_> {
     Ok(Step::new(vec![Op::Add { key: (&key[..]).into(), by }], |result| match result.results[..] {
         [OpResult::Added { number }] => Frame::Integer(number),

@@ -1,4 +1,7 @@
 //! Commands whose write depends on what they read.
+//!
+//! They are scripts written in Rust: each calls plain commands on a [`Context`], and the service
+//! commits their writes atomically.
 
 use bytes::Bytes;
 
@@ -23,9 +26,12 @@ fn move_key(context: &mut Context<'_, '_>, arguments: &[Bytes], options: &[&[u8]
     if from == to {
         return Ok(false);
     }
+
     let ttl = ttl_millis(context, from)?.map(|left| left.to_string());
     let mut set = [&[b"SET", &to[..], &value], options].concat();
-    set.extend(ttl.iter().flat_map(|ttl| [b"PX", ttl.as_bytes()]));
+    if let Some(ttl) = &ttl {
+        set.extend([b"PX", ttl.as_bytes()]);
+    }
     let is_set = context.call(&set)? == Frame::OK;
     if is_set {
         context.call(&[b"DEL", from])?;
@@ -36,10 +42,7 @@ fn move_key(context: &mut Context<'_, '_>, arguments: &[Bytes], options: &[&[u8]
 /// `INCRBYFLOAT key increment`
 pub fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
     let (key, increment) = (&arguments[1], &arguments[2]);
-    let old = match context.call(&[b"GET", key])? {
-        Frame::Bulk(value) => value,
-        _ => Bytes::from_static(b"0"),
-    };
+    let old = if let Frame::Bulk(value) = context.call(&[b"GET", key])? { value } else { Bytes::from_static(b"0") };
     let sum = add_floats(&old, increment)?;
     context.call(&[b"SET", key, sum.as_bytes(), b"KEEPTTL"])?;
     Ok(Frame::text(sum))
@@ -77,6 +80,7 @@ pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeU
     if gt && lt {
         return Err(Frame::error("GT and LT options at the same time are not compatible"));
     }
+
     let new = unit.millis_left(&plain[2], context.txn.time())?;
     let applies = match ttl_millis(context, &plain[1])? {
         Some(old) if gt => new > old,
@@ -88,10 +92,8 @@ pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeU
 
 /// Returns the remaining TTL of a key, or `None` if it has none or is missing.
 fn ttl_millis(context: &mut Context<'_, '_>, key: &[u8]) -> Result<Option<i64>, Frame> {
-    Ok(match context.call(&[b"PTTL", key])? {
-        Frame::Integer(left @ 0..) => Some(left),
-        _ => None,
-    })
+    let Frame::Integer(left @ 0..) = context.call(&[b"PTTL", key])? else { return Ok(None) };
+    Ok(Some(left))
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ pub struct Scripts {
     /// `--redis-scripts`.
     pub is_enabled: bool,
     /// By user and SHA-1, so that no user learns of the scripts of another. Clients get `NOSCRIPT`
-    /// for an evicted script.
+    /// for a script that the cache has dropped.
     cache: Mutex<Cache<(String, Vec<u8>), Script>>,
     idle: Mutex<Vec<Interpreter>>,
 }

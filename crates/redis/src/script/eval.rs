@@ -1,4 +1,8 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`.
+//!
+//! This module connects the Lua sandbox to the commands: it passes each `redis.call` to the
+//! [`Context`], and converts the replies. A script first runs in a fast queue with low limits. If
+//! it exceeds them, it asks to run again alone, with higher limits.
 
 use bytes::Bytes;
 use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits, sha1_hex};
@@ -22,13 +26,19 @@ pub fn eval(
     let too_many = || Frame::error("Number of keys can't be greater than number of args");
     let (keys, values) = arguments[3..].split_at_checked(count).ok_or_else(too_many)?;
     let script = get_script(context, &arguments[1])?;
+
     let scripts = context.scripts;
     let limits = ScriptLimits { time: context.txn.time_left(), memory_bytes: context.txn.memory_left_bytes() };
     let mut last_error = None;
-    let mut call = |arguments: Vec<Bytes>| {
-        to_lua(context.dispatch(&arguments, may_write).unwrap_or_else(|error| last_error.insert(error).clone()))
+    let mut call = |arguments: Vec<Bytes>| match context.dispatch(&arguments, may_write) {
+        Ok(reply) => to_lua(reply),
+        Err(error) => {
+            last_error = Some(error.clone());
+            to_lua(error)
+        }
     };
     let result = scripts.with_interpreter(|interpreter| interpreter.run(&script, keys, values, limits, &mut call));
+
     let limit = match result {
         Ok(Reply::Error(text)) => return Ok(script_error(text, last_error)),
         Ok(reply) => return Ok(from_lua(reply)),
@@ -65,7 +75,8 @@ pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Fram
 /// failed command, the reply keeps that error's code.
 fn script_error(text: String, last_error: Option<Frame>) -> Frame {
     if let Some(Frame::Error(code, reason)) = last_error
-        && let Some(rest) = text.strip_prefix(code.prefix()).filter(|rest| rest.starts_with(&reason))
+        && let Some(rest) = text.strip_prefix(code.prefix())
+        && rest.starts_with(&reason)
     {
         return code.reply(rest);
     }
@@ -84,7 +95,9 @@ pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Fram
     if let Some(script) = context.scripts.find(account, sha1_hex(source).as_bytes()) {
         return Ok(script);
     }
-    if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_fast() || context.txn.time_left().is_zero() {
+
+    let would_delay_others = source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_fast();
+    if would_delay_others || context.txn.time_left().is_zero() {
         context.txn.ask_for_higher_limits();
         return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
     }

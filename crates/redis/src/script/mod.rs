@@ -26,9 +26,14 @@ use super::step::ReplyContext;
 const JOINING_ARGUMENTS_MAX: usize = 512;
 const JOINING_BYTES_MAX: usize = 60 << 10;
 
-/// A command or a transaction that runs as a script, with its database. The function returns the
-/// reply.
-pub type Call = (Database, Box<dyn Fn(&mut Context<'_, '_>) -> Frame + Send + Sync>);
+/// A command or a transaction that runs as a script.
+pub struct Call {
+    pub database: Database,
+    pub run: CallBody,
+}
+
+/// Returns the reply of a call. It runs again after each conflict.
+type CallBody = Box<dyn Fn(&mut Context<'_, '_>) -> Frame + Send + Sync>;
 
 /// Returns the call that runs one command.
 pub fn command_call(database: Database, command: &'static Command, arguments: &[Bytes]) -> Call {
@@ -38,7 +43,7 @@ pub fn command_call(database: Database, command: &'static Command, arguments: &[
         context.txn.hold(reply.memory_bytes());
         reply
     };
-    (database, Box::new(run))
+    Call { database, run: Box::new(run) }
 }
 
 /// Returns whether a plain command or transaction may share the commit of the scripts before it. It
@@ -50,22 +55,25 @@ pub fn may_join<'c>(
     let is_readable =
         |keys: KeyRange<'_>| matches!(keys, KeyRange::One(_)) && kv.is_permitted(Requirement::Read(&keys));
     let (mut count, mut bytes) = (0, 0);
-    commands.into_iter().all(|(database, command, arguments)| {
+    for (database, command, arguments) in commands {
         count += arguments.len();
         bytes += arguments.iter().map(Bytes::len).sum::<usize>();
-        count <= JOINING_ARGUMENTS_MAX
-            && bytes <= JOINING_BYTES_MAX
-            && command
-                .step(arguments, database)
-                .is_ok_and(|step| step.block.ops().filter_map(Op::keys).all(is_readable))
-    })
+        if count > JOINING_ARGUMENTS_MAX || bytes > JOINING_BYTES_MAX {
+            return false;
+        }
+        let Ok(step) = command.step(arguments, database) else { return false };
+        if !step.block.ops().filter_map(Op::keys).all(is_readable) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Runs the calls from `first` on, in order. Returns the replies of at least one of them.
 pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Arc<[Call]>, first: usize) -> Vec<Frame> {
     let (scripts, calls) = (scripts.clone(), calls.clone());
     let results = pipeline.run_scripts(calls.len() - first, move |txn, nth| {
-        let (database, run) = &calls[first + nth];
+        let Call { database, run } = &calls[first + nth];
         run(&mut Context { txn, database: *database, scripts: &scripts })
     });
     results.await.into_iter().map(|result| result.unwrap_or_else(error_reply)).collect()
@@ -95,10 +103,8 @@ impl Context<'_, '_> {
         let step = command.step(arguments, self.database)?;
         let result = self.txn.run(step.block).map_err(|error| error_reply(error.into()))?;
         let script_time = Some(if command.has(Flag::ShowsTime) { self.txn.current_time() } else { self.txn.time() });
-        match (step.reply)(ReplyContext { kv: self.txn.session(), script_time }, result) {
-            error @ Frame::Error(..) => Err(error),
-            reply => Ok(reply),
-        }
+        let context = ReplyContext { kv: self.txn.session(), script_time };
+        (step.reply)(context, result).into_result()
     }
 
     /// Runs `part`, and discards its writes if it fails.
@@ -122,6 +128,7 @@ impl Context<'_, '_> {
         self.execute(command, arguments)
     }
 
+    /// Runs a command for one of the built-in scripts, which may write.
     fn call(&mut self, arguments: &[&[u8]]) -> Result<Frame, Frame> {
         self.dispatch(&Vec::from_iter(arguments.iter().map(|argument| Bytes::copy_from_slice(argument))), true)
     }
