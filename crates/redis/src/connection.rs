@@ -1,4 +1,8 @@
 //! Serves one connection: reads commands and writes replies concurrently.
+//!
+//! The reading side repeats three steps: run the complete commands in the buffer, reserve memory
+//! for the next command, and receive its bytes. Replies go through the [`Outbox`], from which the
+//! writing side sends them.
 
 use std::io;
 use std::pin::pin;
@@ -6,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
-use raftkv_budget::Account;
+use raftkv_budget::{Account, Charge, OverBudget};
 use raftkv_kv::{Error, Pipeline, Requirement};
 use raftkv_net::Connection;
 use tokio::io::{AsyncReadExt, ReadHalf};
@@ -76,45 +80,50 @@ async fn run(
     let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
     let mut read_bytes = READ_BYTES;
     loop {
+        // 1. Run the commands that are complete.
         let commands_max = if has_ample_memory(&account) { Pipeline::OPERATIONS_MAX } else { COMMANDS_MIN };
         let (commands, rest) = take_commands(&mut parser, &mut buffer, commands_max);
         if !commands.is_empty() {
-            let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
             let received_bytes = charge.bytes();
-            charge.resize(received_bytes + arguments * size_of::<Bytes>());
-            if let Err(error) = charge.reserve(arguments * (ARGUMENT_BYTES - size_of::<Bytes>())).await {
-                return outbox.send(last_reply(&error_reply(Error::from(error).into()))).await;
+            if let Err(error) = reserve_arguments(&mut charge, &commands).await {
+                return send_last_error(&outbox, error).await;
             }
-            if !pipeline::run(port, &mut client, &outbox, &commands).await? {
+            let stays_open = pipeline::run(port, &mut client, &outbox, &commands).await?;
+            if !stays_open {
                 return Ok(());
             }
             charge.resize(received_bytes);
         }
         drop(commands);
-        let needed = match rest {
-            Ok(needed) => needed,
+
+        // 2. Reserve the memory for the next command. A large one needs a login.
+        let needed_bytes = match rest {
+            Ok(needed_bytes) => needed_bytes,
             Err(bad) => {
                 debug!(caller = %client.caller, "invalid command: {bad}");
                 return outbox.send(last_reply(&Frame::error(bad.to_string()))).await;
             }
         };
-        if needed > UNAUTHENTICATED_BYTES_MAX
+        if needed_bytes > UNAUTHENTICATED_BYTES_MAX
             && let Err(denied) = port.api.session(&client.caller).authorize(Requirement::User).await
         {
-            return outbox.send(last_reply(&error_reply(denied.value.into()))).await;
+            return send_last_error(&outbox, denied).await;
         }
         // A command is in memory twice: as it arrived, and encoded for the log.
-        let held = CONNECTION_BYTES + read_bytes + 2 * needed.max(buffer.len()) + client.memory_bytes();
-        if held < charge.bytes() && needed > buffer.len() {
-            // An idle connection would keep the memory of its largest command.
+        let held_bytes = CONNECTION_BYTES + read_bytes + 2 * needed_bytes.max(buffer.len()) + client.memory_bytes();
+        if held_bytes < charge.bytes() && needed_bytes > buffer.len() {
+            // Shrink the buffer, or an idle connection would keep the memory of its largest
+            // command.
             buffer = BytesMut::from(&buffer[..]);
-            charge.resize(held);
-        } else if let Err(error) = charge.grow(held).await {
-            return outbox.send(last_reply(&error_reply(Error::from(error).into()))).await;
+            charge.resize(held_bytes);
+        } else if let Err(error) = charge.grow(held_bytes).await {
+            return send_last_error(&outbox, error).await;
         }
-        while buffer.len() < needed {
-            buffer.reserve(read_bytes.max(needed - buffer.len()));
-            let spare = buffer.capacity() - buffer.len();
+
+        // 3. Receive its bytes. Meanwhile, a subscriber gets its messages.
+        while buffer.len() < needed_bytes {
+            buffer.reserve(read_bytes.max(needed_bytes - buffer.len()));
+            let free_bytes = buffer.capacity() - buffer.len();
             let read_timeout = if buffer.is_empty() { Duration::MAX } else { READ_TIMEOUT };
             charge.set_in_transfer(!buffer.is_empty());
             let is_subscribed = !client.subscriptions.is_empty();
@@ -124,10 +133,10 @@ async fn run(
                 // First, because a busy client always has more to read.
                 () = stopping.cancelled() => return Ok(()),
                 () = client.period.ended.cancelled() => return Ok(()),
-                denied = revoked, if is_subscribed => return outbox.send(last_reply(&error_reply(denied.into()))).await,
+                denied = revoked, if is_subscribed => return send_last_error(&outbox, denied).await,
                 messages = client.subscriptions.next_messages(&client.sentinel, &account) => {
                     if let Err(denied) = port.api.session(&client.caller).authorize(Requirement::User).await {
-                        return outbox.send(last_reply(&error_reply(denied.value.into()))).await;
+                        return send_last_error(&outbox, denied).await;
                     }
                     let mut replies = Replies::default();
                     messages.write(client.protocol, &mut replies);
@@ -140,10 +149,23 @@ async fn run(
                 return Ok(());
             }
             // A client that fills the buffer has more to send.
-            read_bytes = if read == spare && has_ample_memory(&account) { READ_BYTES_MAX } else { READ_BYTES };
+            read_bytes = if read == free_bytes && has_ample_memory(&account) { READ_BYTES_MAX } else { READ_BYTES };
         }
         charge.set_in_transfer(false);
     }
+}
+
+/// Charges the parsed arguments, and waits for the memory of their operations and results.
+async fn reserve_arguments(charge: &mut Charge, commands: &[Vec<Bytes>]) -> Result<(), OverBudget> {
+    let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
+    charge.resize(charge.bytes() + arguments * size_of::<Bytes>());
+    charge.reserve(arguments * (ARGUMENT_BYTES - size_of::<Bytes>())).await
+}
+
+/// Sends the error with which the connection ends.
+async fn send_last_error(outbox: &Outbox, error: impl Into<Error>) -> io::Result<()> {
+    let error: Error = error.into();
+    outbox.send(last_reply(&error_reply(error.into()))).await
 }
 
 /// Returns whether a connection may read and parse in large batches, which take memory without waiting.
@@ -151,6 +173,7 @@ fn has_ample_memory(account: &Account) -> bool {
     account.room_bytes() > account.budget().bytes_max() / 2
 }
 
+/// Encodes the error before a disconnect. Errors are the same in RESP2 and RESP3.
 fn last_reply(reply: &Frame) -> Replies {
     let mut bytes = Replies::default();
     reply.write(Protocol::Resp2, &mut bytes);
@@ -168,7 +191,7 @@ fn take_commands(
     while commands.len() < commands_max {
         match parser.read_command(buffer) {
             Ok(Input::Command(command)) => commands.push(command),
-            Ok(Input::Partial(needed)) => return (commands, Ok(needed)),
+            Ok(Input::Partial(needed_bytes)) => return (commands, Ok(needed_bytes)),
             Err(bad) => return (commands, Err(bad)),
         }
     }

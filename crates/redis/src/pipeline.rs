@@ -1,6 +1,12 @@
 //! Runs the commands that arrived together, and sends their replies in order.
 //!
-//! [`Pipeline`] decides on batches and read barriers. This file pairs its results with commands.
+//! The [`Runner`] works in two phases. First it queues each command, and notes a [`PendingReply`]
+//! for it. A plain command goes into the service's [`Pipeline`], which decides on batches and read
+//! barriers. A command that runs as a script becomes a [`Call`]. Then the runner *drains*: it waits
+//! for the results, and encodes the replies.
+//!
+//! Only one of the two queues is in use at a time, so that no command overtakes another. For
+//! example, `SET a 1, EVAL …` drains before it queues the script.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,20 +41,19 @@ pub async fn run(port: &RedisPort, client: &mut Client, outbox: &Outbox, command
         let kv = port.api.session(&caller);
         let execs = rest.iter().filter(|arguments| is(&arguments[0], "EXEC"));
         let mut transactions = Vec::from_iter(execs.map(|_| None));
-        let (pipeline, pending, output) = (kv.pipeline(), Vec::new(), Replies::default());
         let mut runner = Runner {
             port,
             kv,
             client,
             outbox,
-            pipeline,
-            pending,
+            pipeline: kv.pipeline(),
+            pending: Vec::new(),
             calls: Vec::new(),
             transactions: transactions.iter_mut(),
             exec_database: None,
-            output,
-            is_admitted: false,
-            sending: Duration::ZERO,
+            output: Replies::default(),
+            is_login_checked: false,
+            send_time: Duration::ZERO,
             last_yield: Instant::now(),
         };
         let count = runner.run_all(rest).await?;
@@ -60,29 +65,33 @@ pub async fn run(port: &RedisPort, client: &mut Client, outbox: &Outbox, command
     Ok(true)
 }
 
+/// Runs consecutive commands of one caller.
 struct Runner<'a> {
     port: &'a RedisPort,
     kv: Session<'a>,
     client: &'a mut Client,
     outbox: &'a Outbox,
     pipeline: Pipeline<'a>,
+    /// The commands without an encoded reply, in order, each with its latency measurement.
     pending: Vec<(PendingReply<'a>, Measurement<'a>)>,
     /// Scripts that have not run. While there are any, the pipeline's queue is empty.
     calls: Vec<Call>,
-    /// A place for the transaction of each `EXEC`, which its queued operation borrows.
+    /// One empty slot for each `EXEC`. A queued operation borrows from its transaction, so the
+    /// transaction must be stored outside the runner.
     transactions: slice::IterMut<'a, Option<Transaction>>,
     /// The database that the last pending command, an `EXEC`, selects if it succeeds.
     exec_database: Option<Database>,
     /// Encoded replies that have not been sent.
     output: Replies,
-    /// Whether the caller has turned out to be a user, or to need no login.
-    is_admitted: bool,
+    /// Whether the caller has a valid login, or needs none.
+    is_login_checked: bool,
     /// Time spent waiting for the client to read its replies.
-    sending: Duration,
+    send_time: Duration,
     /// When this connection last let other clients run.
     last_yield: Instant,
 }
 
+/// Where the reply to a command will come from.
 enum PendingReply<'a> {
     /// Needs the next result of the pipeline.
     Queued(ToReply<'a>),
@@ -99,21 +108,30 @@ impl<'a> Runner<'a> {
         // The commands have arrived together, so the latency of each includes those before it.
         let (mut count, started) = (0, Instant::now());
         for arguments in commands {
-            let command = commands::find(arguments).and_then(|command| failover::restrict(self.client, command));
+            let mut command = commands::find(arguments).and_then(|command| failover::restrict(self.client, command));
             let operation = match &command {
                 // A transaction counts as its `EXEC`.
                 Ok(command) if self.client.queue.is_none() || command.has(Flag::Unqueued) => command.operation,
                 _ => Operation::Other,
             };
             let measurement = self.port.api.metrics.requests.measure(Protocol::Redis, operation, started);
+
             let is_public = command.as_ref().is_ok_and(|command| command.has(Flag::Public));
             // A health check learns without a login that there is no leader.
             let is_refused = command.is_err() && !self.client.period.is_available;
-            let admitted = if is_public || is_refused { Ok(()) } else { self.admit().await };
-            let reply = self.run(admitted.and(command), arguments).await?;
+            if !is_public
+                && !is_refused
+                && let Err(denial) = self.check_login().await
+            {
+                command = Err(denial);
+            }
+
+            let reply = self.run(command, arguments).await?;
             self.pending.push((reply, measurement));
             count += 1;
             self.share_thread().await;
+            // `AUTH`, `HELLO` and `RESET` may have changed the login, and `QUIT` ends the
+            // connection.
             if is_public {
                 break;
             }
@@ -122,13 +140,14 @@ impl<'a> Runner<'a> {
             }
         }
         self.drain().await?;
-        self.flush().await.map(|()| count)
+        self.flush().await?;
+        Ok(count)
     }
 
-    async fn admit(&mut self) -> Result<(), Frame> {
-        if !self.is_admitted {
+    async fn check_login(&mut self) -> Result<(), Frame> {
+        if !self.is_login_checked {
             self.pipeline.authorize(Requirement::User).await.map_err(error_reply)?;
-            self.is_admitted = true;
+            self.is_login_checked = true;
         }
         Ok(())
     }
@@ -146,12 +165,13 @@ impl<'a> Runner<'a> {
         queue.add(database, arguments)
     }
 
+    /// Runs or queues one command. An `Err` in `command` is the reply that rejects it.
     async fn run(
         &mut self,
         command: Result<&'static Command, Frame>,
         arguments: &'a [Bytes],
     ) -> io::Result<PendingReply<'a>> {
-        // The name counts even if the arguments are wrong.
+        // Any failed `SELECT` deselects the database, even one with the wrong number of arguments.
         let is_select = || commands::named(&arguments[0]).is_some_and(|command| command.has(Flag::Selects));
         let reply = match command {
             Err(error) => Err(error),
@@ -185,7 +205,10 @@ impl<'a> Runner<'a> {
                 }
             },
         };
-        if let (Err(_), Some(queue)) = (&reply, &mut self.client.queue) {
+
+        if reply.is_err()
+            && let Some(queue) = &mut self.client.queue
+        {
             queue.is_aborted = true;
         }
         let reply = reply.unwrap_or_else(|error| error);
@@ -195,6 +218,7 @@ impl<'a> Runner<'a> {
         Ok(PendingReply::Ready(reply))
     }
 
+    /// Queues a command on keys, as a call or as a step.
     async fn queue_command(
         &mut self,
         command: &'static Command,
@@ -205,24 +229,26 @@ impl<'a> Runner<'a> {
             // An earlier script that runs again must not see this change of the cache.
             self.drain().await?;
         }
-        if command.optimistic(arguments).is_some()
-            || !self.calls.is_empty() && script::may_join(self.kv, [(database, command, arguments)])
-        {
+        let joins_calls = || !self.calls.is_empty() && script::may_join(self.kv, [(database, command, arguments)]);
+        if command.optimistic(arguments).is_some() || joins_calls() {
             return self.queue_call(script::command_call(database, command, arguments)).await;
         }
         self.queue_step(command.step(arguments, database)).await
     }
 
     async fn queue_step(&mut self, step: Parsed<'a>) -> io::Result<PendingReply<'a>> {
-        if !self.calls.is_empty() && step.is_ok() {
+        let step = match step {
+            Ok(step) => step,
+            Err(error) => return Ok(PendingReply::Ready(error)),
+        };
+        if !self.calls.is_empty() {
             self.drain().await?;
         }
-        Ok(step.map_or_else(PendingReply::Ready, |step| {
-            self.pipeline.push(vec![step.block]);
-            PendingReply::Queued(step.reply)
-        }))
+        self.pipeline.push(vec![step.block]);
+        Ok(PendingReply::Queued(step.reply))
     }
 
+    /// Queues the transaction of an `EXEC`, as a call or as one operation.
     async fn queue_transaction(&mut self) -> io::Result<PendingReply<'a>> {
         let Some(transaction) = self.client.take_transaction() else {
             return Ok(PendingReply::Ready(Frame::error("EXEC without MULTI")));
@@ -230,24 +256,30 @@ impl<'a> Runner<'a> {
         let selected = transaction.queue.selected;
         let reply = if let Some(rejection) = transaction.rejection() {
             PendingReply::Ready(rejection)
-        } else if transaction.is_optimistic()
-            || !self.calls.is_empty()
-                && transaction.watched.keys.is_empty()
-                && script::may_join(self.kv, transaction.commands())
-        {
+        } else if transaction.is_optimistic() || self.joins_calls(&transaction) {
             self.queue_call(transaction.into_call(self.client.database)).await?
         } else {
             if !self.calls.is_empty() {
                 self.drain().await?;
             }
             let transaction = self.transactions.next().expect("each EXEC has a place").insert(transaction);
-            transaction.steps().map_or_else(PendingReply::Ready, |(blocks, replies)| {
-                self.pipeline.push(blocks);
-                PendingReply::Transaction(replies)
-            })
+            match transaction.steps() {
+                Ok((blocks, replies)) => {
+                    self.pipeline.push(blocks);
+                    PendingReply::Transaction(replies)
+                }
+                Err(error) => PendingReply::Ready(error),
+            }
         };
         self.exec_database = selected;
         Ok(reply)
+    }
+
+    /// Returns whether a plain transaction can share the commit of the scripts before it.
+    fn joins_calls(&self, transaction: &Transaction) -> bool {
+        !self.calls.is_empty()
+            && transaction.watched.keys.is_empty()
+            && script::may_join(self.kv, transaction.commands())
     }
 
     async fn queue_call(&mut self, call: Call) -> io::Result<PendingReply<'a>> {
@@ -283,7 +315,7 @@ impl<'a> Runner<'a> {
     /// Waits for the queued operations, and encodes all pending replies.
     async fn drain(&mut self) -> io::Result<()> {
         let context = ReplyContext { kv: self.kv, script_time: None };
-        let calls = (!self.calls.is_empty()).then(|| Arc::from(mem::take(&mut self.calls)));
+        let calls = if self.calls.is_empty() { None } else { Some(Arc::from(mem::take(&mut self.calls))) };
         let (mut replied_calls, mut call_replies) = (0, Vec::new().into_iter());
         let mut all_pending = mem::take(&mut self.pending).into_iter();
         while let Some((pending, mut measurement)) = all_pending.next() {
@@ -294,6 +326,7 @@ impl<'a> Runner<'a> {
                 }
                 PendingReply::Transaction(replies) => transaction::reply(context, replies, self.next_result().await?),
                 PendingReply::Script => {
+                    // One run may finish only some of the calls.
                     if call_replies.len() == 0 {
                         self.flush().await?;
                         let calls = calls.as_ref().expect("a script has its call");
@@ -307,15 +340,13 @@ impl<'a> Runner<'a> {
                     reply
                 }
             };
-            match (self.exec_database.take_if(|_| all_pending.len() == 0), &reply) {
-                (Some(database), Frame::Array(_)) => self.client.database = database,
-                (Some(database), Frame::Error(..)) if database != self.client.database => {
-                    self.client.database.deselect()
-                }
-                _ => {}
+            let is_last = all_pending.len() == 0;
+            if is_last && let Some(database) = self.exec_database.take() {
+                self.select_after_exec(database, &reply);
             }
+
             measurement.conclude(outcome(&reply));
-            measurement.exclude(self.sending);
+            measurement.exclude(self.send_time);
             drop(measurement);
             reply.write(self.client.protocol, &mut self.output);
             if self.output.len() > FLUSH_BYTES {
@@ -324,6 +355,15 @@ impl<'a> Runner<'a> {
             self.share_thread().await;
         }
         Ok(())
+    }
+
+    /// Applies the `SELECT` in a transaction, given the reply of its `EXEC`.
+    fn select_after_exec(&mut self, database: Database, reply: &Frame) {
+        if matches!(reply, Frame::Array(_)) {
+            self.client.database = database;
+        } else if matches!(reply, Frame::Error(..)) && database != self.client.database {
+            self.client.database.deselect();
+        }
     }
 
     async fn next_result(&mut self) -> io::Result<Result<TxnResult, PipelineError>> {
@@ -346,7 +386,7 @@ impl<'a> Runner<'a> {
         if self.output.len() > 0 {
             let started = Instant::now();
             self.outbox.send(mem::take(&mut self.output)).await?;
-            self.sending += started.elapsed();
+            self.send_time += started.elapsed();
         }
         Ok(())
     }
