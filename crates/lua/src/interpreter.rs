@@ -1,4 +1,7 @@
 //! Runs scripts in a Lua state that is reused between runs.
+//!
+//! Creating a state and loading the library is slow, so the Redis front end keeps a few
+//! interpreters. Scripts see only read-only globals, which keeps one run from affecting the next.
 
 use std::time::Instant;
 
@@ -37,7 +40,10 @@ impl Interpreter {
         limits: ScriptLimits,
         call: &mut dyn FnMut(Vec<Bytes>) -> Reply,
     ) -> Result<Reply, ScriptError> {
-        let state = self.state.take().map_or_else(State::new, Ok)?;
+        let state = match self.state.take() {
+            Some(state) => state,
+            None => State::new()?,
+        };
         // A limit can interrupt the library anywhere, so the state is dropped in that case.
         let result = state.run(script, keys, arguments, limits, call)?;
         if state.lua.used_memory() > state.idle_bytes + GARBAGE_BYTES_MAX {
@@ -48,12 +54,14 @@ impl Interpreter {
     }
 }
 
+/// A Lua state with the library loaded.
 struct State {
     lua: Lua,
     /// The read-only globals of scripts.
     globals: Table,
     /// The entry point in `library/redis.lua`.
     entry: Function,
+    /// The memory of the state without any garbage.
     idle_bytes: usize,
 }
 
@@ -86,11 +94,13 @@ impl State {
             None => lua.remove_app_data(),
         };
         lua.set_app_data(OutputLimit(limits.memory_bytes));
+
         let mut commands_budget = OutputLimit(limits.memory_bytes);
         let list = |items: &[Bytes]| lua.create_sequence_from(items.iter().map(LuaString::wrap));
         let enter = |execute: Function| -> mlua::Result<_> {
             self.entry.call((script.load(lua, self.globals.clone())?, list(keys)?, list(arguments)?, execute))
         };
+
         let (status, value, line): (LuaString, Value, Option<usize>) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, words: Table| {
                 let words = words.sequence_values().map(|word| reply::argument(&word?, &mut commands_budget));
@@ -100,11 +110,13 @@ impl State {
             })?;
             lua.set_memory_limit(lua.used_memory().saturating_add(limits.memory_bytes))?;
             let result = enter(execute);
+            // 0 removes the limit.
             lua.set_memory_limit(0)?;
             result
         })?;
 
         let mut budget = OutputLimit(limits.memory_bytes);
+        // `run` in `library/redis.lua` defines the statuses. The last two arms are "aborted".
         match (&*status.as_bytes(), value) {
             (b"returned", value) => Ok(Ok(reply::from_lua(lua, &value, 0, &mut budget)?)),
             (b"failed", Value::String(message)) => {

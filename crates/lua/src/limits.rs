@@ -54,6 +54,7 @@ pub fn one_line(text: &str) -> String {
 /// The end of the current run, stored in the Lua state.
 pub struct Deadline(pub Instant);
 
+/// Fails with [`ScriptError::TimeLimit`] once the current run has passed its deadline.
 pub fn check_deadline(lua: &Lua) -> Result<()> {
     match lua.app_data_ref::<Deadline>() {
         Some(deadline) if Instant::now() >= deadline.0 => Err(Error::external(ScriptError::TimeLimit)),
@@ -61,12 +62,20 @@ pub fn check_deadline(lua: &Lua) -> Result<()> {
     }
 }
 
-/// The bytes that may still be copied out of Lua, where many values can share one string or table.
-/// The Lua state stores the limit for each JSON text.
+/// The bytes that may still be copied out of Lua.
+///
+/// The limit on Lua's heap does not bound a copy: a table can refer to one large string a million
+/// times. The Lua state stores the value with which each `cjson.encode` starts.
 #[derive(Clone, Copy)]
 pub struct OutputLimit(pub usize);
 
 impl OutputLimit {
+    /// Gives back the bytes of a copy that is freed.
+    pub fn refund(&mut self, size_bytes: usize) {
+        self.0 += size_bytes;
+    }
+
+    /// Counts a copy, or fails with [`ScriptError::MemoryLimit`].
     pub fn spend(&mut self, size_bytes: usize) -> Result<()> {
         self.0 = self.0.checked_sub(size_bytes).ok_or_else(|| Error::external(ScriptError::MemoryLimit))?;
         Ok(())

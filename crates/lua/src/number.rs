@@ -1,4 +1,7 @@
 //! Formats numbers as Redis does.
+//!
+//! Scripts turn floats into JSON and into the arguments of commands. The text ends up in stored
+//! values, so it must match what the same script writes on Redis.
 
 /// Formats a finite number like `%.14g` in C, which Lua 5.1 and `cjson` use.
 pub fn rounded(number: f64) -> String {
@@ -19,6 +22,8 @@ pub fn argument(number: f64) -> String {
         return format!("{sign}{}", if number.is_nan() { "nan" } else { "inf" });
     }
     let decimal = Decimal::parse(&format!("{number:e}"));
+    // The digits after the decimal point. A negative number counts the trailing zeros of an
+    // integer. The thresholds are those at which Redis switches to scientific notation.
     let places = decimal.digits.len() as i32 - 1 - decimal.exponent;
     let is_plain = if places <= 0 { places > -8 } else { places < 7 || decimal.exponent.abs() < 4 };
     if is_plain { decimal.plain() } else { decimal.scientific(1) }
@@ -42,6 +47,7 @@ impl Decimal {
         Decimal { sign, digits, exponent: exponent.parse().expect("the exponent is an integer") }
     }
 
+    /// Formats the number without an exponent: `1500`, `1.5` or `0.015`.
     fn plain(&self) -> String {
         let Decimal { sign, digits, exponent } = self;
         match usize::try_from(*exponent).map(|exponent| exponent + 1) {
@@ -51,6 +57,7 @@ impl Decimal {
         }
     }
 
+    /// Formats the number like `1.5e+03`, with at least `exponent_digits` in the exponent.
     fn scientific(&self, exponent_digits: usize) -> String {
         let (first, rest) = self.digits.split_at(1);
         let point = if rest.is_empty() { "" } else { "." };

@@ -1,5 +1,9 @@
 //! Matches Lua patterns within the deadline. Lua's own matcher cannot be interrupted, and a short
 //! pattern can keep it busy for years.
+//!
+//! `library/string.lua` builds `find`, `match`, `gmatch` and `gsub` on [`search`]. The terms are
+//! those of the Lua manual: the *subject* is the searched string, a *class* such as `a`, `%d` or
+//! `[a-z]` matches one byte, and a *capture* is a part in parentheses.
 
 use memchr::memmem;
 use mlua::{IntoLuaMulti, Lua, LuaString, MultiValue, Value};
@@ -47,8 +51,11 @@ type Stop = crate::limits::Stop<&'static str>;
 
 #[derive(Clone, Copy)]
 enum Capture {
+    /// The start of a capture whose `)` has not been matched yet.
     Open(usize),
+    /// The start and the end of a capture.
     Closed(usize, usize),
+    /// The empty capture `()`, which yields its position.
     Position(usize),
 }
 
@@ -64,11 +71,15 @@ struct Matcher<'a> {
 }
 
 impl Matcher<'_> {
+    /// Returns the start and the end of the first match from `offset` on.
     fn find(&mut self, pattern: &[u8], offset: usize) -> Result<Option<(usize, usize)>, Stop> {
         let anchored = pattern.strip_prefix(b"^");
-        for start in (offset..=self.subject.len()).take(if anchored.is_some() { 1 } else { usize::MAX }) {
+        for start in offset..=self.subject.len() {
             if let Some(end) = self.sequence(anchored.unwrap_or(pattern), start, 0)? {
                 return Ok(Some((start, end)));
+            }
+            if anchored.is_some() {
+                break;
             }
         }
         Ok(None)
@@ -89,6 +100,7 @@ impl Matcher<'_> {
                 [b')', rest @ ..] => return self.close(rest, at, depth + 1),
                 [b'%', b'b', open, close, rest @ ..] => (self.balanced(*open, *close, at)?, rest),
                 [b'%', b'b', ..] => return Err(Stop::Invalid("unbalanced pattern")),
+                // A frontier matches between a byte outside the set and a byte inside it.
                 [b'%', b'f', b'[', ..] => {
                     let (set, rest) = self.split_class(&pattern[2..])?;
                     let before = at.checked_sub(1).map_or(0, |index| self.subject[index]);
@@ -105,10 +117,13 @@ impl Matcher<'_> {
                 },
             };
             let Some(end) = end else { return Ok(None) };
-            (pattern, at) = (rest, end);
+            pattern = rest;
+            at = end;
         }
     }
 
+    /// Matches a class with a quantifier, and then `rest`. `-` tries the fewest repetitions first,
+    /// and `*`, `+` and `?` try the most.
     fn repeat(&mut self, class: &[u8], quantifier: u8, rest: &[u8], at: usize, depth: usize) -> Outcome {
         let mut end = at;
         if quantifier == b'-' {
@@ -123,7 +138,8 @@ impl Matcher<'_> {
         while (quantifier != b'?' || end == at) && self.accepts(class, end)? {
             end += 1;
         }
-        for end in (at + usize::from(quantifier == b'+')..=end).rev() {
+        let end_min = if quantifier == b'+' { at + 1 } else { at };
+        for end in (end_min..=end).rev() {
             if let found @ Some(_) = self.sequence(rest, end, depth)? {
                 return Ok(found);
             }
@@ -131,6 +147,7 @@ impl Matcher<'_> {
         Ok(None)
     }
 
+    /// Starts a capture, and matches `rest`.
     fn open(&mut self, capture: Capture, rest: &[u8], at: usize, depth: usize) -> Outcome {
         if self.captures.len() == CAPTURES_MAX {
             return Err(Stop::Invalid("too many captures"));
@@ -143,10 +160,11 @@ impl Matcher<'_> {
         Ok(found)
     }
 
+    /// Ends the innermost open capture, and matches `rest`.
     fn close(&mut self, rest: &[u8], at: usize, depth: usize) -> Outcome {
         let innermost = self.captures.iter().enumerate().rev().find_map(|(index, capture)| match capture {
             Capture::Open(start) => Some((index, *start)),
-            _ => None,
+            Capture::Closed(..) | Capture::Position(_) => None,
         });
         let (index, start) = innermost.ok_or(Stop::Invalid("invalid pattern capture"))?;
         self.captures[index] = Capture::Closed(start, at);
@@ -157,19 +175,25 @@ impl Matcher<'_> {
         Ok(found)
     }
 
+    /// Matches `%bxy`: the text from `open` to its corresponding `close`.
     fn balanced(&mut self, open: u8, close: u8, at: usize) -> Outcome {
         if self.subject.get(at) != Some(&open) {
             return Ok(None);
         }
         let mut level = 1_usize;
         let length = self.subject[at + 1..].iter().position(|&byte| {
-            level = if byte == close { level - 1 } else { level + usize::from(byte == open) };
+            if byte == close {
+                level -= 1;
+            } else if byte == open {
+                level += 1;
+            }
             level == 0
         });
         self.spend(length.unwrap_or(self.subject.len()))?;
         Ok(length.map(|length| at + length + 2))
     }
 
+    /// Matches `%1` to `%9`: the text of an earlier capture.
     fn back_reference(&mut self, digit: u8, at: usize) -> Outcome {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
             Some(&Capture::Closed(start, end)) => {
@@ -177,7 +201,7 @@ impl Matcher<'_> {
                 Ok(self.subject[at..].starts_with(&self.subject[start..end]).then_some(at + end - start))
             }
             Some(Capture::Position(_)) => Ok(None),
-            _ => Err(Stop::Invalid("invalid capture index")),
+            Some(Capture::Open(_)) | None => Err(Stop::Invalid("invalid capture index")),
         }
     }
 
@@ -208,6 +232,7 @@ impl Matcher<'_> {
         Ok(self.subject.get(at).is_some_and(|&byte| in_class(class, byte)))
     }
 
+    /// Counts work, and checks the deadline regularly.
     fn spend(&mut self, steps: usize) -> Result<(), Stop> {
         self.steps += steps;
         if self.steps >= STEPS_PER_CHECK {
@@ -230,8 +255,7 @@ fn in_class(class: &[u8], byte: u8) -> bool {
 
 fn in_set(mut members: &[u8], byte: u8) -> bool {
     loop {
-        let is_member;
-        (is_member, members) = match members {
+        let (is_member, rest) = match members {
             [] => return false,
             [b'%', letter, rest @ ..] => (in_named_class(*letter, byte), rest),
             [low, b'-', high, rest @ ..] => ((*low..=*high).contains(&byte), rest),
@@ -240,9 +264,11 @@ fn in_set(mut members: &[u8], byte: u8) -> bool {
         if is_member {
             return true;
         }
+        members = rest;
     }
 }
 
+/// Matches a class such as `%d`. An uppercase letter means the complement.
 fn in_named_class(letter: u8, byte: u8) -> bool {
     let is_member = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

@@ -21,6 +21,7 @@ pub enum Reply {
     Array(Vec<Reply>),
 }
 
+/// Converts a command's reply into the result of `redis.call`.
 pub fn to_lua(lua: &Lua, reply: Reply) -> Result<Value> {
     Ok(match reply {
         Reply::Nil => Value::Boolean(false),
@@ -38,6 +39,7 @@ pub fn to_lua(lua: &Lua, reply: Reply) -> Result<Value> {
     })
 }
 
+/// Converts a script's return value into its reply. `depth` counts the enclosing tables.
 pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut OutputLimit) -> Result<Reply> {
     check_deadline(lua)?;
     budget.spend(size_of::<Reply>())?;
@@ -81,6 +83,7 @@ fn copy(text: &LuaString, budget: &mut OutputLimit) -> Result<Bytes> {
     Ok(Bytes::copy_from_slice(&bytes))
 }
 
+/// Copies the text of a status or an error, as UTF-8 without line breaks.
 pub fn copy_line(text: &LuaString, budget: &mut OutputLimit) -> Result<String> {
     // An invalid byte becomes a replacement character of three bytes.
     budget.spend(text.as_bytes().len().saturating_mul(3))?;

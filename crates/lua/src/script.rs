@@ -80,11 +80,11 @@ fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
     let (mut words, mut branches) = (0, 0);
     while !rest.is_empty() {
         let (kind, length) = next_token(rest);
-        let token;
-        (token, rest) = rest.split_at(length);
+        let token = &rest[..length];
+        rest = &rest[length..];
         match kind {
             Token::Quoted => push_quoted(token, &mut output),
-            _ => output.extend(token),
+            Token::Word | Token::Number | Token::Other => output.extend(token),
         }
         match (kind, token) {
             (Token::Number, [b'0', b'x' | b'X', digits @ ..]) if digits.iter().all(u8::is_ascii_hexdigit) => {
@@ -95,7 +95,9 @@ fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
             (Token::Word, b"and" | b"or" | b"elseif" | b"break" | b"goto") => branches += 1,
             _ => {}
         }
-        words += usize::from(kind != Token::Other);
+        if kind != Token::Other {
+            words += 1;
+        }
     }
     if words > WORDS_MAX || branches > BRANCHES_MAX {
         return Err(format!("the script has more than {WORDS_MAX} names and literals or {BRANCHES_MAX} branches"));
@@ -123,7 +125,6 @@ enum Token {
 /// Returns the kind and the length of the first token. Lua's compiler reports malformed tokens.
 fn next_token(text: &[u8]) -> (Token, usize) {
     let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    let mut previous = 0;
     match text {
         [b'-', b'-', comment @ ..] => {
             let length = long_bracket(comment).unwrap_or_else(|| span(comment, |byte| !b"\r\n".contains(&byte)));
@@ -140,6 +141,7 @@ fn next_token(text: &[u8]) -> (Token, usize) {
             (Token::Quoted, text.len().min(length + 2))
         }
         [b'0'..=b'9', ..] | [b'.', b'0'..=b'9', ..] => {
+            let mut previous = 0;
             let exponent = if matches!(text, [b'0', b'x' | b'X', ..]) { b'p' } else { b'e' };
             let length = span(text, |byte| {
                 let is_sign = previous == exponent && b"+-".contains(&byte);
@@ -163,14 +165,16 @@ fn long_bracket(text: &[u8]) -> Option<usize> {
     Some(memmem::find(content, &close).map_or(text.len(), |length| length + 2 * close.len()))
 }
 
+/// Copies a quoted string. Lua 5.1 reads an unknown escape such as `\q` as `q`, but 5.4 rejects it.
 fn push_quoted(token: &[u8], output: &mut Vec<u8>) {
     let mut bytes = token.iter().copied();
     while let Some(byte) = bytes.next() {
         let escaped = if byte == b'\\' { bytes.next() } else { None };
-        if escaped.is_none_or(|escaped| b"abfnrtv0123456789\\\"'\r\n".contains(&escaped)) {
-            output.push(byte);
+        match escaped {
+            None => output.push(byte),
+            Some(known) if b"abfnrtv0123456789\\\"'\r\n".contains(&known) => output.extend([byte, known]),
+            Some(unknown) => output.push(unknown),
         }
-        output.extend(escaped);
     }
 }
 

@@ -6,59 +6,95 @@ use mlua::{Lua, Table, Value};
 use super::{DEPTH_MAX, Stop};
 use crate::limits::check_deadline;
 
+/// Parses a JSON text. It keeps the open arrays and objects on a stack, instead of recursing.
 pub fn decode(lua: &Lua, text: &[u8]) -> Result<Value, Stop> {
-    let mut lexer = Lexer { lua, text, start: 0, end: 0 };
-    // Each open table with the key of its next value, which is an integer only in an array.
-    let mut open: Vec<(Table, Value)> = Vec::new();
-    let mut token = lexer.next()?;
+    let mut decoder = Decoder { lexer: Lexer { lua, text, start: 0, end: 0 }, open: Vec::new() };
+    let mut step = Step::Begin(decoder.lexer.next()?);
     loop {
-        let mut value = match token {
-            Token::Scalar(value) => value,
-            Token::Punctuation(b'[' | b'{') if open.len() == DEPTH_MAX => {
-                let (depth, at) = (DEPTH_MAX + 1, lexer.end);
-                return Err(Stop::Invalid(format!(
-                    "Found too many nested data structures ({depth}) at character {at}"
-                )));
-            }
-            Token::Punctuation(bracket @ (b'[' | b'{')) => match (bracket, lexer.next()?) {
-                (b'[', Token::Punctuation(b']')) | (b'{', Token::Punctuation(b'}')) => {
-                    Value::Table(lua.create_table()?)
-                }
-                (_, first) => {
-                    let key;
-                    (key, token) = if bracket == b'[' { (Value::Integer(1), first) } else { lexer.field(first)? };
-                    open.push((lua.create_table()?, key));
-                    continue;
-                }
-            },
-            other => return Err(lexer.unexpected("value", &other)),
+        step = match step {
+            Step::Begin(token) => decoder.begin(token)?,
+            Step::Store(value) => decoder.store(value)?,
+            Step::Done(value) => return Ok(value),
         };
-        // Stores the value, and closes the tables that end after it.
-        token = loop {
-            let Some((table, key)) = open.last_mut() else {
-                return match lexer.next()? {
-                    Token::End => Ok(value),
-                    other => Err(lexer.unexpected("the end", &other)),
-                };
-            };
-            table.raw_set(&*key, value)?;
-            match (lexer.next()?, key) {
-                (Token::Punctuation(b','), Value::Integer(index)) => {
-                    *index += 1;
-                    break lexer.next()?;
-                }
-                (Token::Punctuation(b','), key) => {
-                    let (name, first) = lexer.next().and_then(|name| lexer.field(name))?;
-                    *key = name;
-                    break first;
-                }
-                (Token::Punctuation(b']'), Value::Integer(_)) | (Token::Punctuation(b'}'), Value::String(_)) => {
-                    value = Value::Table(open.pop().expect("a table is open").0);
-                }
-                (other, Value::Integer(_)) => return Err(lexer.unexpected("comma or array end", &other)),
-                (other, _) => return Err(lexer.unexpected("comma or object end", &other)),
+    }
+}
+
+/// What the decoder does next.
+enum Step {
+    /// Read the value that starts with this token.
+    Begin(Token),
+    /// Add this complete value to the innermost open table.
+    Store(Value),
+    /// Return this outermost value.
+    Done(Value),
+}
+
+struct Decoder<'a> {
+    lexer: Lexer<'a>,
+    open: Vec<OpenTable>,
+}
+
+/// An array or an object whose closing bracket has not been read yet.
+struct OpenTable {
+    table: Table,
+    /// The key of the next value: an integer in an array, and a string in an object.
+    key: Value,
+}
+
+impl Decoder<'_> {
+    /// Reads a scalar or an empty table, or opens a table.
+    fn begin(&mut self, token: Token) -> Result<Step, Stop> {
+        let bracket = match token {
+            Token::Scalar(value) => return Ok(Step::Store(value)),
+            Token::Punctuation(bracket @ (b'[' | b'{')) => bracket,
+            Token::Punctuation(_) | Token::End | Token::Invalid(_) => {
+                return Err(self.lexer.unexpected("value", &token));
             }
         };
+        if self.open.len() == DEPTH_MAX {
+            let depth = DEPTH_MAX + 1;
+            let at = self.lexer.end;
+            return Err(Stop::Invalid(format!("Found too many nested data structures ({depth}) at character {at}")));
+        }
+
+        let first = self.lexer.next()?;
+        let is_empty = matches!((bracket, &first), (b'[', Token::Punctuation(b']')) | (b'{', Token::Punctuation(b'}')));
+        if is_empty {
+            return Ok(Step::Store(Value::Table(self.lexer.lua.create_table()?)));
+        }
+        let (key, token) = if bracket == b'[' { (Value::Integer(1), first) } else { self.lexer.field(first)? };
+        self.open.push(OpenTable { table: self.lexer.lua.create_table()?, key });
+        Ok(Step::Begin(token))
+    }
+
+    /// Stores a value, and reads the comma, the closing bracket or the end of the text after it.
+    fn store(&mut self, value: Value) -> Result<Step, Stop> {
+        let lexer = &mut self.lexer;
+        let Some(OpenTable { table, key }) = self.open.last_mut() else {
+            let token = lexer.next()?;
+            let Token::End = token else { return Err(lexer.unexpected("the end", &token)) };
+            return Ok(Step::Done(value));
+        };
+        table.raw_set(&*key, value)?;
+
+        match (lexer.next()?, key) {
+            (Token::Punctuation(b','), Value::Integer(index)) => {
+                *index += 1;
+                Ok(Step::Begin(lexer.next()?))
+            }
+            (Token::Punctuation(b','), key) => {
+                let token = lexer.next()?;
+                let (name, first) = lexer.field(token)?;
+                *key = name;
+                Ok(Step::Begin(first))
+            }
+            (Token::Punctuation(b']'), Value::Integer(_)) | (Token::Punctuation(b'}'), Value::String(_)) => {
+                let closed = self.open.pop().expect("a table is open");
+                Ok(Step::Store(Value::Table(closed.table)))
+            }
+            (other, Value::Integer(_)) => Err(lexer.unexpected("comma or array end", &other)),
+            (other, _) => Err(lexer.unexpected("comma or object end", &other)),
+        }
     }
 }
 
@@ -74,6 +110,7 @@ struct Lexer<'a> {
     text: &'a [u8],
     /// The offset of the last token, or of the fault in it.
     start: usize,
+    /// The offset after the last token.
     end: usize,
 }
 
@@ -100,12 +137,12 @@ impl Lexer<'_> {
         let Token::Scalar(name @ Value::String(_)) = name else {
             return Err(self.unexpected("object key string", &name));
         };
-        match self.next()? {
-            Token::Punctuation(b':') => Ok((name, self.next()?)),
-            other => Err(self.unexpected("colon", &other)),
-        }
+        let separator = self.next()?;
+        let Token::Punctuation(b':') = separator else { return Err(self.unexpected("colon", &separator)) };
+        Ok((name, self.next()?))
     }
 
+    /// Reads a quoted string. `start` advances meanwhile, so that it points to an invalid escape.
     fn string(&mut self) -> Result<Token, Stop> {
         let (quote, mut unescaped) = (self.start, Vec::new());
         self.start += 1;
@@ -115,7 +152,8 @@ impl Lexer<'_> {
             self.start += plain.len();
             let (character, length) = match rest {
                 [b'"', ..] => {
-                    (self.start, self.end) = (quote, self.start + 1);
+                    self.end = self.start + 1;
+                    self.start = quote;
                     let whole = if unescaped.is_empty() {
                         plain
                     } else {
@@ -180,18 +218,26 @@ impl Lexer<'_> {
 
 /// Parses a number. Like `cjson`, it also accepts `inf`, `nan` and hexadecimal integers.
 fn number(word: &str) -> Option<f64> {
-    word.parse().ok().or_else(|| {
-        let (sign, digits) = word.split_once(['x', 'X'])?;
-        let magnitude = u64::from_str_radix(digits, 16).ok()? as f64;
-        ["0", "+0", "-0"].contains(&sign).then_some(if sign == "-0" { -magnitude } else { magnitude })
-    })
+    if let Ok(number) = word.parse() {
+        return Some(number);
+    }
+    let (prefix, digits) = word.split_once(['x', 'X'])?;
+    let magnitude = u64::from_str_radix(digits, 16).ok()? as f64;
+    match prefix {
+        "0" | "+0" => Some(magnitude),
+        "-0" => Some(-magnitude),
+        _ => None,
+    }
 }
 
 /// Parses the `\uXXXX` at the start of `text`, or the two of a surrogate pair.
 fn unicode_escape(text: &[u8]) -> Option<char> {
     let units = text.chunks_exact(6).map_while(|escape| {
-        let mut digits = escape.strip_prefix(b"\\u")?.iter();
-        digits.try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))
+        let mut unit = 0;
+        for digit in escape.strip_prefix(b"\\u")? {
+            unit = 16 * unit + char::from(*digit).to_digit(16)? as u16;
+        }
+        Some(unit)
     });
     char::decode_utf16(units).next()?.ok()
 }

@@ -1,4 +1,7 @@
 //! Writes a Lua value as JSON. The fields of an object are sorted by name.
+//!
+//! The encoder does not recurse. It keeps a stack of the *open* tables, whose closing bracket it
+//! has not written yet.
 
 use std::ops::RangeInclusive;
 use std::vec;
@@ -73,34 +76,41 @@ impl Encoder<'_> {
     /// Writes everything up to the next value, and returns that value.
     fn advance(&mut self) -> Result<Option<Value>, Stop> {
         while let Some((table, keys)) = self.open.last_mut() {
-            let (next, bracket) = match keys {
-                Keys::Array(indexes) => (indexes.next().map(|index| (table.raw_get(index), None)), b"]"),
-                Keys::Object(fields) => {
-                    let value = |field: &Field| match &field.number {
-                        Some(number) => table.raw_get(number),
-                        None => table.raw_get(LuaString::wrap(&field.name)),
-                    };
-                    (fields.next().map(|field| (value(&field), Some(field))), b"}")
+            match keys {
+                Keys::Array(indexes) => {
+                    if let Some(index) = indexes.next() {
+                        let value = table.raw_get(index)?;
+                        self.write_separator()?;
+                        return Ok(Some(value));
+                    }
+                    self.write(b"]")?;
                 }
-            };
-            let Some((value, field)) = next else {
-                self.open.pop();
-                self.write(bracket)?;
-                continue;
-            };
-            if !matches!(self.text.last(), Some(b'[' | b'{')) {
-                self.write(b",")?;
+                Keys::Object(fields) => {
+                    if let Some(field) = fields.next() {
+                        let value = match &field.number {
+                            Some(number) => table.raw_get(number)?,
+                            None => table.raw_get(LuaString::wrap(&field.name))?,
+                        };
+                        self.write_separator()?;
+                        self.budget.refund(field.size_bytes());
+                        self.write_string(&field.name)?;
+                        self.write(b":")?;
+                        return Ok(Some(value));
+                    }
+                    self.write(b"}")?;
+                }
             }
-            if let Some(field) = field {
-                self.budget.0 += field.size_bytes();
-                self.write_string(&field.name)?;
-                self.write(b":")?;
-            }
-            return Ok(Some(value?));
+            self.open.pop();
         }
         Ok(None)
     }
 
+    /// Writes a comma, unless the next value is the first of its table.
+    fn write_separator(&mut self) -> Result<(), Stop> {
+        if matches!(self.text.last(), Some(b'[' | b'{')) { Ok(()) } else { self.write(b",") }
+    }
+
+    /// Returns copies of a table's keys, sorted by name.
     fn fields(&mut self, table: &Table) -> Result<Vec<Field>, Stop> {
         let mut fields = Vec::new();
         for pair in table.pairs::<Value, Value>() {
@@ -148,11 +158,13 @@ fn array_length(lua: &Lua, table: &Table) -> Result<i64, Stop> {
     let (mut largest, mut count) = (0, 0);
     for pair in table.pairs::<Value, Value>() {
         let Value::Integer(index @ 1..) = pair?.0 else { return Ok(0) };
-        (largest, count) = (largest.max(index), count + 1);
+        largest = largest.max(index);
+        count += 1;
         if count % 1024 == 0 {
             check_deadline(lua)?;
         }
     }
+    // These are the defaults of `cjson`'s `encode_sparse_array`.
     if largest > 10 && largest > 2 * count {
         return Err(Stop::Invalid("Cannot serialise table: excessively sparse array".to_owned()));
     }

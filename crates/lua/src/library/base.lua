@@ -1,4 +1,8 @@
 -- The basic functions of Lua 5.1, its conversions, and the rules of the sandbox.
+--
+-- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
+-- `mod.rs`. Multiplying by 1.0 turns an integer of Lua 5.4 into a float, the only number type of
+-- 5.1.
 local G, host = ...
 local type, rawget, rawequal, tonumber = type, rawget, rawequal, tonumber
 local format, tointeger = string.format, math.tointeger
@@ -29,6 +33,7 @@ end
 local function integer(value, default)
   if value == nil and default then return default end
   value = number(value)
+  -- Round toward zero. A number out of range becomes the lowest integer.
   return tointeger(value < 0 and -(-value // 1) or value // 1) or math.mininteger
 end
 
@@ -78,6 +83,8 @@ function host.is_fatal(problem)
   return problem == 'not enough memory' or type(problem) == 'userdata' and problem ~= host.null
 end
 
+-- Passes on the results of `pcall`, but lets no script catch an exceeded limit. `(...)` is the
+-- first of the remaining values.
 local function rethrow_fatal(ok, ...)
   if not ok and host.is_fatal((...)) then error((...), 0) end
   return ok, ...
@@ -136,8 +143,9 @@ end
 
 -- Concatenation
 
--- The compiler turns `a .. b` into `a .. (true .. b)`. The first call saves `b` and returns the
--- placeholder, and the second call joins the operands.
+-- Lua 5.4 would format the float 5 as `5.0`. So `script.rs` turns `a .. b` into `a .. (true .. b)`,
+-- which calls `concat` twice. The first call saves `b` and returns the placeholder, and the second
+-- call joins the operands.
 local placeholder, saved = {}, nil
 
 local function concat(left, right)

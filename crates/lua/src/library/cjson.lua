@@ -1,4 +1,7 @@
 -- `cjson`, whose functions are written in Rust.
+--
+-- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
+-- `mod.rs`.
 local G, host = ...
 
 local function checked(result, problem)

@@ -1,4 +1,8 @@
 -- The math library of Lua 5.1, and the `bit` library of Redis.
+--
+-- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
+-- `mod.rs`. Multiplying by 1.0 turns an integer of Lua 5.4 into a float, the only number type of
+-- 5.1.
 local G, host = ...
 local number, integer = host.number, host.integer
 local M = { huge = math.huge, pi = math.pi }

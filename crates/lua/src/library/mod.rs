@@ -16,6 +16,7 @@ use crate::{json, pattern};
 /// Returns the read-only globals of scripts, and the function that runs a script.
 pub fn load(lua: &Lua) -> Result<(Table, Function)> {
     let (globals, host, booleans) = (lua.create_table()?, lua.create_table()?, lua.create_table()?);
+    // `base.lua` implements the `..` operator through the metatable of booleans.
     lua.set_type_metatable::<bool>(Some(booleans.clone()));
     host.set("boolean_metatable", booleans)?;
     host.set("null", Value::NULL)?;
@@ -42,9 +43,14 @@ pub fn load(lua: &Lua) -> Result<(Table, Function)> {
 
 /// Returns the line of the script that called the library, if its frame is near the top.
 fn script_line(lua: &Lua) -> Option<usize> {
-    (1..16).find_map(|level| {
-        lua.inspect_stack(level, |frame| {
-            frame.current_line().filter(|_| frame.source().source.as_deref() == Some(CHUNK_NAME))
-        })?
-    })
+    for level in 1..16 {
+        let line = lua.inspect_stack(level, |frame| {
+            let is_script = frame.source().source.as_deref() == Some(CHUNK_NAME);
+            if is_script { frame.current_line() } else { None }
+        });
+        if let Some(Some(line)) = line {
+            return Some(line);
+        }
+    }
+    None
 }

@@ -1,4 +1,7 @@
 -- The `redis` library, and the entry point of a run.
+--
+-- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
+-- `mod.rs`.
 local G, host = ...
 local type, rawget, text = type, rawget, host.text
 
@@ -59,6 +62,7 @@ function redis.log() end
 function redis.set_repl() end
 function redis.replicate_commands() return true end
 
+-- This file is loaded last, so it makes the globals and the libraries read-only.
 for name, value in pairs(G) do
   if type(value) == 'table' then G[name] = host.read_only(value) end
 end
@@ -87,7 +91,11 @@ end
 -- Returns 'returned' and a value, 'failed' with a message and a line, or 'aborted' and the error
 -- of an exceeded limit.
 local function run(script, keys, arguments, execute_command)
-  G.KEYS, G.ARGV, execute, host.is_seeded, error_line = keys, arguments, execute_command, false, nil
+  G.KEYS, G.ARGV = keys, arguments
+  execute = execute_command
+  host.is_seeded = false
+  error_line = nil
+
   local ok, result = xpcall(script, note_line)
   G.KEYS, G.ARGV, execute = nil, nil, nil
   if ok then return 'returned', result end

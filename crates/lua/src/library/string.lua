@@ -1,4 +1,7 @@
 -- The string library of Lua 5.1.
+--
+-- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
+-- `mod.rs`.
 local G, host = ...
 local fail, text, number, integer = host.fail, host.text, host.number, host.integer
 local sub, concat, search = string.sub, table.concat, host.search
@@ -38,12 +41,14 @@ local function checked(first, ...)
   return first, ...
 end
 
+-- Returns the captures of a match, or the whole match if the pattern has none.
 local function captures(subject, first, last, ...)
   if not first then return nil end
   if ... then return ... end
   return sub(subject, first, last)
 end
 
+-- Converts a position, which counts from 1 or from the end, to an offset from 0.
 local function offset(subject, position)
   position = integer(position, 1)
   if position < 0 then position = #subject + position + 1 end
@@ -87,7 +92,8 @@ local function replacer(replacement)
     local values = { ... }
     return (S.gsub(replacement, '%%(.)', function(escaped)
       local index = tonumber(escaped)
-      return not index and escaped or values[index + 1] or fail('invalid capture index')
+      if not index then return escaped end
+      return values[index + 1] or fail('invalid capture index')
     end))
   end
 end
@@ -96,16 +102,26 @@ function S.gsub(subject, pattern, replacement, count_max)
   subject, pattern = text(subject), text(pattern)
   count_max = integer(count_max, #subject + 1)
   if sub(pattern, 1, 1) == '^' then count_max = math.min(count_max, 1) end
-  local replace, parts, count, copied, done = replacer(replacement), {}, 0, 0, 0
+  local replace = replacer(replacement)
+  local parts = {}
+  local count = 0
+  -- The bytes of the subject that `parts` covers, and those before the next search.
+  local copied, done = 0, 0
   local function append(first, last, ...)
     if not first then return false end
     local whole = sub(subject, first, last)
     parts[#parts + 1] = sub(subject, copied + 1, first - 1)
     parts[#parts + 1] = text(replace(whole, captures(subject, first, last, ...)) or whole)
-    count, copied, done = count + 1, last, last < first and first or last
+    count = count + 1
+    copied = last
+    -- After an empty match, the search advances by one byte.
+    done = last < first and first or last
     return true
   end
-  while count < count_max and append(checked(search(subject, pattern, done))) do end
+  while count < count_max do
+    local has_matched = append(checked(search(subject, pattern, done)))
+    if not has_matched then break end
+  end
   parts[#parts + 1] = sub(subject, copied + 1)
   return concat(parts), count
 end

@@ -1,5 +1,8 @@
 -- The table library of Lua 5.1. Its loops are in Lua, because a table with a few dozen entries
 -- can have a length of 2^60.
+--
+-- `G` holds the globals of scripts, and `host` the functions that the library's files share. See
+-- `mod.rs`.
 local G, host = ...
 local expect, writable, text, integer = host.expect, host.writable, host.text, host.integer
 local rawget, rawset = rawget, rawset
