@@ -23,7 +23,8 @@ pub fn search(
     lua: &Lua,
     (subject, pattern, offset, is_plain): (LuaString, LuaString, usize, bool),
 ) -> mlua::Result<MultiValue> {
-    let (subject, pattern) = (&*subject.as_bytes(), &*pattern.as_bytes());
+    let subject = &*subject.as_bytes();
+    let pattern = &*pattern.as_bytes();
     let mut matcher = Matcher { lua, subject, captures: Vec::new(), steps: 0 };
     let found = if is_plain {
         let start = subject.get(offset..).and_then(|rest| memmem::find(rest, pattern));

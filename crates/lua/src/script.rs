@@ -77,7 +77,8 @@ fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
     }
     let mut rest = skip_shebang(source)?;
     let mut output = Vec::with_capacity(source.len());
-    let (mut words, mut branches) = (0, 0);
+    let mut words = 0;
+    let mut branches = 0;
     while !rest.is_empty() {
         let (kind, length) = next_token(rest);
         let token = &rest[..length];

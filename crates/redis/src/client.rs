@@ -21,7 +21,8 @@ const NAME_BYTES_MAX: usize = 256;
 /// Size of the queued commands, and of the watched keys. The log accepts no larger transaction.
 pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 
-/// Arguments of all commands of a transaction. `SET key value NX GET EX 10` has the most for one key.
+/// Arguments of all commands of a transaction. `SET key value NX GET EX 10` has the most for one
+/// key.
 const ARGUMENTS_MAX: usize = 7 * OPS_MAX;
 
 /// Memory for an argument besides its bytes, with its share of the operation and the result.
@@ -140,7 +141,8 @@ pub struct Watched {
     /// Each stored key with its revision at `WATCH`, or 0 if it did not exist.
     pub keys: Vec<(Bytes, u64)>,
     pub bytes: usize,
-    /// A `WATCH` has failed, so `EXEC` will apply nothing. The client may not have read the error yet.
+    /// A `WATCH` has failed, so `EXEC` will apply nothing. The client may not have read the error
+    /// yet.
     pub has_failed: bool,
 }
 

@@ -77,7 +77,8 @@ async fn run(
     port.api.session(&client.caller).claim_connection();
     let mut charge = account.charge_request();
     charge.resize(CONNECTION_BYTES);
-    let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
+    let mut parser = Parser::default();
+    let mut buffer = BytesMut::new();
     let mut read_bytes = READ_BYTES;
     loop {
         // 1. Run the commands that are complete.
@@ -168,7 +169,8 @@ async fn send_last_error(outbox: &Outbox, error: impl Into<Error>) -> io::Result
     outbox.send(last_reply(&error_reply(error.into()))).await
 }
 
-/// Returns whether a connection may read and parse in large batches, which take memory without waiting.
+/// Returns whether a connection may read and parse in large batches, which take memory without
+/// waiting.
 fn has_ample_memory(account: &Account) -> bool {
     account.room_bytes() > account.budget().bytes_max() / 2
 }

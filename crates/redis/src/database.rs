@@ -34,8 +34,8 @@ pub const PREFIXES: [&str; 16] = [
 /// The part of the keyspace that a connection's commands work on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Database {
-    /// `None` after a failed `SELECT`. Some clients ignore the error, and would then overwrite the keys
-    /// of another database.
+    /// `None` after a failed `SELECT`. Some clients ignore the error, and would then overwrite the
+    /// keys of another database.
     number: Option<u8>,
     /// Whether a command may delete the whole keyspace: `--redis-allow-flush`.
     allows_flush: bool,

@@ -9,8 +9,8 @@ use tokio::sync::Semaphore;
 
 use super::resp::{ErrorCode, Frame};
 
-/// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one command
-/// could keep a thread of the server busy for hours.
+/// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one
+/// command could keep a thread of the server busy for hours.
 const STEPS_PER_BYTE_MAX: usize = 64;
 /// A shorter key gets as many steps as one of this length.
 const KEY_BYTES_MIN: usize = 16;
@@ -18,8 +18,8 @@ const KEY_BYTES_MIN: usize = 16;
 /// Matching more bytes of keys than this may take milliseconds, so it is offloaded.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
-/// Long matches run one at a time, so that they leave CPUs for other clients. Each waiting one blocks
-/// a thread.
+/// Long matches run one at a time, so that they leave CPUs for other clients. Each waiting one
+/// blocks a thread.
 static LONG_MATCH: Mutex<()> = Mutex::new(());
 static WAITING_MATCHES: Semaphore = Semaphore::const_new(64);
 
@@ -106,7 +106,8 @@ fn match_element(pattern: &[u8], byte: u8) -> (bool, usize) {
                 [b'^', rest @ ..] => (true, rest),
                 rest => (false, rest),
             };
-            let (mut at, mut found) = (0, false);
+            let mut at = 0;
+            let mut found = false;
             while at < rest.len() && (rest[at] != b']' || at == 0) {
                 let (is_member, len) = match &rest[at..] {
                     [b'\\', escaped, ..] => (*escaped == byte, 2),

@@ -54,10 +54,12 @@ pub async fn serve(api: Arc<Api>, listener: TcpListener, advertised: String, tls
     if let Ok(address) = listener.local_addr() {
         api.redis_port.get_or_init(|| address.port());
     }
-    let (limits, open_connections) = (api.limits.net.clone(), api.metrics.redis_connections.clone());
+    let limits = api.limits.net.clone();
+    let open_connections = api.metrics.redis_connections.clone();
 
     let own = Endpoint::parse(api.service.id(), &advertised).expect("the address has a host and a port");
-    let (sentinel, service) = (Arc::new(Sentinel::new(own)), api.service.clone());
+    let sentinel = Arc::new(Sentinel::new(own));
+    let service = api.service.clone();
     let tracking = sentinel.clone();
     tokio::spawn(stop.clone().run_until_cancelled_owned(async move { tracking.run(&service).await }));
 

@@ -103,10 +103,12 @@ enum PendingReply<'a> {
 }
 
 impl<'a> Runner<'a> {
-    /// Runs commands up to the first that may change the login, and sends the replies. Returns their number.
+    /// Runs commands up to the first that may change the login, and sends the replies. Returns
+    /// their number.
     async fn run_all(&mut self, commands: &'a [Vec<Bytes>]) -> io::Result<usize> {
         // The commands have arrived together, so the latency of each includes those before it.
-        let (mut count, started) = (0, Instant::now());
+        let mut count = 0;
+        let started = Instant::now();
         for arguments in commands {
             let mut command = commands::find(arguments).and_then(|command| failover::restrict(self.client, command));
             let operation = match &command {
@@ -316,7 +318,8 @@ impl<'a> Runner<'a> {
     async fn drain(&mut self) -> io::Result<()> {
         let context = ReplyContext { kv: self.kv, script_time: None };
         let calls = if self.calls.is_empty() { None } else { Some(Arc::from(mem::take(&mut self.calls))) };
-        let (mut replied_calls, mut call_replies) = (0, Vec::new().into_iter());
+        let mut replied_calls = 0;
+        let mut call_replies = Vec::new().into_iter();
         let mut all_pending = mem::take(&mut self.pending).into_iter();
         while let Some((pending, mut measurement)) = all_pending.next() {
             let reply = match pending {
@@ -374,7 +377,8 @@ impl<'a> Runner<'a> {
         Ok(self.pipeline.next().await.expect("each operation has a result"))
     }
 
-    /// Yields at the end of a time slice. A pipeline of reads never waits, and would keep the thread.
+    /// Yields at the end of a time slice. A pipeline of reads never waits, and would keep the
+    /// thread.
     async fn share_thread(&mut self) {
         if self.last_yield.elapsed() > TIME_SLICE {
             tokio::task::yield_now().await;

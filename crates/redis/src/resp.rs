@@ -1,7 +1,7 @@
 //! The Redis serialization protocol, RESP2 and RESP3: reads commands and writes replies.
 //!
-//! A command is an array of bulk strings, or an inline command: a line of words, as typed into `nc`. The
-//! reader limits every length before it uses it.
+//! A command is an array of bulk strings, or an inline command: a line of words, as typed into
+//! `nc`. The reader limits every length before it uses it.
 
 use std::ops::Range;
 
@@ -317,7 +317,8 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// Values are shared from this size on, and other bytes are split into chunks of about this size.
+    /// Values are shared from this size on, and other bytes are split into chunks of about this
+    /// size.
     const CHUNK_BYTES: usize = 64 << 10;
 
     pub fn len(&self) -> usize {

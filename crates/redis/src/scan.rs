@@ -57,7 +57,8 @@ pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -
     let prefix = database.prefix()?;
     let ScanRequest { query, pattern, cursor } = parse(cursors, prefix, arguments)?;
     Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
-        let (mut page, account) = (page(result), context.kv.account());
+        let mut page = page(result);
+        let account = context.kv.account();
         prefix.strip_all(&mut page.entries);
         let next = match page.entries.last() {
             Some(last) if page.more => cursors.keep(account, &last.key, cursor),
@@ -88,7 +89,9 @@ struct ScanRequest {
 }
 
 fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<ScanRequest, Frame> {
-    let (mut pattern, mut count, mut wants_strings) = (Bytes::from_static(b"*"), COUNT_DEFAULT, true);
+    let mut pattern = Bytes::from_static(b"*");
+    let mut count = COUNT_DEFAULT;
+    let mut wants_strings = true;
     let (options, []) = arguments[2..].as_chunks::<2>() else { return Err(syntax_error()) };
     for [option, value] in options {
         if is(option, "MATCH") {

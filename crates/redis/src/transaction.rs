@@ -78,7 +78,8 @@ impl Transaction {
     pub fn steps(&self) -> Result<(Vec<Block<'_>>, Vec<ToReply<'_>>), Frame> {
         // The first block runs the others. Each sees the effects of the earlier ones.
         let then = (1..=self.queue.commands.len() as u32).map(Op::Step).collect();
-        let (mut blocks, mut replies) = (vec![Block { then, ..self.watch_block() }], Vec::new());
+        let mut blocks = vec![Block { then, ..self.watch_block() }];
+        let mut replies = Vec::new();
         for (database, arguments) in &self.queue.commands {
             let step = commands::find(arguments)?.step(arguments, *database)?;
             blocks.push(step.block);

@@ -211,7 +211,8 @@ impl Session<'_> {
         outcome: AuditOutcome,
         action: fmt::Arguments<'_>,
     ) {
-        let (address, protocol) = (self.caller.address, self.caller.protocol);
+        let address = self.caller.address;
+        let protocol = self.caller.protocol;
         let source = Source { event, outcome, user: user.map(str::to_owned), address: Some(address.ip()) };
         if self.service.audit.count(source) {
             let action = action.to_string();
@@ -229,7 +230,8 @@ impl Session<'_> {
         ApplyError::Denied(denial)
     }
 
-    /// Records the outcome of an envelope's audited commands. [`Session::propose`] explains `callers`.
+    /// Records the outcome of an envelope's audited commands. [`Session::propose`] explains
+    /// `callers`.
     pub(super) fn record_commands(&self, envelope: &Envelope<'_>, callers: &[Caller], proposed: &Proposed) {
         for (position, command) in envelope.commands.iter().enumerate() {
             let Some(event) = event_of(command) else { continue };

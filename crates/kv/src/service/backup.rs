@@ -66,7 +66,8 @@ impl Service {
         let permit = permit.map_err(|_| Error::BackupRuns)?.expect("the semaphore is never closed");
         self.caught_up().await?;
         let state = self.log.read_stale(|store| store.state.clone());
-        let (header, content) = (self.header(&state), state.for_backup());
+        let header = self.header(&state);
+        let content = state.for_backup();
         let about_bytes = content.snapshot_bytes();
         let copy = self.log.backup().await.map_err(Error::NotApplied)?;
         let copy = copy.with_state(header.index, Box::new(move |out| write_snapshot(&content, out)));

@@ -73,8 +73,8 @@ impl BackupSource {
         self.read_settings(|settings| settings.value(HISTORY_BYTES)).unwrap_or(0).max(HISTORY_BYTES_MIN.get())
     }
 
-    /// Whether the journal exceeds the limit on which the voters agree. It keeps the limit with which
-    /// it has started, but a smaller voter may have joined since.
+    /// Whether the journal exceeds the limit on which the voters agree. It keeps the limit with
+    /// which it has started, but a smaller voter may have joined since.
     pub fn is_journal_too_large(&self) -> bool {
         let is_agreed = self.read_settings(|settings| settings.agreed(HISTORY_BYTES)).is_some();
         is_agreed && self.journal().size_bytes() > self.journal_bytes_max()

@@ -43,7 +43,8 @@ impl Session<'_> {
         renewed.map(|ttls| ttls.first().copied().flatten().ok_or(ApplyError::LeaseNotFound(lease))).split()
     }
 
-    /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not exist.
+    /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not
+    /// exist.
     pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
         let done = self.write(Command::Renew { leases }, idempotency_key).await?;
         Ok(done.map(|output| {
@@ -57,10 +58,12 @@ impl Session<'_> {
         self.write(Command::Revoke { lease }, idempotency_key).await.map(|done| done.map(drop))
     }
 
-    /// Returns a lease, or `None` if it does not exist. Its `keys` are empty unless `with_keys` is set.
+    /// Returns a lease, or `None` if it does not exist. Its `keys` are empty unless `with_keys` is
+    /// set.
     pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
         self.wait_for(Consistency::Linearizable).await?;
-        let (log, caller) = (self.service.log.clone(), self.caller.clone());
+        let log = self.service.log.clone();
+        let caller = self.caller.clone();
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
             let Some(lease) = state.leases().get(id) else { return Ok(None) };

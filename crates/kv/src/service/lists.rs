@@ -33,14 +33,16 @@ impl Session<'_> {
             }
             Ok(self.pin(state.clone(), 0))
         })?;
-        let (service, caller) = (self.service.clone(), self.caller.clone());
+        let service = self.service.clone();
+        let caller = self.caller.clone();
         Ok(copy.map(|copy| Parts { service, caller, copy: Arc::new(copy), rest: Some(query) }))
     }
 
     /// Keeps a copy of the state for a client. Later writes make the copy hold memory of its own,
     /// which counts toward the client's account above `free_bytes`.
     pub(super) fn pin(&self, state: State, free_bytes: u64) -> PinnedState {
-        let (log, mut charge) = (self.service.log.clone(), self.account().charge(0));
+        let log = self.service.log.clone();
+        let mut charge = self.account().charge(0);
         let state = Arc::new(state);
         let copy = Arc::downgrade(&state);
         let charging = tokio::spawn(async move {

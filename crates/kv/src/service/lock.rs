@@ -5,7 +5,8 @@
 //! client. An election is a lock whose values are the candidates' proposals.
 //!
 //! All calls with the same lease share one key, for example an abandoned call and its retry through
-//! another member. Two rules keep the cleanup of one call from deleting a lock that another has won:
+//! another member. Two rules keep the cleanup of one call from deleting a lock that another has
+//! won:
 //!
 //! - A call deletes the key only if the last write is its own, and the key did not hold the lock
 //!   before.
@@ -41,8 +42,8 @@ pub struct LockKey {
 impl Session<'_> {
     /// Waits until the caller holds the lock `name`. Grants a 60 s lease if `lease` is 0.
     ///
-    /// Dropping the future removes the caller from the queue, unless a retry has taken its place. Fails
-    /// with [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
+    /// Dropping the future removes the caller from the queue, unless a retry has taken its place.
+    /// Fails with [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
     pub async fn lock(&self, name: &[u8], lease: u64, value: Bytes) -> Result<LockKey> {
         let mut waiter = self.enqueue(name, lease, value).await?;
         Ok(self.wait_in_queue(name, &mut waiter, None).await?.map(|held| held.expect("there is no deadline")))
@@ -99,7 +100,8 @@ impl Session<'_> {
         let is_held = match found.value.as_ref().map(|found| found.revisions) {
             Some(revisions) if revisions.create != own.create_revision => found.map(|_| false),
             // Another call wrote the key last and may still delete it. A new mod revision prevents
-            // that. The value stays, because this may be the abandoned call, and its value outdated.
+            // that. The value stays, because this may be the abandoned call, and its value
+            // outdated.
             Some(revisions) if revisions.modify != waiter.mod_revision => {
                 self.rewrite(&own.key, own.create_revision, None).await?
             }
@@ -145,8 +147,8 @@ impl Session<'_> {
         Ok(self.range(query, Consistency::Linearizable).await?.map(|list| list.page.entries.into_iter().next()))
     }
 
-    /// Waits for a matching event after `revision`, or until a compaction may have hidden one. Fails
-    /// once the caller no longer meets the requirement.
+    /// Waits for a matching event after `revision`, or until a compaction may have hidden one.
+    /// Fails once the caller no longer meets the requirement.
     async fn wait_for_event(
         &self,
         keys: KeyRange<'static>,
@@ -235,8 +237,8 @@ impl Drop for Waiter {
         let key = self.key.key.clone();
         let is_unchanged = Some(Operand::ModRevision(self.mod_revision));
         tokio::spawn(async move {
-            // The cluster may have no leader at the moment. Without the permission, the key stays until
-            // its lease expires.
+            // The cluster may have no leader at the moment. Without the permission, the key stays
+            // until its lease expires.
             while let Err(error) = service.session(&caller).delete_if(&key, is_unchanged.clone()).await {
                 if matches!(error.value, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_))) {
                     break;

@@ -77,7 +77,8 @@ impl<'a> Session<'a> {
 
     /// Returns the operations that change the members, if the caller has the role `root`.
     ///
-    /// The store does not apply these changes, so the member checks the caller on an up-to-date state.
+    /// The store does not apply these changes, so the member checks the caller on an up-to-date
+    /// state.
     pub async fn membership(self) -> std::result::Result<Membership<'a>, Revisioned<Error>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.authorize(Requirement::Root).await?;
@@ -95,7 +96,8 @@ impl Membership<'_> {
     /// It is idempotent: a change that is already in effect succeeds. The methods below reject such
     /// a change instead, as etcd does.
     pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
-        let (service, caller) = (self.0.service.clone(), self.0.caller.clone());
+        let service = self.0.service.clone();
+        let caller = self.0.caller.clone();
         // The change continues if the client leaves, so its own task records the outcome.
         let task = tokio::spawn(async move {
             let result = service.log.reconfigure(change.clone()).await;

@@ -18,8 +18,8 @@ const STEP_BYTES: usize = 64 << 10;
 /// How long a long read waits for a defragmentation.
 const READ_DELAY_MAX: Duration = Duration::from_secs(5);
 
-/// Long reads are delayed for at most this many seconds per minute, because a slow backup may hold a
-/// copy all the while.
+/// Long reads are delayed for at most this many seconds per minute, because a slow backup may hold
+/// a copy all the while.
 const DELAYED_SECONDS_MAX: u64 = 10;
 
 /// The estimated memory of a member's data.
@@ -105,8 +105,8 @@ impl Service {
         self.quota.follow_capacities(&self.log).await;
     }
 
-    /// Sets whether new long reads wait. Each holds a copy of the store, so overlapping ones would keep
-    /// a defragmentation from ever moving a value.
+    /// Sets whether new long reads wait. Each holds a copy of the store, so overlapping ones would
+    /// keep a defragmentation from ever moving a value.
     pub fn delay_long_reads(&self, is_delayed: bool) {
         self.long_reads_delayed_since.send_modify(|since| {
             if !is_delayed {

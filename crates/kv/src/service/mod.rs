@@ -120,7 +120,8 @@ pub struct ServiceStatus {
     pub node: NodeStatus,
     /// The index of the last applied entry.
     pub applied: u64,
-    /// Only for the role `root`, because two readings would let a client guess the value written between.
+    /// Only for the role `root`, because two readings would let a client guess the value written
+    /// between.
     #[serde(flatten)]
     pub hashes: Option<Hashes>,
     /// The store's current revision.
@@ -236,7 +237,8 @@ impl Service {
         Service { logins: Logins::new(bytes_max), ..self }
     }
 
-    /// Sets whether a new cluster starts with authentication on, and with `root` without a password.
+    /// Sets whether a new cluster starts with authentication on, and with `root` without a
+    /// password.
     pub fn auth_in_new_cluster(self, is_enabled: bool) -> Self {
         Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
     }
@@ -427,7 +429,8 @@ impl Service {
     }
 }
 
-/// Statistics of a member's store. Unlike [`ServiceStatus`], they are available while the node is busy.
+/// Statistics of a member's store. Unlike [`ServiceStatus`], they are available while the node is
+/// busy.
 #[derive(Debug, Clone, Copy)]
 pub struct StoreStats {
     /// Index of the last applied entry.
@@ -444,7 +447,8 @@ pub struct StoreStats {
     pub leases: usize,
     /// The open watches on this member.
     pub watchers: usize,
-    /// Watchers that have ended so far because the history's limit dropped changes that they needed.
+    /// Watchers that have ended so far because the history's limit dropped changes that they
+    /// needed.
     pub canceled_watchers: u64,
 }
 

@@ -111,7 +111,8 @@ impl<'a> Pipeline<'a> {
 
     /// Returns the result of the oldest operation, or `None` if none is left.
     pub async fn next(&mut self) -> Option<Result<TxnResult, PipelineError>> {
-        // Each round finishes a write, catches up, fails the pipeline or switches to long envelopes.
+        // Each round finishes a write, catches up, fails the pipeline or switches to long
+        // envelopes.
         while self.will_write() {
             self.run_batch().await;
         }
@@ -241,7 +242,8 @@ impl<'a> Pipeline<'a> {
     /// Returns the number of operations up to the last write that fits into a batch.
     fn batch_len(&self) -> usize {
         let len_max = if self.is_long { LONG_BATCH_COMMANDS_MAX.get() } else { usize::MAX };
-        let (mut len, mut bytes) = (0, 0);
+        let mut len = 0;
+        let mut bytes = 0;
         for (position, operation) in self.queue.iter().enumerate().take(len_max) {
             match operation {
                 Operation::Read(txn) => bytes += size_bytes(txn),
@@ -261,7 +263,8 @@ impl<'a> Pipeline<'a> {
     /// Proposes a batch, and stores the results. Each operation succeeds or fails separately, at
     /// its own revision. Those that the store defers stay in the queue.
     async fn run_batch(&mut self) {
-        let (mut commands, mut accepted) = (Vec::new(), Vec::new());
+        let mut commands = Vec::new();
+        let mut accepted = Vec::new();
         for position in 0..self.batch_len() {
             let command = match &self.queue[position] {
                 Operation::Read(txn) => Command::Txn(txn.clone()),
@@ -343,7 +346,8 @@ mod tests {
         Op::Get(Query::new(KeyRange::One(b"k".into())))
     }
 
-    /// Runs a pipeline while `log` handles the requests. Returns the value that each operation read.
+    /// Runs a pipeline while `log` handles the requests. Returns the value that each operation
+    /// read.
     async fn run(
         member: &mut Member,
         ops: Vec<Op<'_>>,

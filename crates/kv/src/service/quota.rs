@@ -75,8 +75,8 @@ pub struct Limit {
 }
 
 impl Limit {
-    /// Returns whether a store of this size is full. It rarely exceeds the limit, because the write that
-    /// would do so is rejected.
+    /// Returns whether a store of this size is full. It rarely exceeds the limit, because the write
+    /// that would do so is rejected.
     pub fn is_reached(&self, size_bytes: u64) -> bool {
         size_bytes + (self.bytes / FULL_DIVISOR).min(COMMAND_BYTES_MAX as u64) > self.bytes
     }
@@ -238,8 +238,8 @@ struct Report {
 }
 
 impl Reports {
-    /// Records the voters that have applied the log up to `applied`. A member that is further behind
-    /// holds other data, or is loading a snapshot.
+    /// Records the voters that have applied the log up to `applied`. A member that is further
+    /// behind holds other data, or is loading a snapshot.
     fn update(&mut self, positions: &Positions, applied: u64) {
         self.0.retain(|_, report| report.received.elapsed() < REPORT_AGE_MAX);
         for (id, position) in positions {

@@ -28,7 +28,8 @@ pub struct List {
 }
 
 impl Session<'_> {
-    /// Returns the value of `key`, at a past revision if one is given, or `None` if it did not exist.
+    /// Returns the value of `key`, at a past revision if one is given, or `None` if it did not
+    /// exist.
     pub async fn get(&self, key: &[u8], revision: Option<u64>, consistency: Consistency) -> Result<Option<KeyValue>> {
         check_key(key).map_err(|error| self.reject(error))?;
         self.wait_for(consistency).await?;
@@ -144,7 +145,8 @@ impl Session<'_> {
         let consistency = if self.service.log.is_joining() { Consistency::Linearizable } else { Consistency::Stale };
         self.wait_for(consistency).await?;
         self.authorize(Requirement::Read(&keys)).await?;
-        let (log, watchers) = (self.service.log.clone(), self.service.watchers.clone());
+        let log = self.service.log.clone();
+        let watchers = self.service.watchers.clone();
         Ok(self.now(Watcher::new(log, watchers, keys, position, self.caller.clone())))
     }
 

@@ -18,7 +18,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};
 use crate::store::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 
-/// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
+/// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest
+/// value.
 const SHORT_READ_KEYS: Threshold = Threshold { normal: 2500, tiny: 2 };
 const SHORT_READ_BYTES: Threshold = Threshold { normal: 5 << 20, tiny: 200 };
 
@@ -94,8 +95,8 @@ impl<'a> Session<'a> {
     /// Checks that the caller may do something. Before it denies a request, the member catches up,
     /// because another member may just have granted the permission.
     ///
-    /// The operations of a session make their own checks. A front end calls this to reject a request
-    /// before it reads the body, or for a request that needs no session.
+    /// The operations of a session make their own checks. A front end calls this to reject a
+    /// request before it reads the body, or for a request that needs no session.
     pub async fn authorize(&self, requirement: Requirement<'_>) -> Result<(), Revisioned<Error>> {
         if self.check(requirement).is_ok() {
             return Ok(());
@@ -148,8 +149,8 @@ impl<'a> Session<'a> {
         if let Some(result) = self.read_short(&read) { result } else { self.read_long(read).await }
     }
 
-    /// Runs a read under the store's lock. Returns `None` if it is too long for that, or if its result
-    /// has to wait for memory.
+    /// Runs a read under the store's lock. Returns `None` if it is too long for that, or if its
+    /// result has to wait for memory.
     pub(super) fn read_short<T>(
         &self,
         read: impl FnOnce(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError>,
@@ -207,9 +208,11 @@ impl<'a> Session<'a> {
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
         let work_limit = WorkLimit::new(Cost { keys: state.full_read_keys(), bytes });
         let copy = Revisioned { header: self.service.header(&state), value: state };
-        let (service, caller) = (self.service.clone(), self.caller.clone());
+        let service = self.service.clone();
+        let caller = self.caller.clone();
         blocking::run(move || {
-            let (_permit, session) = (permit, Session { service: &service, caller: &caller });
+            let _permit = permit;
+            let session = Session { service: &service, caller: &caller };
             // This thread also drops the copy, which may be the last owner of a million keys.
             let result = copy.map(|state| read(Guarded { state: &state, session }, &work_limit)).split()?;
             Ok((result, RESULT_COPIES * work_limit.spent().bytes))

@@ -167,7 +167,8 @@ impl Session<'_> {
     /// Returns the result of an earlier request with this `Idempotency-Key`.
     async fn stored_result(&self, key: &[u8], command: &Command<'_>) -> Option<Committed> {
         self.wait_for(Consistency::Linearizable).await.ok()?;
-        let (hash, work_limit) = (hash(command), WorkLimit::new(Cost::LONG));
+        let hash = hash(command);
+        let work_limit = WorkLimit::new(Cost::LONG);
         let stored = self.read_local(|state| {
             Ok(state.require(Requirement::Command(command))?.stored_result(key, hash, &work_limit))
         });
@@ -185,8 +186,8 @@ impl Session<'_> {
 
     /// Replicates an envelope, and waits until this member has applied it.
     ///
-    /// If the commands come from several connections, `callers` has the caller of each. Otherwise it
-    /// is empty.
+    /// If the commands come from several connections, `callers` has the caller of each. Otherwise
+    /// it is empty.
     pub(super) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> Proposed {
         self.service.bootstrap_auth().await?;
 
@@ -249,7 +250,8 @@ impl Session<'_> {
         reservation: Charge,
         permit: Option<OwnedSemaphorePermit>,
     ) -> Proposed {
-        let (service, caller) = (self.service.clone(), self.caller.clone());
+        let service = self.service.clone();
+        let caller = self.caller.clone();
         let callers = Vec::from_iter(callers.iter().copied().cloned());
         let charge = self.account().charge(encoded.len());
         let task = tokio::spawn(async move {

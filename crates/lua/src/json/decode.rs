@@ -144,7 +144,8 @@ impl Lexer<'_> {
 
     /// Reads a quoted string. `start` advances meanwhile, so that it points to an invalid escape.
     fn string(&mut self) -> Result<Token, Stop> {
-        let (quote, mut unescaped) = (self.start, Vec::new());
+        let quote = self.start;
+        let mut unescaped = Vec::new();
         self.start += 1;
         loop {
             let rest = &self.text[self.start..];

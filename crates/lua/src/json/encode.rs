@@ -155,7 +155,8 @@ impl Encoder<'_> {
 
 /// Returns the largest key if all keys are positive integers, and 0 otherwise.
 fn array_length(lua: &Lua, table: &Table) -> Result<i64, Stop> {
-    let (mut largest, mut count) = (0, 0);
+    let mut largest = 0;
+    let mut count = 0;
     for pair in table.pairs::<Value, Value>() {
         let Value::Integer(index @ 1..) = pair?.0 else { return Ok(0) };
         largest = largest.max(index);

@@ -15,7 +15,9 @@ use crate::{json, pattern};
 
 /// Returns the read-only globals of scripts, and the function that runs a script.
 pub fn load(lua: &Lua) -> Result<(Table, Function)> {
-    let (globals, host, booleans) = (lua.create_table()?, lua.create_table()?, lua.create_table()?);
+    let globals = lua.create_table()?;
+    let host = lua.create_table()?;
+    let booleans = lua.create_table()?;
     // `base.lua` implements the `..` operator through the metatable of booleans.
     lua.set_type_metatable::<bool>(Some(booleans.clone()));
     host.set("boolean_metatable", booleans)?;

@@ -56,7 +56,8 @@ pub fn clients(api: &Api) -> Fields {
 
 /// As in Redis, writes fail when `used_memory` exceeds `maxmemory`.
 pub fn memory(api: &Api) -> Fields {
-    let (used, max) = (api.service.size_bytes(), api.service.quota_bytes());
+    let used = api.service.size_bytes();
+    let max = api.service.quota_bytes();
     let human = |bytes: u64| format!("{:.2}M", bytes as f64 / f64::from(1 << 20));
     let mut fields = vec![
         ("used_memory", used.to_string()),

@@ -417,8 +417,8 @@ fn command(arguments: &[Bytes]) -> Frame {
     }
 }
 
-/// Returns the details of a command in the order of Redis 7: name, arguments, flags, positions of the
-/// keys, and four lists that are empty here.
+/// Returns the details of a command in the order of Redis 7: name, arguments, flags, positions of
+/// the keys, and four lists that are empty here.
 fn detail(command: &Command) -> Frame {
     let flag = Frame::Simple(if command.writes { "write" } else { "readonly" });
     let mut detail =

@@ -23,8 +23,11 @@ pub fn get(arguments: &[Bytes]) -> Parsed<'_> {
 
 /// `SET key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT … | PXAT … | KEEPTTL]`
 pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
-    let (key, new) = (&arguments[1], &arguments[2]);
-    let (mut must_exist, mut lease, mut returns_previous) = (None, None, false);
+    let key = &arguments[1];
+    let new = &arguments[2];
+    let mut must_exist = None;
+    let mut lease = None;
+    let mut returns_previous = false;
     let mut options = arguments[3..].iter();
     while let Some(option) = options.next() {
         match TimeUnit::of_option(option) {
@@ -127,7 +130,8 @@ pub fn strlen(arguments: &[Bytes]) -> Parsed<'_> {
 
 /// `GETRANGE key start end`, both included. Negative numbers count from the end.
 pub fn getrange(arguments: &[Bytes]) -> Parsed<'_> {
-    let (start, end) = (integer(&arguments[2])?, integer(&arguments[3])?);
+    let start = integer(&arguments[2])?;
+    let end = integer(&arguments[3])?;
     Ok(Step::new(vec![read(&arguments[1])], move |result| {
         let whole = found(result).next().flatten().map(|found| found.value).unwrap_or_default();
         let len = whole.len() as i64;
@@ -136,7 +140,8 @@ pub fn getrange(arguments: &[Bytes]) -> Parsed<'_> {
         }
         // As in Redis, an index before the start means the first byte, also for `end`.
         let offset = |index: i64| if index < 0 { (len + index).max(0) } else { index };
-        let (start, end) = (offset(start), offset(end).saturating_add(1).min(len));
+        let start = offset(start);
+        let end = offset(end).saturating_add(1).min(len);
         let part = if start < end { whole.slice(start as usize..end as usize) } else { Bytes::new() };
         Frame::Bulk(part)
     }))

@@ -21,7 +21,8 @@ pub fn renamenx(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Fr
 
 /// Moves a value and its remaining TTL, with these options of `SET`. Returns whether it did.
 fn move_key(context: &mut Context<'_, '_>, arguments: &[Bytes], options: &[&[u8]]) -> Result<bool, Frame> {
-    let (from, to) = (&arguments[1], &arguments[2]);
+    let from = &arguments[1];
+    let to = &arguments[2];
     let Frame::Bulk(value) = context.call(&[b"GET", from])? else { return Err(Frame::error("no such key")) };
     if from == to {
         return Ok(false);
@@ -41,7 +42,8 @@ fn move_key(context: &mut Context<'_, '_>, arguments: &[Bytes], options: &[&[u8]
 
 /// `INCRBYFLOAT key increment`
 pub fn incrbyfloat(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
-    let (key, increment) = (&arguments[1], &arguments[2]);
+    let key = &arguments[1];
+    let increment = &arguments[2];
     let old = if let Frame::Bulk(value) = context.call(&[b"GET", key])? { value } else { Bytes::from_static(b"0") };
     let sum = add_floats(&old, increment)?;
     context.call(&[b"SET", key, sum.as_bytes(), b"KEEPTTL"])?;
@@ -53,7 +55,8 @@ fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Frame> {
         let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
         number.filter(|number| !number.is_nan()).ok_or_else(|| Frame::error("value is not a valid float"))
     };
-    let (one, other) = (float(one)?, float(other)?);
+    let one = float(one)?;
+    let other = float(other)?;
     let sum = one + other;
     if !sum.is_finite() {
         return Err(Frame::error("increment would produce NaN or Infinity"));

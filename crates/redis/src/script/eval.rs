@@ -52,7 +52,8 @@ pub fn eval(
 
 /// `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL`
 pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
-    let (scripts, account) = (context.scripts, context.txn.session().account());
+    let scripts = context.scripts;
+    let account = context.txn.session().account();
     match &arguments[1..] {
         [kind, source] if is(kind, "LOAD") => Ok(Frame::text(load(context, source)?.sha1())),
         [kind, hashes @ ..] if is(kind, "EXISTS") && !hashes.is_empty() => Ok(Frame::Array(

@@ -54,7 +54,8 @@ pub fn may_join<'c>(
 ) -> bool {
     let is_readable =
         |keys: KeyRange<'_>| matches!(keys, KeyRange::One(_)) && kv.is_permitted(Requirement::Read(&keys));
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for (database, command, arguments) in commands {
         count += arguments.len();
         bytes += arguments.iter().map(Bytes::len).sum::<usize>();
@@ -71,7 +72,8 @@ pub fn may_join<'c>(
 
 /// Runs the calls from `first` on, in order. Returns the replies of at least one of them.
 pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Arc<[Call]>, first: usize) -> Vec<Frame> {
-    let (scripts, calls) = (scripts.clone(), calls.clone());
+    let scripts = scripts.clone();
+    let calls = calls.clone();
     let results = pipeline.run_scripts(calls.len() - first, move |txn, nth| {
         let Call { database, run } = &calls[first + nth];
         run(&mut Context { txn, database: *database, scripts: &scripts })
@@ -109,7 +111,8 @@ impl Context<'_, '_> {
 
     /// Runs `part`, and discards its writes if it fails.
     pub fn atomically<T>(&mut self, part: impl FnOnce(&mut Context<'_, '_>) -> Result<T, Frame>) -> Result<T, Frame> {
-        let (database, scripts) = (self.database, self.scripts);
+        let database = self.database;
+        let scripts = self.scripts;
         self.txn.atomically(|txn| part(&mut Context { txn, database, scripts }))
     }
 

@@ -10,8 +10,8 @@
 //! the connection's last password ─▶ lock of (address, user) ─▶ cache ─▶ lock of address ─▶ hash
 //! ```
 //!
-//! A connection that repeats its correct password does not wait, and each address has one place in the
-//! queue for a hash.
+//! A connection that repeats its correct password does not wait, and each address has one place in
+//! the queue for a hash.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,8 +36,9 @@ use crate::service::{AuditEvent, AuditOutcome, Session};
 const HASH_BYTES: u64 = argon2::Params::DEFAULT_M_COST as u64 * 1024;
 const CONCURRENT_HASHES_MAX: u64 = 2;
 
-/// Hashes that one address, and all together, may have queued. Further attempts are rejected. Half of
-/// the total is reserved for the first hash of each address, so that a few cannot lock out the others.
+/// Hashes that one address, and all together, may have queued. Further attempts are rejected. Half
+/// of the total is reserved for the first hash of each address, so that a few cannot lock out the
+/// others.
 const QUEUED_PER_ADDRESS_MAX: usize = 64;
 const QUEUED_MAX: usize = 1024;
 
@@ -51,7 +52,8 @@ const REJECTED_LOCK_TIME: Duration = Duration::from_secs(1);
 /// Memory for the task of an attempt, which outlives a canceled request.
 const ATTEMPT_BYTES: usize = 2 << 10;
 
-/// The HMAC of a stored hash, which has a unique salt, and a password. Comparing two takes constant time.
+/// The HMAC of a stored hash, which has a unique salt, and a password. Comparing two takes constant
+/// time.
 type Digest = CtOutput<Hmac<Sha256>>;
 
 /// The password that a connection has used last, if it was correct.
@@ -119,13 +121,15 @@ impl Passwords {
 
     /// Hashes a new password with a random salt.
     pub async fn hash(self: &Arc<Self>, address: IpAddr, password: &[u8]) -> Result<PasswordHash, Error> {
-        let (passwords, password) = (self.clone(), password.to_vec());
+        let passwords = self.clone();
+        let password = password.to_vec();
         // The task keeps its permit if the client leaves, because the hash still runs.
         let task = tokio::spawn(async move { passwords.queue_hashing(address, move || hash(&password)).await });
         blocking::finished(task).await
     }
 
-    /// Returns whether a password matches `stored`. Without a stored hash, it takes as long to fail.
+    /// Returns whether a password matches `stored`. Without a stored hash, it takes as long to
+    /// fail.
     pub async fn verify(self: &Arc<Self>, attempt: Attempt<'_>, stored: Option<&PasswordHash>) -> Result<bool, Error> {
         let hash = stored.map_or("", |stored| &stored.0);
         // The length separates the two inputs. Otherwise an empty hash and a password that starts
@@ -158,7 +162,8 @@ impl Passwords {
         let user = user.to_owned();
         let password = password.to_vec();
         let stored = stored.cloned();
-        let (service, caller) = (session.service.clone(), session.caller.clone());
+        let service = session.service.clone();
+        let caller = session.caller.clone();
         // The task keeps the lock and logs a failure even if the client leaves.
         let task = tokio::spawn(async move {
             let has_password = stored.is_some();

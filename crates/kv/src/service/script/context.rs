@@ -107,7 +107,8 @@ impl<'a> TxnContext<'a> {
     }
 
     /// Returns the store's time at the start of the script. All its TTLs refer to this moment, so a
-    /// TTL that it reads and writes back keeps its deadline, unless the log has stood still meanwhile.
+    /// TTL that it reads and writes back keeps its deadline, unless the log has stood still
+    /// meanwhile.
     pub fn time(&self) -> Timestamp {
         self.time
     }
@@ -137,12 +138,14 @@ impl<'a> TxnContext<'a> {
         self.limits.is_fast
     }
 
-    /// Asks for another run with higher limits. If none exist, the output and the writes of this run count.
+    /// Asks for another run with higher limits. If none exist, the output and the writes of this
+    /// run count.
     pub fn ask_for_higher_limits(&mut self) {
         self.needs_higher_limits = true;
     }
 
-    /// Runs `part`, and discards its writes if it fails. Its reads stay, because they explain the failure.
+    /// Runs `part`, and discards its writes if it fails. Its reads stay, because they explain the
+    /// failure.
     pub fn atomically<T, E>(&mut self, part: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
         let state = self.state.without_history();
         let writes = self.effects.script.block.then.len();
@@ -168,8 +171,10 @@ impl<'a> TxnContext<'a> {
     }
 
     fn try_run(&mut self, block: Block<'_>) -> Result<TxnResult, Error> {
-        let (service, command) = (self.session.service, Command::Txn(vec![block]));
-        let (txn, block) = (command.blocks(), &command.blocks()[0]);
+        let service = self.session.service;
+        let command = Command::Txn(vec![block]);
+        let txn = command.blocks();
+        let block = &command.blocks()[0];
         service.check_txn(txn)?;
         self.authorize(Requirement::Txn(txn))?;
         // This only checks the quota. The commit reserves the space.
@@ -218,7 +223,8 @@ impl<'a> TxnContext<'a> {
         if let KeyRange::One(key) = keys {
             return self.record_key(key);
         }
-        let (before, keys) = (self.before, keys.to_static());
+        let before = self.before;
+        let keys = keys.to_static();
         if self.read_ranges.contains(&keys) {
             return Ok(());
         }

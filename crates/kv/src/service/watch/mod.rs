@@ -329,7 +329,8 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     let has_auth_changed = interests.auth_version != auth_version;
     interests.auth_version = auth_version;
     if has_auth_changed || scan == Scan::Gap {
-        // Each watcher checks whether it is still permitted, and whether missing changes concern it.
+        // Each watcher checks whether it is still permitted, and whether missing changes concern
+        // it.
         interests.wake_all(from.revision);
     }
     if scan == Scan::Gap {
@@ -397,7 +398,8 @@ fn next_match(state: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> Wa
     next
 }
 
-/// Releases the part of the backlog that all watchers have read, and charges the rest to the slowest.
+/// Releases the part of the backlog that all watchers have read, and charges the rest to the
+/// slowest.
 pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
     // The charge for the backlog, and the watcher whose account holds it.
     let mut charge: Option<Charge> = None;
@@ -531,7 +533,8 @@ impl Watcher {
     /// Returns the next events. There are none if no scanned change matches the watched keys.
     ///
     /// Fails with [`ApplyError::Compacted`] if the watcher starts below an explicit compaction, or
-    /// may have missed an event. Fails with [`ApplyError::Denied`] once its caller may not read the keys.
+    /// may have missed an event. Fails with [`ApplyError::Denied`] once its caller may not read the
+    /// keys.
     pub fn read(&mut self) -> Result<Events, ApplyError> {
         self.read_until(u64::MAX)
     }
