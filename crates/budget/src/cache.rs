@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::{Account, Budget};
+use super::Budget;
 
 /// A cache may use the budget divided by this, up to [`BYTES_MAX`].
 const BUDGET_DIVISOR: usize = 16;
@@ -54,11 +54,11 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
         self.entries.get(key).map(|entry| &entry.value)
     }
 
-    /// Adds or replaces a value for the user of `account`. `heap_bytes` is the heap memory that
+    /// Adds or replaces a value for `user`. `heap_bytes` is the heap memory that
     /// the key and the value own.
-    pub fn insert(&mut self, account: &Account, key: K, value: V, heap_bytes: usize) {
+    pub fn insert(&mut self, user: &str, key: K, value: V, heap_bytes: usize) {
         self.remove(&key);
-        let user = account.user().unwrap_or_default().to_owned();
+        let user = user.to_owned();
         let bytes = ENTRY_BYTES + heap_bytes;
         let bytes_max = BYTES_MAX.min(self.budget.bytes_max / BUDGET_DIVISOR);
         while self.bytes + bytes > bytes_max
@@ -91,9 +91,9 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
         self.budget.release(bytes);
     }
 
-    /// Removes the entries that the user of `account` has added.
-    pub fn remove_all_of(&mut self, account: &Account) {
-        while let Some(share) = self.shares.get(account.user().unwrap_or_default()) {
+    /// Removes the entries that `user` has added.
+    pub fn remove_all_of(&mut self, user: &str) {
+        while let Some(share) = self.shares.get(user) {
             let key = share.keys.values().next().expect("a share has an entry").clone();
             self.remove(&key);
         }
@@ -114,17 +114,13 @@ mod tests {
     #[test]
     fn flood_of_one_user_removes_only_its_own_entries() {
         let budget = Budget::new(BUDGET_DIVISOR * 10 * ENTRY_BYTES);
-        let quiet = budget.open();
-        let busy = budget.open();
         let mut cache = Cache::new(budget.clone());
-        quiet.set_user("quiet");
-        busy.set_user("busy");
-        cache.insert(&quiet, 0, (), 0);
-        (1..100).for_each(|key| cache.insert(&busy, key, (), 0));
+        cache.insert("quiet", 0, (), 0);
+        (1..100).for_each(|key| cache.insert("busy", key, (), 0));
         let cached = Vec::from_iter((0..100).filter(|key| cache.get(key).is_some()));
         assert_eq!(cached, [0, 91, 92, 93, 94, 95, 96, 97, 98, 99]);
         assert_eq!(budget.used_bytes(), 10 * ENTRY_BYTES);
-        cache.remove_all_of(&busy);
+        cache.remove_all_of("busy");
         assert_eq!((cache.get(&0), budget.used_bytes()), (Some(&()), ENTRY_BYTES));
     }
 }

@@ -194,7 +194,7 @@ async fn full_cache_does_not_block_a_queue() {
     let budget = Budget::new(16 * MIB);
     let mut cache = Cache::new(budget.clone());
     for _ in 0..2 {
-        cache.insert(&budget.open(), 0, (), MIB - 1000);
+        cache.insert("", 0, (), MIB - 1000);
     }
     let _idle = [(); 224].map(|()| idle(&budget, "guest", 64 << 10));
     assert!(timeout(2 * SECOND, reserve(log_in(&budget, "app"), MIB)).await.is_ok());

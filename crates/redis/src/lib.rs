@@ -42,7 +42,7 @@ use self::client::Client;
 use self::database::Database;
 use self::scan::Cursors;
 use self::script::Scripts;
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 pub use self::script::testing;
 pub use self::sentinel::PROTOCOL;
 use self::sentinel::{Endpoint, Sentinel};

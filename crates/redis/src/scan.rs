@@ -43,7 +43,8 @@ impl Cursors {
         if let Some(done) = positions.get(&previous).map(|position| position.previous) {
             positions.remove(&done);
         }
-        positions.insert(account, number, Position { last: Bytes::copy_from_slice(last), previous }, last.len());
+        let user = account.user().unwrap_or_default();
+        positions.insert(user, number, Position { last: Bytes::copy_from_slice(last), previous }, last.len());
         number
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raftkv_budget::{Account, Budget, Cache};
+use raftkv_budget::{Budget, Cache};
 use raftkv_lua::{Interpreter, Script};
 
 /// Interpreters that are kept for later scripts.
@@ -36,21 +36,21 @@ impl Scripts {
         result
     }
 
-    pub fn insert(&self, account: &Account, script: &Script) {
+    pub fn insert(&self, user: &str, script: &Script) {
         let heap_bytes = 2 * script.sha1().len() + script.size_bytes();
-        self.cache.lock().insert(account, key(account, script.sha1().as_bytes()), script.clone(), heap_bytes);
+        self.cache.lock().insert(user, key(user, script.sha1().as_bytes()), script.clone(), heap_bytes);
     }
 
-    /// Removes the scripts that the user of `account` has loaded.
-    pub fn flush(&self, account: &Account) {
-        self.cache.lock().remove_all_of(account);
+    /// Removes the scripts that `user` has loaded.
+    pub fn flush(&self, user: &str) {
+        self.cache.lock().remove_all_of(user);
     }
 
-    pub fn find(&self, account: &Account, sha1: &[u8]) -> Option<Script> {
-        self.cache.lock().get(&key(account, sha1)).cloned()
+    pub fn find(&self, user: &str, sha1: &[u8]) -> Option<Script> {
+        self.cache.lock().get(&key(user, sha1)).cloned()
     }
 }
 
-fn key(account: &Account, sha1: &[u8]) -> (String, Vec<u8>) {
-    (account.user().unwrap_or_default().to_owned(), sha1.to_ascii_lowercase())
+fn key(user: &str, sha1: &[u8]) -> (String, Vec<u8>) {
+    (user.to_owned(), sha1.to_ascii_lowercase())
 }

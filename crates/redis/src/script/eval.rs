@@ -53,17 +53,17 @@ pub fn eval(
 /// `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL`
 pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
     let scripts = context.scripts;
-    let account = context.txn.session().account();
+    let user = context.txn.user();
     match &arguments[1..] {
         [kind, source] if is(kind, "LOAD") => Ok(Frame::text(load(context, source)?.sha1())),
         [kind, hashes @ ..] if is(kind, "EXISTS") && !hashes.is_empty() => Ok(Frame::Array(
-            hashes.iter().map(|sha1| Frame::Integer(scripts.find(account, sha1).is_some().into())).collect(),
+            hashes.iter().map(|sha1| Frame::Integer(scripts.find(user, sha1).is_some().into())).collect(),
         )),
         [kind, modes @ ..] if is(kind, "FLUSH") => {
             if modes.len() > 1 || !modes.iter().all(|mode| is(mode, "ASYNC") || is(mode, "SYNC")) {
                 return Err(Frame::error("SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
-            scripts.flush(account);
+            scripts.flush(user);
             Ok(Frame::OK)
         }
         // The time limit ends a script, and no script blocks the server.
@@ -86,14 +86,14 @@ fn script_error(text: String, last_error: Option<Frame>) -> Frame {
 
 /// Returns the cached script with this hash.
 pub fn find(context: &mut Context<'_, '_>, sha1: &[u8]) -> Result<Script, Frame> {
-    let script = context.scripts.find(context.txn.session().account(), sha1);
+    let script = context.scripts.find(context.txn.user(), sha1);
     script.ok_or_else(|| ErrorCode::NoScript.reply("No matching script. Please use EVAL."))
 }
 
 /// Returns a script from the cache, or compiles and adds it.
 pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
-    let account = context.txn.session().account();
-    if let Some(script) = context.scripts.find(account, sha1_hex(source).as_bytes()) {
+    let user = context.txn.user();
+    if let Some(script) = context.scripts.find(user, sha1_hex(source).as_bytes()) {
         return Ok(script);
     }
 
@@ -103,7 +103,7 @@ pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Fram
         return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
     }
     let script = Script::compile(source).map_err(|text| ErrorCode::Script.reply(text))?;
-    context.scripts.insert(account, &script);
+    context.scripts.insert(user, &script);
     Ok(script)
 }
 

@@ -6,7 +6,7 @@
 mod builtins;
 mod cache;
 mod eval;
-#[cfg(feature = "testing")]
+#[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/programs.rs"]
 pub mod testing;
 
@@ -136,3 +136,6 @@ impl Context<'_, '_> {
         self.dispatch(&Vec::from_iter(arguments.iter().map(|argument| Bytes::copy_from_slice(argument))), true)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -106,6 +106,11 @@ impl<'a> TxnContext<'a> {
         self.session
     }
 
+    /// Returns the user of the caller's current login. It is empty while authentication is off.
+    pub fn user(&self) -> &'a str {
+        if self.before.auth().is_enabled() { self.session.caller.user().unwrap_or_default() } else { "" }
+    }
+
     /// Returns the store's time at the start of the script. All its TTLs refer to this moment, so a
     /// TTL that it reads and writes back keeps its deadline, unless the log has stood still
     /// meanwhile.
