@@ -17,7 +17,7 @@ use raftkv_api::metrics::{Measurement, Operation, Protocol};
 use raftkv_kv::{Pipeline, PipelineError, Requirement, Session, TxnResult};
 
 use super::client::{Client, Transaction};
-use super::commands::{self, Command, Flag, Optimistic, Run, Standalone, connection, failover, server};
+use super::commands::{self, Command, Flag, Run, Standalone, connection, failover, server};
 use super::database::Database;
 use super::errors::{error_reply, outcome};
 use super::outbox::Outbox;
@@ -227,10 +227,6 @@ impl<'a> Runner<'a> {
         arguments: &'a [Bytes],
     ) -> io::Result<PendingReply<'a>> {
         let database = self.client.database;
-        if matches!(command.run, Run::Script(Optimistic::Script)) {
-            // An earlier script that runs again must not see this change of the cache.
-            self.drain().await?;
-        }
         let joins_calls = || !self.calls.is_empty() && script::may_join(self.kv, [(database, command, arguments)]);
         if command.optimistic(arguments).is_some() || joins_calls() {
             return self.queue_call(script::command_call(database, command, arguments)).await;
@@ -285,7 +281,10 @@ impl<'a> Runner<'a> {
     }
 
     async fn queue_call(&mut self, call: Call) -> io::Result<PendingReply<'a>> {
-        if !self.pipeline.is_empty() {
+        // A conflict repeats the calls of a batch, but does not roll back the script cache. So
+        // `SCRIPT` runs apart from its neighbors, or a call could see the effect of a later one.
+        let needs_new_batch = call.manages_cache || self.calls.last().is_some_and(|last| last.manages_cache);
+        if needs_new_batch || !self.pipeline.is_empty() {
             self.drain().await?;
         }
         self.calls.push(call);

@@ -64,6 +64,7 @@ impl Transaction {
 
     /// Returns the call that runs the transaction as a script.
     pub fn into_call(self, database: Database) -> Call {
+        let manages_cache = self.commands().any(|(_, command, _)| command.manages_script_cache());
         let run = move |context: &mut Context<'_, '_>| match context.txn.run(self.watch_block()) {
             Ok(watch) if watch.succeeded => {
                 context.atomically(|context| run_all(context, &self.queue.commands)).unwrap_or_else(abort)
@@ -71,7 +72,7 @@ impl Transaction {
             Ok(_) => Frame::NilArray,
             Err(error) => error_reply(error.into()),
         };
-        Call { database, run: Box::new(run) }
+        Call { database, run: Box::new(run), manages_cache }
     }
 
     /// Returns the blocks that run all commands at one revision, and the commands' reply functions.

@@ -352,6 +352,11 @@ impl Command {
         }
     }
 
+    /// Returns whether this is `SCRIPT`.
+    pub fn manages_script_cache(&self) -> bool {
+        matches!(self.run, Run::Script(Optimistic::Script))
+    }
+
     /// Returns whether a script may call the command.
     pub fn is_callable(&self) -> bool {
         matches!(self.run, Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Stateless(_))

@@ -30,6 +30,8 @@ const JOINING_BYTES_MAX: usize = 60 << 10;
 pub struct Call {
     pub database: Database,
     pub run: CallBody,
+    /// Whether the call has a `SCRIPT` command, which inspects or changes the cache.
+    pub manages_cache: bool,
 }
 
 /// Returns the reply of a call. It runs again after each conflict.
@@ -43,7 +45,7 @@ pub fn command_call(database: Database, command: &'static Command, arguments: &[
         context.txn.hold(reply.memory_bytes());
         reply
     };
-    Call { database, run: Box::new(run) }
+    Call { database, run: Box::new(run), manages_cache: command.manages_script_cache() }
 }
 
 /// Returns whether a plain command or transaction may share the commit of the scripts before it. It
@@ -75,7 +77,7 @@ pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Ar
     let scripts = scripts.clone();
     let calls = calls.clone();
     let results = pipeline.run_scripts(calls.len() - first, move |txn, nth| {
-        let Call { database, run } = &calls[first + nth];
+        let Call { database, run, .. } = &calls[first + nth];
         run(&mut Context { txn, database: *database, scripts: &scripts })
     });
     results.await.into_iter().map(|result| result.unwrap_or_else(error_reply)).collect()
