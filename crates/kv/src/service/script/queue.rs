@@ -294,6 +294,8 @@ impl Queue {
             }
             // The later scripts run again, because they may only read or delete.
             Err(DISK_FULL) => self.finish(owners, [Err(DISK_FULL)]),
+            // Scripts that a retry has removed from the envelope were not applied, and run again.
+            Err(Error::Unknown) => self.finish(owners, vec![Err(Error::Unknown); envelope.commands.len()]),
             Err(error) => self.finish(owners, vec![Err(error); reservations.len()]),
         }
     }

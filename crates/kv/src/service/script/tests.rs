@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};
-use raftkv_log::Timestamp;
 use raftkv_log::internal::channel::{Commit, Request};
+use raftkv_log::{Failure, Timestamp};
 
 use super::*;
 use crate::command::{Command, Envelope, LeaseOption, RANGE_COMPARES_MAX};
@@ -134,4 +134,25 @@ async fn script_cannot_read_too_many_ranges() {
         })
     });
     assert_eq!(first_failure.await, [Ok(Some((RANGE_COMPARES_MAX, Error::TxnTooLarge)))]);
+}
+
+/// The disk rejects the batch because of the increment, so the deletion is proposed again alone.
+#[tokio::test(start_paused = true)]
+async fn unknown_retry_affects_only_the_retried_script() {
+    raftkv_base::blocking::in_place();
+    let mut member = Member::start();
+    let service = member.service.clone();
+    let deletes = run_as(&service, "", 1, |context, _| {
+        let then = vec![Op::Delete { keys: KeyRange::One(b"a".into()), prev: false }];
+        context.run(Block { then, ..Block::default() }).unwrap();
+    });
+    let increments = run_as(&service, "", 1, |context, _| increment(context, b'b'));
+    let mut failures = [Failure::Rejected(crate::Rejection::DiskFull), Failure::Unknown].into_iter();
+    let results = member.serve(join(deletes, increments), |member, request| match (failures.next(), request) {
+        (Some(failure), Request::Write { reply, .. }) => reply.send(Err(failure)).unwrap(),
+        (_, request) => member.commit(request),
+    });
+    let (deleted, incremented) = results.await;
+    assert_eq!(deleted, [Err(Error::Unknown)]);
+    assert_eq!(incremented, [Ok(vec![OpResult::Added { number: 1 }])]);
 }
