@@ -16,10 +16,7 @@ use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
 use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
-use super::tls::Tls;
-
-/// The first byte of a TLS connection: the record type of a handshake message.
-pub const TLS_FIRST_BYTE: u8 = 0x16;
+use super::tls::{TLS_FIRST_BYTE, Tls};
 
 /// What the connections of one port share until their protocol takes over.
 pub struct Acceptor {

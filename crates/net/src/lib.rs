@@ -24,11 +24,10 @@ pub use raftkv_tls::{
     Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, Sources as TlsSources, explain, is_other_protocol,
 };
 
-pub use self::acceptor::TLS_FIRST_BYTE;
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
 pub use self::connection::Connection;
 pub use self::limits::PortLimits;
 pub use self::protocol::{ConnectionRejection, Protocol};
 pub use self::route::source_address;
 pub use self::serve::{Listener, serve};
-pub use self::tls::{DialError, PlainConnections, Tls};
+pub use self::tls::{DialError, PlainConnections, TLS_FIRST_BYTE, Tls};

@@ -15,10 +15,12 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::acceptor::TLS_FIRST_BYTE;
 use super::connection::{Connection, Plain, Secured, dial};
 use super::encrypted::Encrypted;
 use super::socket::Socket;
+
+/// The first byte of a TLS connection: the record type of a handshake message.
+pub const TLS_FIRST_BYTE: u8 = 0x16;
 
 /// The timeout for the handshake with another member, whose host is known to be up.
 const MEMBER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
