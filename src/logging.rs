@@ -188,7 +188,8 @@ mod tests {
     fn stalled_reader_loses_only_counted_lines() {
         let (reader, writer) = io::pipe().unwrap();
         let (mut queue, worker) = Queue::new(writer);
-        let (line, sent) = ("x".repeat(1023) + "\n", 2 * QUEUED_LINES_MAX);
+        let line = "x".repeat(1023) + "\n";
+        let sent = 2 * QUEUED_LINES_MAX;
         (0..sent).for_each(|_| queue.write_all(line.as_bytes()).unwrap());
         let dropped = DROPPED.get() as usize;
         assert!((1..=QUEUED_LINES_MAX).contains(&dropped), "{dropped}");

@@ -160,7 +160,8 @@ mod tests {
         std::fs::write(&file, Secret::generate().unwrap().to_string()).unwrap();
         let sources = Sources { secret: Some(SecretSource::File(file.path().into())), ..Sources::default() };
         let keyring = Keyring::load(sources, Arc::default()).unwrap();
-        let ((sender, mut credentials), now) = (watch::channel(Arc::default()), SystemTime::now());
+        let (sender, mut credentials) = watch::channel(Arc::default());
+        let now = SystemTime::now();
         let mut publisher =
             Publisher { keyring, hosts: BTreeSet::new(), sender, metrics: Arc::default(), published_at: now };
         for (published_at, is_renewed) in

@@ -430,7 +430,8 @@ mod tests {
     #[test]
     fn copied_etcd_snapshot_still_raises_the_revision() {
         let copied = state(9 * 10_u64.pow(13), UNIX_EPOCH.elapsed().unwrap() - Duration::from_secs(1));
-        let (dir, own) = (tempfile::tempdir().unwrap(), Member { id: 1, urls: vec![PeerUrl::default()] });
+        let dir = tempfile::tempdir().unwrap();
+        let own = Member { id: 1, urls: vec![PeerUrl::default()] };
         let summary = restore_etcd(copied, dir.path(), own, FirstRevision::FromClock).unwrap();
         assert!(summary.ends_with("revision 90001000000000"), "{summary}");
     }

@@ -34,7 +34,8 @@ mod tests {
 
     #[test]
     fn frequent_line_is_due_once_per_second() {
-        let (throttle, start) = (LogThrottle::default(), Instant::now());
+        let throttle = LogThrottle::default();
+        let start = Instant::now();
         let due = (0..10_000).filter(|millis| throttle.is_due_at(start + Duration::from_millis(*millis))).count();
         assert_eq!(due, 10);
     }

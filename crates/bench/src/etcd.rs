@@ -254,7 +254,8 @@ mod tests {
             accepted.set(accepted.get() + 1);
             spawn_local(async move {
                 let mut connection = h2::server::handshake(stream).await.unwrap();
-                let (mut calls, mut ignored) = (0, Vec::new());
+                let mut calls = 0;
+                let mut ignored = Vec::new();
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
                     match script[calls.min(script.len() - 1)] {
                         Reaction::Respond => {

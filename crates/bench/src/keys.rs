@@ -102,7 +102,8 @@ mod tests {
 
     /// Returns how often each key is chosen.
     fn counts(distribution: Distribution, keys: u64, draws: u64) -> Vec<u64> {
-        let (chooser, mut random) = (KeyChooser::new(distribution, keys), fastrand::Rng::with_seed(7));
+        let chooser = KeyChooser::new(distribution, keys);
+        let mut random = fastrand::Rng::with_seed(7);
         let mut counts = vec![0; keys as usize];
         for _ in 0..draws {
             counts[chooser.choose(&mut random) as usize] += 1;
@@ -148,7 +149,8 @@ mod tests {
 
     #[test]
     fn sequential_clones_share_one_sequence() {
-        let (chooser, mut random) = (KeyChooser::new(Distribution::Sequential, 3), fastrand::Rng::with_seed(7));
+        let chooser = KeyChooser::new(Distribution::Sequential, 3);
+        let mut random = fastrand::Rng::with_seed(7);
         let clone = chooser.clone();
         let chosen = [&chooser, &clone, &chooser, &clone].map(|chooser| chooser.choose(&mut random));
         assert_eq!(chosen, [0, 1, 2, 0]);

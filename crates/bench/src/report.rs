@@ -301,7 +301,8 @@ mod tests {
         // second.
         nanos.record_n(1_000_000, 9000).unwrap();
         nanos.record(1_000_000_000).unwrap();
-        let (measured, corrected) = (Latency::new(&nanos), CorrectedLatency::new(&nanos, 0.001));
+        let measured = Latency::new(&nanos);
+        let corrected = CorrectedLatency::new(&nanos, 0.001);
         assert!(measured.p99_us < 1100.0, "the stall is one of 9001 requests: {measured:?}");
         let p99 = corrected.latency.p99_us;
         assert!((850_000.0..950_000.0).contains(&p99), "the stall took a tenth of the time: {p99}");

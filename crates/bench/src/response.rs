@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn pipelined_responses_parse_byte_by_byte() {
         let all = [WRITTEN, FOUND, CHUNKED, WRITTEN].concat();
-        let (mut input, mut parsed) = (Vec::new(), Vec::new());
+        let mut input = Vec::new();
+        let mut parsed = Vec::new();
         for byte in all {
             input.push(byte);
             while let Some(response) = Response::parse(&input).unwrap() {

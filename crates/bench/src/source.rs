@@ -191,7 +191,8 @@ mod tests {
 
     #[test]
     fn fixed_arrivals_after_stall_keep_their_due_times() {
-        let (load, timeline) = (load(Some(100.0), Arrivals::Fixed, None), timeline());
+        let load = load(Some(100.0), Arrivals::Fixed, None);
+        let timeline = timeline();
         let mut sources: Vec<_> = (0..4).map(|index| Source::new(&load, timeline, index, 4)).collect();
         // The first call comes after two seconds: everything due until then is sent immediately.
         let now = timeline.start + 2 * SECOND;
@@ -221,7 +222,8 @@ mod tests {
 
     #[test]
     fn poisson_arrivals_match_rate_and_deviation() {
-        let (load, timeline) = (load(Some(1000.0), Arrivals::Poisson, None), timeline());
+        let load = load(Some(1000.0), Arrivals::Poisson, None);
+        let timeline = timeline();
         let mut source = Source::new(&load, timeline, 0, 1);
         let sent = drain(&mut source, timeline.end);
         assert!((10_600..11_400).contains(&sent.len()), "{}", sent.len());
@@ -237,7 +239,8 @@ mod tests {
 
     #[test]
     fn closed_loop_budget_excludes_the_warm_up() {
-        let (load, timeline) = (load(None, Arrivals::Fixed, Some(5)), timeline());
+        let load = load(None, Arrivals::Fixed, Some(5));
+        let timeline = timeline();
         let mut source = Source::new(&load, timeline, 0, 1);
         for _ in 0..10 {
             assert!(matches!(source.next(timeline.start), Next::Send(_)));
@@ -250,8 +253,10 @@ mod tests {
 
     #[test]
     fn failed_operation_is_retried_before_new_ones() {
-        let (load, timeline) = (Load { retry_failures: true, ..load(None, Arrivals::Fixed, Some(3)) }, timeline());
-        let (mut source, now) = (Source::new(&load, timeline, 0, 1), timeline.measured_from);
+        let load = Load { retry_failures: true, ..load(None, Arrivals::Fixed, Some(3)) };
+        let timeline = timeline();
+        let mut source = Source::new(&load, timeline, 0, 1);
+        let now = timeline.measured_from;
         let next = |source: &mut Source, now| match source.next(now) {
             Next::Send(operation) => operation,
             other => panic!("{other:?}"),

@@ -154,7 +154,8 @@ mod tests {
     #[tokio::test]
     async fn interrupted_waits_share_one_alarm() {
         let body = async {
-            let (timer, later) = (Timer::start().unwrap(), Instant::now() + Duration::from_secs(3600));
+            let timer = Timer::start().unwrap();
+            let later = Instant::now() + Duration::from_secs(3600);
             for micros in [0, 300, 2000] {
                 let due = Instant::now() + Duration::from_micros(micros);
                 tokio::select! {
@@ -173,10 +174,12 @@ mod tests {
     #[tokio::test]
     async fn waiting_tasks_wake_in_the_order_of_due_times() {
         let body = async {
-            let (timer, woken) = (Timer::start().unwrap(), Rc::new(RefCell::new(Vec::new())));
+            let timer = Timer::start().unwrap();
+            let woken = Rc::new(RefCell::new(Vec::new()));
             let start = Instant::now();
             let tasks = [30, 20, 10].map(|millis| {
-                let (timer, woken) = (timer.clone(), woken.clone());
+                let timer = timer.clone();
+                let woken = woken.clone();
                 spawn_local(async move {
                     timer.sleep_until(start + Duration::from_millis(millis)).await;
                     woken.borrow_mut().push(millis);

@@ -223,7 +223,8 @@ mod tests {
 
     #[test]
     fn server_error_is_unknown_unless_it_says_otherwise() {
-        let (write, read) = (Request::key(Method::PUT, b"k"), Request::key(Method::GET, b"k"));
+        let write = Request::key(Method::PUT, b"k");
+        let read = Request::key(Method::GET, b"k");
         for status in [500, 502, 503, 504, 507, 520].map(|status| StatusCode::from_u16(status).unwrap()) {
             assert!(matches!(to_error(&write, status, None, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
             assert!(matches!(to_error(&read, status, None, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");

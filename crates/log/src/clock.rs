@@ -269,7 +269,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn small_error_is_slewed_without_a_step_back() {
-        let (clock, mut last) = (leader(), NOON);
+        let clock = leader();
+        let mut last = NOON;
         for tick in 1..=600 {
             pass(100).await;
             last = last.max(clock.now().unix_millis);
@@ -302,7 +303,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn follower_counts_from_the_newest_message() {
-        let (clock, at) = (Clock::default(), |millis| Timestamp::default().after(millis));
+        let clock = Clock::default();
+        let at = |millis| Timestamp::default().after(millis);
         clock.set_role(ClockRole::Follower);
         clock.follow(2, at(900));
         clock.follow(2, at(100));
@@ -317,7 +319,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn restarted_leader_continues_from_its_log() {
-        let (clock, logged) = (leader(), Timestamp { clock_millis: HOUR, unix_millis: NOON + 500 });
+        let clock = leader();
+        let logged = Timestamp { clock_millis: HOUR, unix_millis: NOON + 500 };
         clock.on_applied(1, logged);
         assert_eq!(clock.now(), logged);
     }

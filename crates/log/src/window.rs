@@ -157,7 +157,8 @@ mod tests {
         #[test]
         fn window_agrees_with_a_set(counters in prop::collection::vec(1u64..400, 0..400)) {
             let mut window = Window::new(128);
-            let (mut seen, mut highest) = (BTreeSet::new(), 0);
+            let mut seen = BTreeSet::new();
+            let mut highest = 0;
             for counter in counters {
                 let expected = if counter + 128 <= highest {
                     Seen::TooOld

@@ -352,7 +352,8 @@ mod tests {
 
     /// Returns the commands in the input, however its bytes arrive.
     fn read_all(parts: &[&[u8]]) -> Result<Vec<Vec<Bytes>>, BadInput> {
-        let (mut buffer, mut commands) = (BytesMut::new(), Vec::new());
+        let mut buffer = BytesMut::new();
+        let mut commands = Vec::new();
         let mut parser = Parser::default();
         for part in parts {
             buffer.extend_from_slice(part);
@@ -399,7 +400,8 @@ mod tests {
     #[test]
     fn partial_command_is_not_parsed_again() {
         for (partial, damage) in [("*3\r\n$1\r\na\r\n$1\r\nb\r\n$", b'x'), ("GET a key", b'\n')] {
-            let (mut parser, mut buffer) = (Parser::default(), BytesMut::from(partial));
+            let mut parser = Parser::default();
+            let mut buffer = BytesMut::from(partial);
             assert_eq!(parser.read_command(&mut buffer), Ok(Input::Partial(partial.len() + 1)));
             buffer[4] = damage;
             buffer.extend_from_slice(b"1");

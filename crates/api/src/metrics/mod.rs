@@ -198,7 +198,8 @@ mod tests {
 
     #[test]
     fn servers_in_one_process_have_separate_metrics() {
-        let (one, other) = (Metrics::default(), Metrics::default());
+        let one = Metrics::default();
+        let other = Metrics::default();
         one.log.raft_term.set(7);
         one.log.peer_sent_bytes.get_or_create(&Peer { peer: 2 }).inc_by(10);
         assert!(one.encode().contains("raftkv_raft_term 7\n"));

@@ -51,7 +51,8 @@ impl<'a> Writer<'a> {
 
     /// Adds a key to the current bucket. Keys must ascend.
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> io::Result<()> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         assert!(self.pairs.last().is_none_or(|(last, _)| *last < key), "the key {key:?} is out of order");
         let bytes = ELEMENT_BYTES + key.len() + value.len();
         // Like bbolt, put two keys into a leaf even if they need overflow pages.

@@ -344,7 +344,9 @@ mod tests {
     #[test]
     fn json_stream_is_split_byte_by_byte() {
         let requests = [r#"{"a":{"b":"}\"{\\"}}"#, "\n {}"];
-        let (mut splitter, mut buffer, mut taken) = (Splitter::default(), BytesMut::new(), Vec::new());
+        let mut splitter = Splitter::default();
+        let mut buffer = BytesMut::new();
+        let mut taken = Vec::new();
         for byte in requests.concat().bytes() {
             buffer.put_u8(byte);
             taken.extend(splitter.take_request(Encoding::Json, &mut buffer).unwrap());

@@ -308,7 +308,8 @@ mod tests {
     fn filtered(frames: &[u8]) -> Vec<u8> {
         let input = [HELLO, frames].concat();
         let [bytewise, others @ ..] = [1, 7, READ_BYTES].map(|read_bytes| {
-            let (mut filter, mut output) = (AuthorityFilter::new(Reads(input.chunks(read_bytes))), Vec::new());
+            let mut filter = AuthorityFilter::new(Reads(input.chunks(read_bytes)));
+            let mut output = Vec::new();
             let mut buffer = [0; READ_BYTES];
             while let length @ 1.. = filter.read(&mut buffer).now_or_never().unwrap().unwrap() {
                 assert!(filter.input.len() + filter.output.len() <= 2 * BLOCK_BYTES_MAX + READ_BYTES);
@@ -365,7 +366,8 @@ mod tests {
 
     #[test]
     fn split_and_padded_block_becomes_one_frame() {
-        let (end_stream, priority) = (0x1, b"\0\0\0\0\x10");
+        let end_stream = 0x1;
+        let priority = b"\0\0\0\0\x10";
         for at in 0..=INVALID.len() {
             let first = [&[2], &priority[..], &INVALID[..at], &[0, 0]].concat();
             let frames = [

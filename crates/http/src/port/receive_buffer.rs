@@ -174,7 +174,8 @@ mod tests {
 
     #[test]
     fn frames_are_counted_however_they_arrive() {
-        let (data, ping) = (b"\0\0\x02\0\0\0\0\0\x01ab", b"\0\0\x08\x06\0\0\0\0\0\0\0\0\0\0\0\0\0");
+        let data = b"\0\0\x02\0\0\0\0\0\x01ab";
+        let ping = b"\0\0\x08\x06\0\0\0\0\0\0\0\0\0\0\0\0\0";
         let input = [&[0; PREFACE_BYTES][..], data, ping, data].concat();
         for size in 1..=input.len() {
             let mut buffer = ReceiveBuffer::new(&Budget::unlimited().open());

@@ -458,7 +458,8 @@ mod tests {
     async fn deletion_on_a_full_disk_is_recorded_once() {
         for (accepted, expected) in [(Space::Frees, "1 Ok 10.0.0.1"), (Space::Keeps, "1 Failed 10.0.0.1")] {
             let mut member = member_with(1);
-            let (service, caller) = (member.service.clone(), client(1));
+            let service = member.service.clone();
+            let caller = client(1);
             let mut pipeline = service.session(&caller).pipeline();
             pipeline.push(vec![delete(1)]);
             pipeline.push(vec![increment()]);
@@ -477,7 +478,8 @@ mod tests {
     fn flood_hides_no_event_of_another_source() {
         let audit = Audit::default();
         let lines = |event, user: &str, address: u32, count| {
-            let (user, address) = (Some(user.to_owned()), Some(IpAddr::V4(address.into())));
+            let user = Some(user.to_owned());
+            let address = Some(IpAddr::V4(address.into()));
             let source = || Source { event, outcome: AuditOutcome::Ok, user: user.clone(), address };
             (0..count).filter(|_| audit.count(source())).count() as u64
         };

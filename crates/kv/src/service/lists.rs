@@ -127,7 +127,8 @@ mod tests {
     /// A client opens a list and does not read it, while others overwrite all values.
     #[tokio::test(start_paused = true)]
     async fn unread_list_is_charged_for_replaced_values() {
-        let (member, value) = (Member::start(), vec![7; 100_000]);
+        let member = Member::start();
+        let value = vec![7; 100_000];
         let write_all = |first: u64| {
             (0..10).for_each(|key| member.apply(first + key, Command::Put { key: &[key as u8], value: &value }))
         };

@@ -280,7 +280,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lock_skips_waiter_that_gave_up() {
         let mut member = Member::start();
-        let (service, caller) = (member.service.clone(), caller());
+        let service = member.service.clone();
+        let caller = caller();
         let session = service.session(&caller);
         let lock = || session.lock(b"job", 0, Bytes::new());
         let clients = async {
@@ -301,13 +302,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn late_cleanup_keeps_lock_that_retry_won() {
         let mut member = Member::start();
-        let (service, caller) = (member.service.clone(), caller());
+        let service = member.service.clone();
+        let caller = caller();
         let session = service.session(&caller);
         let lock = |lease| session.lock(b"job", lease, Bytes::new());
         let clients = async {
             let first = lock(0).await.unwrap().value;
             let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
-            let (mut retry, mut abandoned) = (Box::pin(lock(lease)), Box::pin(lock(lease)));
+            let mut retry = Box::pin(lock(lease));
+            let mut abandoned = Box::pin(lock(lease));
             assert!(timeout(WAIT, &mut retry).await.is_err(), "the first client holds the lock");
             assert!(timeout(WAIT, &mut abandoned).await.is_err(), "the first client holds the lock");
             session.unlock(&first.key, None).await.unwrap();
@@ -323,7 +326,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stalled_campaign_keeps_proclaimed_value() {
         let mut member = Member::start();
-        let (service, caller) = (member.service.clone(), caller());
+        let service = member.service.clone();
+        let caller = caller();
         let session = service.session(&caller);
         let campaign = |lease| session.lock(b"job", lease, Bytes::from_static(b"a"));
         let clients = async {
@@ -343,7 +347,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn lock_without_retry_writes_once() {
         let mut member = Member::start();
-        let (service, caller) = (member.service.clone(), caller());
+        let service = member.service.clone();
+        let caller = caller();
         let client = async {
             let held = service.session(&caller).lock(b"job", 0, Bytes::new()).await.unwrap().value;
             assert_eq!(service.position().revision, held.create_revision);

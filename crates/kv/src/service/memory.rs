@@ -143,7 +143,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn long_list_waits_for_the_pass_or_five_seconds() {
         for (pass_seconds, arrival_seconds, list_seconds) in [(2, 0, 2), (99, 0, 5), (99, 10, 10), (99, 60, 65)] {
-            let (member, started) = (Member::start(), Instant::now());
+            let member = Member::start();
+            let started = Instant::now();
             let service = member.service.clone();
             service.delay_long_reads(true);
             tokio::spawn(async move {

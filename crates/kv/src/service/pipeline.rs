@@ -353,7 +353,8 @@ mod tests {
         ops: Vec<Op<'_>>,
         log: impl FnMut(&Member, Request<crate::store::Results>),
     ) -> Vec<Result<Option<u8>, PipelineError>> {
-        let (service, caller) = (member.service.clone(), caller());
+        let service = member.service.clone();
+        let caller = caller();
         let mut pipeline = service.session(&caller).pipeline();
         ops.into_iter().for_each(|op| pipeline.push(vec![Block { then: vec![op], ..Block::default() }]));
         let client = async {
@@ -371,7 +372,8 @@ mod tests {
 
     #[tokio::test]
     async fn reads_and_writes_share_an_entry_in_order() {
-        let (mut member, mut requests) = (Member::start(), 0);
+        let mut member = Member::start();
+        let mut requests = 0;
         let ops = vec![get(), get(), put(b"a"), put(b"too large"), put(b"b"), get(), put(b"c"), get()];
         let values = run(&mut member, ops, |member, request| {
             requests += 1;
@@ -399,14 +401,16 @@ mod tests {
         let delete = Op::Delete { keys: KeyRange::One(b"k".into()), prev: false };
         let ops = vec![get(), put(b"a"), get(), delete, get(), put(b"b"), get()];
         let values = run(&mut member, ops, full_disk);
-        let (old, full) = (Ok(Some(b'o')), Err(DISK_FULL.into()));
+        let old = Ok(Some(b'o'));
+        let full = Err(DISK_FULL.into());
         assert_eq!(values.await, [old, full, old, Ok(None), Ok(None), full, Ok(None)]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn full_disk_serves_scripts_that_need_no_space() {
         let mut member = Member::start();
-        let (service, caller) = (member.service.clone(), caller());
+        let service = member.service.clone();
+        let caller = caller();
         let delete = Op::Delete { keys: KeyRange::One(b"k".into()), prev: false };
         let ops = [delete, put(b"a"), get()];
         let mut pipeline = service.session(&caller).pipeline();
@@ -427,14 +431,16 @@ mod tests {
         let list = || Op::Get(Query::new(KeyRange::ALL));
         let append = Op::Append { key: b"l\0".into(), value: b"v".into() };
         let ops = vec![put(b"a"), list(), append, list(), put(b"b"), list(), put(b"c")];
-        let (a, b) = (Ok(Some(b'a')), Ok(Some(b'b')));
+        let a = Ok(Some(b'a'));
+        let b = Ok(Some(b'b'));
         assert_eq!(run(&mut member, ops, Member::commit).await, [Ok(None), a, Ok(None), a, Ok(None), b, Ok(None)]);
     }
 
     /// Each append copies the value, so one entry with all of them would take 300 MiB.
     #[tokio::test]
     async fn expensive_pipeline_is_split_in_order() {
-        let (mut member, mut requests) = (Member::start(), 0);
+        let mut member = Member::start();
+        let mut requests = 0;
         member.apply(2, Command::Put { key: b"k", value: &vec![b'v'; 3 << 20] });
         let suffixes: Vec<u8> = (0..100).collect();
         let appends = suffixes.chunks(1).map(|value| Op::Append { key: b"k".into(), value: value.into() }).collect();
@@ -477,7 +483,8 @@ mod tests {
             Request::Write { reply, .. } => reply.send(Err(Failure::Unknown)).unwrap(),
             other => panic!("{other:?}"),
         });
-        let (unknown, skipped) = (Err(Error::Unknown.into()), Err(PipelineError::Skipped));
+        let unknown = Err(Error::Unknown.into());
+        let skipped = Err(PipelineError::Skipped);
         assert_eq!(values.await, [unknown, unknown, skipped, unknown]);
     }
 }

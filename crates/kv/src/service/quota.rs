@@ -278,14 +278,17 @@ mod tests {
 
     #[tokio::test]
     async fn every_kind_of_write_counts_in_advance() {
-        let (key, value) = (|| [KEY, KEY].concat().into(), || b"v".into());
+        let key = || [KEY, KEY].concat().into();
+        let value = || b"v".into();
         for op in [
             Op::Put { key: key(), value: Some(value()), lease: LeaseOption::TtlMillis(9), prev: false },
             Op::Append { key: key(), value: value() },
             Op::Add { key: key(), by: 1 },
         ] {
-            let (mut member, caller) = (start(), caller());
-            let (service, txn) = (member.service.clone(), vec![Block { or_else: vec![op], ..Block::default() }]);
+            let mut member = start();
+            let caller = caller();
+            let service = member.service.clone();
+            let txn = vec![Block { or_else: vec![op], ..Block::default() }];
             let written = member.serve(service.session(&caller).transact(txn, None), Member::commit).await;
             assert_eq!(written.map_err(Error::from), Err(Error::StoreFull));
         }
@@ -364,7 +367,8 @@ mod tests {
 
     #[tokio::test]
     async fn concurrent_writes_count_together() {
-        let (mut member, caller) = (start(), caller());
+        let mut member = start();
+        let caller = caller();
         let service = member.service.clone();
         let put = async || service.session(&caller).put(KEY, b"v").await.map(drop).map_err(Error::from);
         assert_eq!(member.serve(join(put(), put()), Member::commit).await, (Ok(()), Err(Error::StoreFull)));

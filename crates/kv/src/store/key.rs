@@ -71,7 +71,9 @@ mod tests {
         let bytes = |len: usize| [vec![0; len], vec![255; len], [vec![7; len], vec![0]].concat()];
         let all: Vec<Vec<u8>> = [0, 1, 21, 22, 23, 100].into_iter().flat_map(bytes).collect();
         for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
-            let (key, clone, other_key) = (Key::from(&one[..]), Key::from(&one[..]).clone(), Key::from(&other[..]));
+            let key = Key::from(&one[..]);
+            let clone = Key::from(&one[..]).clone();
+            let other_key = Key::from(&other[..]);
             assert_eq!((key.cmp(&other_key), key == other_key), (one.cmp(other), one == other), "{one:?} {other:?}");
             assert_eq!(&clone[..], &one[..]);
         }

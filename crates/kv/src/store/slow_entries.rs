@@ -76,10 +76,12 @@ mod tests {
         let mut state = State::bootstrapped(1);
         state.apply_one(Command::Grant { lease: 7, ttl_millis: 1000 });
         for number in 0..MANY {
-            let (key, value) = (number.to_be_bytes().to_vec().into(), Some(b"v"[..].into()));
+            let key = number.to_be_bytes().to_vec().into();
+            let value = Some(b"v"[..].into());
             state.apply_one(txn(Op::Put { key, value, lease: LeaseOption::Lease(7), prev: false }));
         }
-        let (deadline, tick) = (state.log_time().after(1000), [Envelope::default()]);
+        let deadline = state.log_time().after(1000);
+        let tick = [Envelope::default()];
         assert!(!state.is_slow(deadline, &tick) && state.is_slow(deadline.after(1), &tick));
         let adds = |count| {
             Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])
@@ -95,7 +97,8 @@ mod tests {
     /// Dropping a large deletion from the history is slow, too.
     #[test]
     fn large_history_drop_waits_for_next_write() {
-        let (mut state, value) = (State::bootstrapped(1), [7; 4000]);
+        let mut state = State::bootstrapped(1);
+        let value = [7; 4000];
         state.apply_one(Command::Settings { history_bytes_max: 0 });
         for number in 0..=DROPPED_CHANGES_MAX.get() as u64 {
             state.apply_one(Command::Put { key: &number.to_be_bytes(), value: &value });

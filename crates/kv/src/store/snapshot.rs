@@ -527,7 +527,8 @@ mod tests {
 
     fn state(large_bytes: usize) -> State {
         let put = |key: &'static str, lease| {
-            let (key, value) = (key.as_bytes().into(), Some(b"value"[..].into()));
+            let key = key.as_bytes().into();
+            let value = Some(b"value"[..].into());
             Op::Put { key, value, lease, prev: false }
         };
         let txn = |then| Command::Txn(vec![Block { then, ..Block::default() }]);
@@ -555,7 +556,8 @@ mod tests {
     }
 
     fn state_with_users(large_bytes: usize) -> State {
-        let (root, role) = (|| ROOT.to_owned(), || "app".to_owned());
+        let root = || ROOT.to_owned();
+        let role = || "app".to_owned();
         let keys = Bounds::of(&KeyRange::Prefix(b"app/".into()));
         let changes = [
             AuthChange::AddUser { user: root(), password: Some(PasswordHash("hash".into())) },
@@ -619,7 +621,8 @@ mod tests {
     #[test]
     fn copy_does_not_change_under_later_writes() {
         let mut state = state(10_000);
-        let (copy, before) = (state.clone(), encode(&state));
+        let copy = state.clone();
+        let before = encode(&state);
         state.apply_one(Command::Put { key: b"large", value: b"2" });
         assert_eq!(encode(&copy), before);
         assert_ne!(encode(&state), before);
@@ -648,7 +651,8 @@ mod tests {
 
     #[test]
     fn state_that_fails_its_hash_gives_no_snapshot() {
-        let (mut state, mut data) = (state(1), Vec::new());
+        let mut state = state(1);
+        let mut data = Vec::new();
         state.content_hash ^= 1;
         assert_eq!(write_snapshot(&state, &mut data).unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert!(read_snapshot(&data[..]).is_err());

@@ -257,7 +257,8 @@ mod tests {
     fn value_is_read_as_written() {
         for len in [0, 1, SMALL_BYTES_MAX.get(), SMALL_BYTES_MAX.get() + 1, 1 << 20] {
             for (create, modify) in [(1, 1), (1, u64::MAX), (u64::MAX, 0)] {
-                let (value, revisions) = (vec![7; len], Revisions { create, modify, version: modify, lease: create });
+                let value = vec![7; len];
+                let revisions = Revisions { create, modify, version: modify, lease: create };
                 let entry = Value::new(&value, revisions);
                 assert_eq!(entry.parts(), (revisions, &value[..]));
                 assert_eq!(entry.read(), KeyValue { value: value.into(), revisions });
@@ -274,14 +275,16 @@ mod tests {
     #[test]
     fn replaced_value_is_new_and_leaves_copies_alone() {
         let made = |len: usize, modify| {
-            let (value, revisions) = (vec![modify as u8; len], Revisions { modify, ..REVISIONS });
+            let value = vec![modify as u8; len];
+            let revisions = Revisions { modify, ..REVISIONS };
             (Value::new(&value, revisions), value, revisions)
         };
         let lens = [0, 1, 100, SMALL_BYTES_MAX.get()];
         for (before, after) in lens.into_iter().flat_map(|before| lens.map(|after| (before, after))) {
             // The first number takes as much space as the one before, the second a byte more.
             for modify in [3, 300] {
-                let ((mut entry, ..), (fresh, value, revisions)) = (made(before, 2), made(after, modify));
+                let (mut entry, ..) = made(before, 2);
+                let (fresh, value, revisions) = made(after, modify);
                 let copy = entry.clone();
                 entry.replace(&value, revisions);
                 assert_eq!((&entry, copy), (&fresh, made(before, 2).0), "{before} to {after} bytes, copied");
@@ -290,7 +293,8 @@ mod tests {
                 assert_eq!(entry, fresh, "{before} to {after} bytes");
             }
         }
-        let ((mut entry, ..), (fresh, value, revisions)) = (made(100, 2), made(102, 300));
+        let (mut entry, ..) = made(100, 2);
+        let (fresh, value, revisions) = made(102, 300);
         let address = entry.0.slice.as_ptr();
         entry.replace(&value, revisions);
         assert_eq!((entry.0.slice.as_ptr(), entry), (address, fresh), "a value without copies stays in place");

@@ -296,7 +296,8 @@ mod tests {
         assert_eq!(rejection(append), "entry type");
         let mut snapshot = message(MsgSnapshot);
         let metadata = snapshot.mut_snapshot().mut_metadata();
-        (metadata.index, metadata.term) = (4, 3);
+        metadata.index = 4;
+        metadata.term = 3;
         metadata.mut_conf_state().voters = vec![1, 2];
         assert_eq!(rejection(snapshot), "committed entry");
     }
@@ -306,7 +307,8 @@ mod tests {
         let mut core = core();
         core.campaign();
         settle(&mut core, &[2]);
-        let (term, last) = (core.status().term, core.status().last);
+        let term = core.status().term;
+        let last = core.status().last;
         let rejected = Err(AdmitError::Invalid("response index"));
         for (index, reject_hint, expected) in [(last, last, Ok(())), (last + 1, 0, rejected), (0, last + 1, rejected)] {
             let response = Message { term, index, reject_hint, ..message(MessageType::MsgAppendResponse) };
@@ -389,8 +391,12 @@ mod tests {
             let mut message = Message { from: addresses.0, to: addresses.1, reject, ..Message::default() };
             message.set_msg_type(protobuf::ProtobufEnum::from_i32(kind).unwrap_or(MessageType::MsgAppend));
             let (term, log_term, index, commit, commit_term, hint, snapshot) = numbers;
-            (message.term, message.log_term, message.index, message.commit) = (term, log_term, index, commit);
-            (message.commit_term, message.reject_hint) = (commit_term, hint);
+            message.term = term;
+            message.log_term = log_term;
+            message.index = index;
+            message.commit = commit;
+            message.commit_term = commit_term;
+            message.reject_hint = hint;
             message.request_snapshot = if snapshot < 8 { 0 } else { snapshot };
             message.context = vec![0; context].into();
             message.entries = entries.into();

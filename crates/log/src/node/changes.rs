@@ -620,14 +620,15 @@ mod tests {
             let reached = ask(&peers, &members, &Question { candidates: vec![2], voters: vec![1, 2] }).await.unwrap();
             assert_eq!(reached.contains_key(&2), !is_upgraded, "member 2 ignores the reach check");
 
-            let (mut core, mut table) = (new_core(&[1, 2], &[]), PeerTable::new(1, 10));
+            let mut core = new_core(&[1, 2], &[]);
+            let mut table = PeerTable::new(1, 10);
             core.campaign();
             settle(&mut core, &[2]);
             table.note_health(1, Health { priority: 2, ..healthy() }, 0);
             table.note_health(2, healthy(), 0);
             table.note_message(2, 0);
-            let (mut changes, (reply, mut outcome)) =
-                (Changes::new(1, 1, AppliedChanges::default()), oneshot::channel());
+            let mut changes = Changes::new(1, 1, AppliedChanges::default());
+            let (reply, mut outcome) = oneshot::channel();
             changes.accept(Change::Lead(2), reply, 50);
             changes.propose(
                 &mut core,

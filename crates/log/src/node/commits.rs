@@ -233,7 +233,8 @@ mod tests {
     #[tokio::test]
     async fn backlog_is_empty_after_everything_is_applied() {
         let (sender, mut receiver) = channel::commits::<()>();
-        let (mut commits, mut members) = (Commits::new(sender, 1), members());
+        let mut commits = Commits::new(sender, 1);
+        let mut members = members();
         assert!(!commits.publish().unwrap());
         commits.add(writes(2, 50), &mut members, |_| None).unwrap();
         commits.release_reads(vec![]);

@@ -316,10 +316,12 @@ mod tests {
 
     #[tokio::test]
     async fn append_completes_only_when_durable() {
-        let ((mut log, mut disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1, 2, 3], &[]));
+        let (mut log, mut disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1, 2, 3], &[]);
         let append = |log: &mut DurableLog, index| {
             let (reply, response) = oneshot::channel();
-            let (entries, hard_state) = (vec![entry(index, 50)], Some(HardState::default()));
+            let entries = vec![entry(index, 50)];
+            let hard_state = Some(HardState::default());
             log.append(
                 Append { entries, hard_state, directory_ids: [(2, 7)].into(), ..Append::default() },
                 OnDurable::AcceptPeer(reply),
@@ -329,7 +331,8 @@ mod tests {
         let mut first = append(&mut log, 2);
         disk.work().await;
         assert!(disk.iterate());
-        let (mut second, mut third) = (append(&mut log, 3), append(&mut log, 4));
+        let mut second = append(&mut log, 3);
+        let mut third = append(&mut log, 4);
         let event = log.next_event().await.unwrap();
         log.on_event(event, &mut core).unwrap();
         assert_eq!(first.try_recv(), Ok(Ok(())));
@@ -368,7 +371,8 @@ mod tests {
     /// Otherwise a full log could have no space left for the operator's deletion.
     #[tokio::test]
     async fn commands_leave_space_for_deletions() {
-        let ((mut log, _disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1], &[]));
+        let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1], &[]);
         let available = (log.status().available_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
         assert!(!log.reserve_commands([available].into_iter()) && !log.is_full_for(|| Space::Takes));
         assert!(!log.reserve_commands([available - RESERVE_BYTES as usize + 1].into_iter()));
@@ -384,7 +388,8 @@ mod tests {
 
     #[test]
     fn disk_is_full_until_there_is_space() {
-        let ((mut log, _disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1, 2, 3], &[]));
+        let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1, 2, 3], &[]);
         for (free_space, full) in
             [(FreeSpace::Ok, false), (FreeSpace::Full, true), (FreeSpace::Full, true), (FreeSpace::Ok, false)]
         {
@@ -395,7 +400,8 @@ mod tests {
 
     #[tokio::test]
     async fn directory_ids_wait_for_their_own_append_only() {
-        let ((mut log, mut disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1], &[]));
+        let (mut log, mut disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1], &[]);
         log.append(Append { directory_ids: [(2, 7)].into(), ..Append::default() }, OnDurable::Nothing);
         assert!(!log.are_directory_ids_durable());
         disk.work().await;
@@ -435,7 +441,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn latency_covers_the_last_five_timed_appends() {
-        let (mut sampler, mut found) = (LatencySampler::default(), Vec::new());
+        let mut sampler = LatencySampler::default();
+        let mut found = Vec::new();
         for (number, millis) in (1..).step_by(3).zip([900, 10, 40, 20, 30, 5]) {
             sampler.tick();
             sampler.on_append(number);

@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn lowest_id_of_connected_quorum_campaigns_first() {
-        let (core, mut table) = (new_core(&[1, 2, 3], &[4]), PeerTable::new(1, 10));
+        let core = new_core(&[1, 2, 3], &[4]);
+        let mut table = PeerTable::new(1, 10);
         table.note_accepted(4, 0);
         table.note_attached(4);
         assert_eq!(first_candidate(&core, &table), None, "member 4 does not vote");
@@ -248,7 +249,9 @@ mod tests {
     /// ignored.
     #[test]
     fn leader_is_reported_gone_once_in_its_term() {
-        let (mut election, members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
+        let mut election = election();
+        let members = members(false);
+        let mut core = new_core(&[1, 2, 3], &[]);
         follow(&mut core, &mut election, 2);
         election.on_leader_gone(&mut core, &members);
         assert!(election.has_fast_ticks());
@@ -267,7 +270,9 @@ mod tests {
 
     #[test]
     fn election_is_called_fast_if_leader_is_gone() {
-        let (mut election, members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
+        let mut election = election();
+        let members = members(false);
+        let mut core = new_core(&[1, 2, 3], &[]);
         follow(&mut core, &mut election, 2);
         election.on_leader_gone(&mut core, &members);
         let ticks = (0..).take_while(|_| {
@@ -289,7 +294,9 @@ mod tests {
     fn late_member_campaigns_after_all_others() {
         for term in 2..30 {
             for (is_late, expected) in [(false, 10..20), (true, 20..30)] {
-                let (mut election, members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
+                let mut election = election();
+                let members = members(false);
+                let mut core = new_core(&[1, 2, 3], &[]);
                 if is_late {
                     core.delay_campaigns();
                 }
@@ -314,7 +321,9 @@ mod tests {
     /// Member 3 knew no leader at its handshake. A campaign now would depose it just as it wins.
     #[test]
     fn later_election_gets_no_startup_campaign() {
-        let (mut election, members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
+        let mut election = election();
+        let members = members(false);
+        let mut core = new_core(&[1, 2, 3], &[]);
         follow(&mut core, &mut election, 2);
         let mut table = PeerTable::new(1, 10);
         table.note_accepted(3, 0);
@@ -331,7 +340,9 @@ mod tests {
     #[test]
     fn fresh_member_calls_no_election() {
         for is_fresh in [true, false] {
-            let (mut election, members, mut core) = (election(), members(is_fresh), new_core(&[1, 2, 3], &[]));
+            let mut election = election();
+            let members = members(is_fresh);
+            let mut core = new_core(&[1, 2, 3], &[]);
             (0..40).for_each(|_| election.tick(&mut core, &members, &PeerTable::new(1, 10), 1));
             assert_eq!(core.role() == Role::Follower, is_fresh);
         }

@@ -127,7 +127,8 @@ mod tests {
     /// The leader writes an entry, and its disk stalls for `ticks`. The others commit the entry
     /// just before tick `committed`.
     async fn write(committed: Option<u64>, ticks: u64) -> HungDisk {
-        let ((mut wal, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1, 2, 3], &[]));
+        let (mut wal, mut disk) = new_log(64 << 10, 0);
+        let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();
         settle(&mut core, &[2, 3]);
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
@@ -166,7 +167,8 @@ mod tests {
     /// The disk hangs in a compaction, so no entry shows whether the other disks work.
     #[tokio::test]
     async fn idle_leader_with_hung_disk_proposes_one_probe() {
-        let ((wal, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1, 2, 3], &[]));
+        let (wal, mut disk) = new_log(64 << 10, 0);
+        let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();
         settle(&mut core, &[2, 3]);
         let last = core.status().last;
@@ -182,7 +184,8 @@ mod tests {
     /// Each write is timed on its own, however long the queue is.
     #[tokio::test]
     async fn time_of_finished_write_does_not_count() {
-        let ((wal, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1], &[]));
+        let (wal, mut disk) = new_log(64 << 10, 0);
+        let mut core = new_core(&[1], &[]);
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
         for now in 0..100 {
             if now % 9 == 0 {

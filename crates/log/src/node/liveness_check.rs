@@ -132,7 +132,8 @@ mod tests {
 
     #[test]
     fn only_responding_members_count() {
-        let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
+        let mut core = leader();
+        let mut liveness_check = LivenessCheck::default();
         let without_two = Change::Remove(2);
         assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), Liveness::Silent(vec![3]));
         assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
@@ -148,7 +149,8 @@ mod tests {
     #[test]
     fn abandoned_check_blocks_others_until_deadline() {
         let table = PeerTable::new(1, TIMEOUT);
-        let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
+        let mut core = leader();
+        let mut liveness_check = LivenessCheck::default();
         assert_eq!(liveness_check.poll(&Change::Remove(2), &[1, 3], &mut core, &table, 0, TIMEOUT), Liveness::Unknown);
         let mut poll_next = |now| liveness_check.poll(&Change::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
         assert_eq!(poll_next(TIMEOUT), Liveness::Unknown);
@@ -159,7 +161,8 @@ mod tests {
     #[test]
     fn response_to_earlier_check_is_ignored() {
         let mut table = PeerTable::new(1, TIMEOUT);
-        let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
+        let mut core = leader();
+        let mut liveness_check = LivenessCheck::default();
         let change = Change::Remove(2);
         assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 1, TIMEOUT), Liveness::Unknown);
         let heartbeat = core.handle_ready().messages.into_iter().find(|message| message.to == 3).unwrap();

@@ -319,7 +319,9 @@ mod tests {
         fn memory_log_behaves_like_a_list(steps in prop::collection::vec((0..6u8, any::<u16>()), 1..40)) {
             let one = entry_memory_bytes(&entry(2, 1));
             let mut log = memory_log(Vec::new());
-            let (mut start, mut list, mut appended) = (BOOTSTRAP, VecDeque::new(), 0);
+            let mut start = BOOTSTRAP;
+            let mut list = VecDeque::new();
+            let mut appended = 0;
             for (step, number) in steps {
                 let number = u64::from(number);
                 let index = start.index + 1 + number % (list.len() as u64 + 1);

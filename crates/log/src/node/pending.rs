@@ -424,7 +424,8 @@ mod tests {
         /// Nothing is left once all writes have completed.
         #[test]
         fn each_write_gets_one_correct_response(steps in prop::collection::vec((0..12u8, any::<usize>()), 1..100)) {
-            let (mut pending, mut now) = (pending(), 0);
+            let mut pending = pending();
+            let mut now = 0;
             // For each pending write: its client, its length and its open attempts.
             let mut clients: BTreeMap<u64, (WriteReceiver, usize, u32)> = BTreeMap::new();
             let mut in_flight: Vec<Vec<Proposed>> = Vec::new();
@@ -494,7 +495,9 @@ mod tests {
         /// No write is forgotten, and none is in the queue twice.
         #[test]
         fn write_without_attempt_waits_once(steps in prop::collection::vec((0..6u8, 1..5usize), 1..60)) {
-            let (mut pending, mut responses, mut in_flight) = (pending(), Vec::new(), Vec::new());
+            let mut pending = pending();
+            let mut responses = Vec::new();
+            let mut in_flight = Vec::new();
             for (step, count) in steps {
                 match step {
                     0 => responses.push(write(&mut pending, "a", 5)),

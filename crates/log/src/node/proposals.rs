@@ -289,7 +289,8 @@ mod tests {
     /// The log is still preparing its next segment, or the disk is full.
     #[test]
     fn write_without_space_waits_until_disk_is_full() {
-        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
+        let (mut proposals, mut core) = leader(&[1]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
         let last = core.status().last;
         for is_full in [false, true] {
             let mut response = write(&mut proposals, 5000);
@@ -309,7 +310,8 @@ mod tests {
 
     #[test]
     fn freeing_write_beyond_reserve_is_rejected() {
-        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
+        let (mut proposals, mut core) = leader(&[1]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
         wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let (reply, mut response) = oneshot::channel();
         proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
@@ -320,8 +322,10 @@ mod tests {
     /// The first write has a format that the cluster does not use yet.
     #[test]
     fn held_write_does_not_block_the_next_batch() {
-        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
-        let (last, (reply, _held)) = (core.status().last, oneshot::channel());
+        let (mut proposals, mut core) = leader(&[1]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
+        let last = core.status().last;
+        let (reply, _held) = oneshot::channel();
         proposals.batch_bytes_max = 100;
         proposals.pending.accept(vec![1].into(), reply, 5);
         let _response = write(&mut proposals, 100);
@@ -331,7 +335,8 @@ mod tests {
 
     #[test]
     fn write_during_transfer_waits_for_next_leader() {
-        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1, 2]), new_log(8 << 10, 0));
+        let (mut proposals, mut core) = leader(&[1, 2]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
         assert!(core.transfer_leadership(|_| true));
         let mut response = write(&mut proposals, 5);
         propose(&mut proposals, &mut core, &mut wal, 0);
@@ -342,7 +347,8 @@ mod tests {
 
     #[test]
     fn writes_are_rejected_if_too_much_is_uncommitted() {
-        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1, 2]), new_log(8 << 10, 0));
+        let (mut proposals, mut core) = leader(&[1, 2]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
         let request = RequestId { node: 2, boot: 1, counter: 1 };
         let large = Writes::one(request, vec![7; 4 << 20].into());
         while core.propose(vec![large.clone()]).is_ok() {}

@@ -355,11 +355,14 @@ mod tests {
         #[test]
         fn read_sees_every_commit_before_it(steps in prop::collection::vec((0..9u8, any::<usize>()), 1..100)) {
             let mut reads = Reads::new(1, 7);
-            let (mut committed, mut published, mut now) = (1, 1, 0);
+            let mut committed = 1;
+            let mut published = 1;
+            let mut now = 0;
             // The clients that wait, with the commit index at their arrival.
             let mut clients: Vec<(ReadReceiver, u64)> = Vec::new();
             // Requests to the leader, which may arrive late or twice, and its responses.
-            let (mut requests, mut responses) = (Vec::new(), Vec::new());
+            let mut requests = Vec::new();
+            let mut responses = Vec::new();
             for (step, choice) in steps {
                 match step {
                     0 | 1 => clients.push((read(&mut reads, now + 4), committed)),

@@ -291,7 +291,8 @@ mod tests {
                 Entry { context, data, ..Entry::default() }
             }
         };
-        (entry.index, entry.term) = (index, 1 + index / 7);
+        entry.index = index;
+        entry.term = 1 + index / 7;
         entry
     }
 
@@ -325,7 +326,8 @@ mod tests {
         });
         let mut members = Members::new(ID, meta, recovered.directory_ids.clone(), false);
         let Effects { committed, changes, .. } = core.handle_ready();
-        let (mut commits, mut changes) = (Vec::new(), changes.into_iter().peekable());
+        let mut commits = Vec::new();
+        let mut changes = changes.into_iter().peekable();
         let mut position = meta.position();
         for entry in committed {
             // As in the node, each change is applied with the final voters of the whole iteration.
@@ -404,7 +406,8 @@ mod tests {
                 (2..).zip(&kinds).map(|(index, (kind, number))| entry(*kind, *number, index)).collect();
             let last = 1 + entries.len() as u64;
             let commit = 1 + commit % last;
-            let (covered, bootstrap) = (1 + snapshot % commit, Meta::bootstrap(&[member(1), member(2), member(3)]));
+            let covered = 1 + snapshot % commit;
+            let bootstrap = Meta::bootstrap(&[member(1), member(2), member(3)]);
             let before = recovered(&entries, covered, 1);
             let meta = by_raft(&before, entries.clone(), &bootstrap).1;
             prop_assert_eq!(meta.index, covered);

@@ -221,7 +221,8 @@ mod tests {
 
     #[test]
     fn large_state_waits_for_fourfold_log_growth() {
-        let (medium, large) = (retention(2 * MIB), retention(200 * MIB));
+        let medium = retention(2 * MIB);
+        let large = retention(200 * MIB);
         assert!(!is_due(&medium, 100, 31, 60, 0) && is_due(&medium, 100, 32, 0, 0));
         assert!(!is_due(&large, 100, 799, 60, 0) && is_due(&large, 100, 800, 0, 0));
     }
@@ -229,8 +230,8 @@ mod tests {
     /// Small writes take longer to replay than the same number of bytes in large ones.
     #[test]
     fn slow_replay_makes_snapshot_due_earlier() {
-        let (writes_max, mebibytes_max) =
-            (REPLAY_MILLIS_MAX * REPLAY_WRITES_PER_MILLI, REPLAY_MILLIS_MAX * REPLAY_BYTES_PER_MILLI / MIB);
+        let writes_max = REPLAY_MILLIS_MAX * REPLAY_WRITES_PER_MILLI;
+        let mebibytes_max = REPLAY_MILLIS_MAX * REPLAY_BYTES_PER_MILLI / MIB;
         let large = retention(600 * MIB);
         assert!(!is_due(&large, 100, mebibytes_max - 1, 0, 0) && is_due(&large, 100, mebibytes_max, 0, 0));
         assert!(is_due(&large, writes_max, 600, 0, 0));

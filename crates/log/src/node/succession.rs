@@ -513,13 +513,15 @@ mod tests {
 
     #[test]
     fn leader_gives_way_only_to_a_better_member() {
-        let (good, slow) = (disk(1, 1), disk(200, 200));
+        let good = disk(1, 1);
+        let slow = disk(200, 200);
         let hung = Health { is_hung: true, ..good };
         let full = Health { is_full: true, ..good };
         let corrupt = Health { is_corrupt: true, ..good };
         let congested = Health { is_congested: true, ..good };
         let on_probation = Health { is_on_probation: true, ..good };
-        let (at_once, later) = (Some((0, 2)), Some((50, 2)));
+        let at_once = Some((0, 2));
+        let later = Some((50, 2));
         for (health, expected) in [
             ([good, good, good], None),
             ([hung, corrupt, full], at_once),

@@ -460,7 +460,8 @@ mod tests {
         let view = applier.view();
         assert!(view.state().view.set(applier.view()).is_ok());
         let (sender, receiver) = channel::commits();
-        let (mut responses, mut commits) = (Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut commits = Vec::new();
         for (index, command) in (2..).zip(["short", "long", "long", "short"]) {
             let (reply, response) = oneshot::channel();
             let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command.into());

@@ -405,7 +405,8 @@ mod tests {
     fn recovery_interrupted_at_any_rename_finishes() {
         for renames_done in 0..=6 {
             let dir = tempfile::tempdir().unwrap();
-            let (path, new) = (dir.path(), dir.path().join(NEW_CLUSTER));
+            let path = dir.path();
+            let new = dir.path().join(NEW_CLUSTER);
             create_files(path, 1);
             let directory_id = create_files(&new, 2).directory_id;
             let old = path.join(format!("old-cluster-{directory_id:016x}"));

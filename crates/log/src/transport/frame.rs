@@ -421,7 +421,8 @@ mod tests {
                 sent.push(Frame { boot: 7, sequence, packet });
             }
             let mut bytes = bytes.freeze();
-            let (mut decoder, mut received) = (Decoder::default(), Vec::new());
+            let mut decoder = Decoder::default();
+            let mut received = Vec::new();
             for at in splits.iter().cycle() {
                 decoder.push(bytes.split_to((*at).min(bytes.len())));
                 received.extend(drain(&mut decoder).unwrap());

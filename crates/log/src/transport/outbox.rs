@@ -310,7 +310,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stream_closes_only_when_stalled() {
-        let (outbox, connection) = (Outbox::default(), CancellationToken::new());
+        let outbox = Outbox::default();
+        let connection = CancellationToken::new();
         let generation = outbox.attach(connection.clone());
         outbox.push((0..9).map(|_| append(BATCH_BYTES)));
         for _ in 0..4 {
@@ -341,7 +342,8 @@ mod tests {
 
     #[test]
     fn stream_of_removed_peer_is_closed() {
-        let (outbox, connection) = (Outbox::default(), CancellationToken::new());
+        let outbox = Outbox::default();
+        let connection = CancellationToken::new();
         outbox.close();
         outbox.attach(connection.clone());
         assert!(connection.is_cancelled());

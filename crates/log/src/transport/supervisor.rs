@@ -232,7 +232,8 @@ mod tests {
             supervisor.peers.lock().insert(id, peer.clone());
             peer
         };
-        let (two, three) = (add_unlisted(2), add_unlisted(3));
+        let two = add_unlisted(2);
+        let three = add_unlisted(3);
         supervisor.set_members(vec![Member { id: 2, urls: vec![] }]);
         assert!(!supervisor.remove_unlisted(&two) && supervisor.peer(2).is_some());
         assert!(supervisor.remove_unlisted(&three) && supervisor.peer(3).is_none());

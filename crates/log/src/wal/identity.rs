@@ -250,7 +250,8 @@ mod tests {
                         crc32c 9cfbcc24\n";
 
     fn identity() -> Identity {
-        let (directory_id, cluster_id) = (0x0123_4567_89ab_cdef, ClusterId::new(0xa7));
+        let directory_id = 0x0123_4567_89ab_cdef;
+        let cluster_id = ClusterId::new(0xa7);
         Identity { bootstrap_hash: 0xc1, member: 3, directory_id, cluster_id, replaces: Vec::new(), has_log: true }
     }
 
@@ -370,7 +371,8 @@ mod tests {
 
     #[test]
     fn new_identity_keeps_its_fields_and_records_log() {
-        let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
+        let disk = MemoryDisk::new();
+        let data_dir = Path::new("/data");
         let created = Identity::create(&disk, data_dir, 0xc1, 3, ClusterId::new(0xa7)).unwrap();
         assert!(!created.has_log);
         let expected = Identity { directory_id: created.directory_id, ..identity() };

@@ -199,7 +199,8 @@ mod tests {
 
     #[test]
     fn mark_survives_power_loss_on_a_full_disk() {
-        let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
+        let disk = MemoryDisk::new();
+        let data_dir = Path::new("/data");
         disk.set_capacity(Some(0));
         Mark::DataLost.set(&disk, data_dir, "details").unwrap();
         disk.crash(&mut || false);
@@ -209,7 +210,8 @@ mod tests {
 
     #[test]
     fn removed_member_stays_out_although_corrupt() {
-        let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
+        let disk = MemoryDisk::new();
+        let data_dir = Path::new("/data");
         Mark::Corrupt.set(&disk, data_dir, "first").unwrap();
         Mark::Removed.set(&disk, data_dir, "second").unwrap();
         let marked = Marked::find(&disk, data_dir).unwrap().unwrap();

@@ -317,16 +317,20 @@ mod tests {
 
     fn entry(term: u64, index: u64, kind: u8, context: Vec<u8>, data: Vec<u8>) -> Entry {
         let mut entry = Entry::new();
-        (entry.term, entry.index) = (term, index);
+        entry.term = term;
+        entry.index = index;
         entry.entry_type =
             [EntryType::EntryNormal, EntryType::EntryConfChange, EntryType::EntryConfChangeV2][usize::from(kind)];
-        (entry.context, entry.data) = (context.into(), data.into());
+        entry.context = context.into();
+        entry.data = data.into();
         entry
     }
 
     fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
         let mut state = HardState::new();
-        (state.term, state.vote, state.commit) = (term, vote, commit);
+        state.term = term;
+        state.vote = vote;
+        state.commit = commit;
         state
     }
 

@@ -143,7 +143,8 @@ mod tests {
 
     fn entry(term: u64, index: u64) -> Record {
         let mut entry = Entry::new();
-        (entry.term, entry.index) = (term, index);
+        entry.term = term;
+        entry.index = index;
         Record::Entry(entry)
     }
 
@@ -152,7 +153,8 @@ mod tests {
         replay.initial_members = Some(Vec::new());
         records.into_iter().try_for_each(|record| replay.apply(record))?;
         replay.check()?;
-        let (first, end) = (replay.entries.first().unwrap_or(1), replay.entries.last().map_or(1, |last| last + 1));
+        let first = replay.entries.first().unwrap_or(1);
+        let end = replay.entries.last().map_or(1, |last| last + 1);
         Ok((first..end).map(|index| entry(replay.entries.at(index).expect("it is contiguous"), index)).collect())
     }
 

@@ -441,7 +441,8 @@ mod tests {
     #[test]
     fn recycled_segment_needs_no_zero_fill() {
         for (content, writes) in [(HEADER.encode(), 1), (vec![0; 4096], 2)] {
-            let (disk, dir) = (MemoryDisk::new(), Path::new("/wal"));
+            let disk = MemoryDisk::new();
+            let dir = Path::new("/wal");
             disk.set_content(&draft_path(dir), content.repeat(2));
             let spare = disk.open(&draft_path(dir)).unwrap();
             let mut segment = Segment::draft(&disk, dir, Some(spare), 8192, 3, 1).unwrap();

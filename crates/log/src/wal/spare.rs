@@ -209,7 +209,8 @@ mod tests {
         for size in [SEGMENT_BYTES - 1, SEGMENT_BYTES, SEGMENT_BYTES + 1] {
             let disk = MemoryDisk::new();
             open(&disk, SEGMENT_BYTES).prepare().unwrap();
-            let (spare, fits) = (open(&disk, size), size == SEGMENT_BYTES);
+            let spare = open(&disk, size);
+            let fits = size == SEGMENT_BYTES;
             assert_eq!(spare.available_bytes(), if fits { SEGMENT_BYTES - HEADER_BYTES } else { 0 });
             assert_eq!(disk.list(DIR.as_ref()).unwrap().len(), usize::from(fits), "{size} bytes");
             assert_eq!((spare.take().unwrap().is_some(), spare.available_bytes()), (fits, 0));
@@ -219,7 +220,8 @@ mod tests {
 
     #[test]
     fn old_segment_is_recycled_if_its_size_fits() {
-        let (disk, old) = (MemoryDisk::new(), Path::new("/data/wal/old"));
+        let disk = MemoryDisk::new();
+        let old = Path::new("/data/wal/old");
         let spare = open(&disk, SEGMENT_BYTES);
         for (size, recycled) in [(SEGMENT_BYTES - 1, 0), (SEGMENT_BYTES + 1, 0), (SEGMENT_BYTES, 1), (SEGMENT_BYTES, 1)]
         {
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn recycled_segment_frees_space_on_full_disk() {
-        let (disk, old) = (MemoryDisk::new(), Path::new("/data/wal/old"));
+        let disk = MemoryDisk::new();
+        let old = Path::new("/data/wal/old");
         let spare = open(&disk, SEGMENT_BYTES);
         disk.set_content(old, vec![7; SEGMENT_BYTES as usize]);
         disk.set_capacity(Some(2 * SEGMENT_BYTES - 1));

@@ -221,7 +221,9 @@ mod tests {
 
     fn append(index: u64) -> Append {
         let mut entry = Entry::new();
-        (entry.term, entry.index, entry.data) = (1, index, vec![index as u8; 500].into());
+        entry.term = 1;
+        entry.index = index;
+        entry.data = vec![index as u8; 500].into();
         Append { number: index, entries: vec![entry], ..Append::default() }
     }
 
@@ -245,7 +247,8 @@ mod tests {
         (2..100).for_each(|index| writer.append(append(index)));
         let status = writer.status();
         assert!(status.segments >= 1 && status.available_bytes > 0);
-        let (queued_bytes, stats) = (writer.queued_bytes.clone(), writer.stats.clone());
+        let queued_bytes = writer.queued_bytes.clone();
+        let stats = writer.stats.clone();
         writer.close();
         assert_eq!(queued_bytes.load(Ordering::Relaxed), 0);
         assert!(stats.syncs.load(Ordering::Relaxed) <= 100, "waiting appends share a sync");

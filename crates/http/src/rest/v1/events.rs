@@ -220,7 +220,8 @@ mod tests {
         let put = |index, key: &[u8]| member.apply(index, Command::Put { key, value: b"v" });
         put(2, b"a/1");
         put(3, b"b/1");
-        let (events, cluster_id) = (SharedEvents::default(), ClusterId::new(7).unwrap());
+        let events = SharedEvents::default();
+        let cluster_id = ClusterId::new(7).unwrap();
         let watch = async |prefix: &str| {
             member
                 .session()
@@ -268,7 +269,8 @@ mod tests {
         member.apply(4, Command::Auth(kv::AuthChange::GrantRole { user: "root".into(), role: "root".into() }.into()));
         member.apply(5, Command::Auth(kv::AuthChange::Enable.into()));
 
-        let (events, cluster_id) = (SharedEvents::default(), ClusterId::new(7).unwrap());
+        let events = SharedEvents::default();
+        let cluster_id = ClusterId::new(7).unwrap();
         let next = |watcher| events.next(watcher, Format::Stream { prev: false }, cluster_id, &root.account);
         assert!(next(&mut of_root).await.unwrap().is_some());
         assert_eq!(next(&mut anonymous).await, Err(kv::Error::Apply(kv::Denial::NoCredentials.into())));
@@ -279,7 +281,8 @@ mod tests {
         let mut recent = Recent::default();
         let part = |bytes: usize| {
             let events = Encoded { text: vec![b'x'; bytes].into(), revision: 1 };
-            let (keys, format) = (KeyRange::ALL, Format::Stream { prev: false });
+            let keys = KeyRange::ALL;
+            let format = Format::Stream { prev: false };
             Part { keys, format, from: WatchPosition::start_of(1), next: WatchPosition::start_of(2), events }
         };
         for (bytes, kept) in [(BYTES_MAX / 2, 1), (BYTES_MAX / 2, 2), (1, 2), (2 * BYTES_MAX, 1)] {

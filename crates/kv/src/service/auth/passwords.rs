@@ -260,7 +260,8 @@ mod tests {
     async fn abandoned_guess_delays_only_its_own_address() {
         let member = Member::start();
         let session = member.session();
-        let (passwords, stored) = (Passwords::new(u64::MAX), hash(b"correct"));
+        let passwords = Passwords::new(u64::MAX);
+        let stored = hash(b"correct");
         let [logged_in, attacker, other] = Default::default();
         let verify = |address: u8, password: &'static str, last| {
             let address = IpAddr::from([10, 0, 0, address]);
@@ -281,7 +282,9 @@ mod tests {
     async fn last_password_confirms_no_other_user() {
         let member = Member::start();
         let session = member.session();
-        let (passwords, stored, last) = (Passwords::new(u64::MAX), hash(b"own"), LastPassword::default());
+        let passwords = Passwords::new(u64::MAX);
+        let stored = hash(b"own");
+        let last = LastPassword::default();
         let own = Attempt { session, address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
         let forged = format!("{}own", stored.0);
@@ -295,7 +298,8 @@ mod tests {
     async fn full_queues_of_some_addresses_admit_another() {
         let member = Member::start();
         let session = member.session();
-        let (passwords, last) = (Passwords::new(u64::MAX), LastPassword::default());
+        let passwords = Passwords::new(u64::MAX);
+        let last = LastPassword::default();
         let busy = passwords.hashing.acquire_many(CONCURRENT_HASHES_MAX as u32).await.unwrap();
         let users: Vec<String> = (0..=QUEUED_PER_ADDRESS_MAX).map(|number| number.to_string()).collect();
         let verify = |address: u8, user| {
@@ -318,7 +322,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_queue_rejects_users_and_other_names_alike() {
         let member = Member::start();
-        let (passwords, stored, last) = (Passwords::new(u64::MAX), hash(b"own"), LastPassword::default());
+        let passwords = Passwords::new(u64::MAX);
+        let stored = hash(b"own");
+        let last = LastPassword::default();
         let address = [10, 0, 0, 1].into();
         let own = Attempt { session: member.session(), address, user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));

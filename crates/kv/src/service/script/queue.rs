@@ -348,7 +348,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stuck_queue_rejects_scripts_until_batch_ends() {
-        let (member, started) = (Member::start(), Instant::now());
+        let member = Member::start();
+        let started = Instant::now();
         let id = QueueId { user: caller().identity().user.to_owned(), lane: Lane::Fast };
         member.service.scheduler.arrivals.lock().insert(id.clone(), Vec::new());
         let mut queue = Queue::new(member.service.clone(), id);
@@ -365,9 +366,11 @@ mod tests {
     /// Each append copies the value.
     #[tokio::test(start_paused = true)]
     async fn deferred_script_is_proposed_again_alone() {
-        let (mut member, mut requests) = (Member::start(), 0);
+        let mut member = Member::start();
+        let mut requests = 0;
         member.apply(2, Command::Put { key: b"k", value: &vec![b'v'; 3 << 20] });
-        let (service, caller) = (member.service.clone(), caller());
+        let service = member.service.clone();
+        let caller = caller();
         let session = service.session(&caller);
         let then = vec![Op::Append { key: b"k".into(), value: b"v".into() }; 3];
         let script = Script { block: Block { then, ..Block::default() }, ..Script::default() };

@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn flood_of_logins_ends_only_own_unused_token() {
-        let (mut tokens, next) = (Tokens::default(), TOKENS_PER_USER_MAX as u64 + 2);
+        let mut tokens = Tokens::default();
+        let next = TOKENS_PER_USER_MAX as u64 + 2;
         tokens.issue(hash(1), "quiet", 1, 1).unwrap();
         (2..next).for_each(|number| tokens.issue(hash(number), "busy", 1, number).unwrap());
         assert_eq!(tokens.issue(hash(next), "busy", 1, 15_001), Err(AuthError::TooManyTokens));

@@ -173,7 +173,8 @@ mod tests {
     }
 
     fn append(term: u64, index: u64, log_term: u64, entries: Vec<Entry>) -> Message {
-        let (msg_type, entries) = (MessageType::MsgAppend, entries.into());
+        let msg_type = MessageType::MsgAppend;
+        let entries = entries.into();
         Message { msg_type, from: 2, to: 1, term, index, log_term, entries, commit: 3, ..Message::default() }
     }
 
@@ -198,7 +199,8 @@ mod tests {
 
     #[test]
     fn hashes_are_compared_where_the_log_is_final() {
-        let (follower, mut leader) = (follower(), new_core(&[1, 2, 3], &[]));
+        let follower = follower();
+        let mut leader = new_core(&[1, 2, 3], &[]);
         leader.campaign();
         settle(&mut leader, &[2, 3]);
         for (case, core, term, index, has_other_log, state, expected) in [

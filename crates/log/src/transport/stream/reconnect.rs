@@ -64,7 +64,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempts_after_resets_keep_the_rate_limit() {
-        let (mut reconnect, start) = (Reconnect::new(), Instant::now());
+        let mut reconnect = Reconnect::new();
+        let start = Instant::now();
         for _ in 0..5 + 50 {
             reconnect.limit_rate().await;
             reconnect.reset();
