@@ -275,8 +275,9 @@ impl Core {
         }
 
         // A learner never campaigns, so raft would remember a silent leader forever.
-        if self.role() == Role::Learner && self.raft.has_election_timed_out() {
-            self.raft.forget_leader();
+        let knows_leader = self.raft.leader() != raft::INVALID_ID;
+        if self.role() == Role::Learner && knows_leader && self.raft.has_election_timed_out() {
+            self.raft.become_leaderless_follower();
         }
     }
 

@@ -231,11 +231,6 @@ impl RaftRs {
         }
     }
 
-    /// Makes a learner report no leader until the next message from one.
-    pub fn forget_leader(&mut self) {
-        self.raw.raft.leader_id = INVALID_ID;
-    }
-
     /// Makes this node a follower that knows no leader. It keeps its term and its vote.
     pub fn become_leaderless_follower(&mut self) {
         self.raw.raft.become_follower(self.term(), INVALID_ID);
