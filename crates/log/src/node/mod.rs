@@ -260,7 +260,7 @@ impl<A: Send + 'static> Node<A> {
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
             reads: Reads::new(id, boot),
             commits: Commits::new(io.commits, applied),
-            snapshotter: Snapshotter::new(id, io.snapshots, origin),
+            snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick),
             integrity,
             requests: io.requests,
             has_watchers: io.has_watchers,

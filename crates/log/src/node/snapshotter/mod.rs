@@ -24,6 +24,7 @@ mod tasks;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
@@ -61,10 +62,10 @@ pub struct Snapshotter {
 }
 
 impl Snapshotter {
-    pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin) -> Self {
+    pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin, tick: Duration) -> Self {
         Snapshotter {
             taker: Taker::new(id, origin),
-            sender: Sender::default(),
+            sender: Sender::new(tick),
             receiver: Receiver::default(),
             tasks: Tasks::new(files),
         }

@@ -4,37 +4,43 @@
 //! sends that follower no entries until the node reports how the transfer has ended.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use raftkv_base::Backoff;
 use raftkv_base::rare_paths::count_reached;
 use tracing::info;
 
 use crate::node::core::Core;
 use crate::node::members::Members;
 use crate::node::peer_table::PeerTable;
+use crate::node::timer::ticks;
 
 /// Election timeouts after which a live member that accepts no entries gets a snapshot instead.
 const STUCK_TIMEOUTS: u64 = 30;
 
-/// Backoff after a failed transfer. It grows linearly up to the maximum.
-const FAILURE_TICKS: u64 = 5;
-const FAILURE_TICKS_MAX: u64 = 50;
+/// Backoff after a failed transfer.
+const RETRY_TICKS_MIN: u32 = 5;
+const RETRY_TICKS_MAX: u32 = 50;
 
 /// Reports the results of transfers to raft.
-#[derive(Default)]
 pub struct Sender {
+    tick: Duration,
     /// The followers whose last transfer failed.
     pub(super) failed: BTreeMap<u64, FailedTransfers>,
 }
 
 /// Consecutive failed transfers to a follower.
-#[derive(Debug, Default, PartialEq)]
 pub(super) struct FailedTransfers {
-    pub failures: u64,
+    backoff: Backoff,
     /// The tick at which raft learns of the last failure.
     pub report_at: u64,
 }
 
 impl Sender {
+    pub(super) fn new(tick: Duration) -> Self {
+        Sender { tick, failed: BTreeMap::new() }
+    }
+
     /// Handles the result of a transfer. Raft retries as soon as it learns of a failure, so
     /// failures are reported after a backoff.
     pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: u64) {
@@ -45,9 +51,9 @@ impl Sender {
         }
 
         count_reached("snapshot: a transfer fails");
-        let failed = self.failed.entry(peer).or_default();
-        failed.failures += 1;
-        failed.report_at = now + (failed.failures * FAILURE_TICKS).min(FAILURE_TICKS_MAX);
+        let backoff = Backoff::new(RETRY_TICKS_MIN * self.tick, RETRY_TICKS_MAX * self.tick);
+        let failed = self.failed.entry(peer).or_insert(FailedTransfers { backoff, report_at: now });
+        failed.report_at = now + ticks(failed.backoff.next_delay(), self.tick);
     }
 
     /// Retries the transfers whose backoff ends now, and starts transfers to stuck followers.

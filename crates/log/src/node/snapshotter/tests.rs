@@ -7,7 +7,6 @@ use raft::eraftpb::{Entry, HardState};
 use super::super::core::{Start, bootstrap};
 use super::super::retention::{Growth, Retention};
 use super::super::tests::{new_core, new_log, settle};
-use super::sending::FailedTransfers;
 use super::taking::Attempt;
 use super::*;
 use crate::channel;
@@ -23,7 +22,7 @@ fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
     let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
     let retention = Retention::new(Policy::default(), Duration::from_millis(100), index, file_bytes);
     let origin = Origin { retention, newest: BOOTSTRAP, log: Growth::default(), log_base: 1 };
-    Snapshotter::new(id, Arc::new(files), origin)
+    Snapshotter::new(id, Arc::new(files), origin, Duration::from_millis(100))
 }
 
 /// Returns the metadata of a snapshot with members 1 to 3.
@@ -88,10 +87,7 @@ fn delivered_snapshot_resets_backoff() {
     for start in [100, 200] {
         snapshotter.sender.on_sent(3, false, &mut core, start);
         snapshotter.sender.on_sent(3, false, &mut core, start + 9);
-        assert_eq!(
-            snapshotter.sender.failed,
-            BTreeMap::from([(3, FailedTransfers { failures: 2, report_at: start + 19 })])
-        );
+        assert_eq!(snapshotter.sender.failed[&3].report_at, start + 19);
         snapshotter.sender.on_sent(3, true, &mut core, start + 20);
         assert!(snapshotter.sender.failed.is_empty());
     }

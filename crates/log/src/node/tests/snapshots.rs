@@ -165,10 +165,10 @@ async fn failed_snapshot_is_sent_again_later() {
     node.others.state().transfer_time = 3 * TICK;
     node.handle.reconfigure(Change::Add(member(4))).await.unwrap();
     node.write_up_to(node.status().await.commit + 1).await;
-    sleep(500 * TICK).await;
+    sleep(600 * TICK).await;
     let sent = node.others.state().snapshots.clone();
     let pauses = sent.windows(2).map(|pair| (pair[1].0 - pair[0].0).as_secs_f32() / TICK.as_secs_f32());
-    let expected = [5, 10, 15, 20, 25, 30, 35, 40, 45, 50, 50, 50].map(|ticks| (3 + ticks) as f32);
+    let expected = [5, 10, 20, 40, 50, 50, 50, 50, 50, 50, 50, 50].map(|ticks| (3 + ticks) as f32);
     assert!(pauses.clone().zip(expected).all(|(pause, ticks)| (pause - ticks).abs() <= 1.0), "{pauses:?}");
     assert_eq!(sent.len(), 13, "twelve transfers failed");
 }
