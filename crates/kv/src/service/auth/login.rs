@@ -65,19 +65,21 @@ impl Logins {
             // would seem to have ended.
             let hashes = Vec::from_iter(self.tokens.lock().keys().copied());
             let auth = log.read_stale(|state| state.auth().clone());
-            let mut has_ended = false;
+            let mut ended = BTreeSet::new();
             for hash in &hashes {
                 if auth.tokens().get(hash).is_none() {
                     let removed = self.tokens.lock().remove(hash);
-                    has_ended |= removed.as_ref().is_some_and(is_held_by_client);
+                    if removed.as_ref().is_some_and(is_held_by_client) {
+                        ended.insert(*hash);
+                    }
                 }
             }
 
-            // After a change of users, the dispatcher has already woken the watchers.
-            if has_ended {
-                watchers.wake_all();
+            // The dispatcher wakes all watchers after a change of users, but not when a token ends.
+            if !ended.is_empty() {
+                watchers.wake_holders_of(&ended);
             }
-            if has_ended || auth.version() != known_version {
+            if !ended.is_empty() || auth.version() != known_version {
                 known_version = auth.version();
                 self.revoked.notify_waiters();
             }

@@ -36,7 +36,7 @@ use tokio::time::sleep;
 
 use self::pacer::Pacer;
 use super::{Caller, KeyRange};
-use crate::command::size_bytes;
+use crate::command::{TokenHash, size_bytes};
 use crate::state_machine::Store;
 use crate::store::{ApplyError, Change, Cost, KeyValue, Requirement, WorkLimit};
 use raftkv_log::Handle;
@@ -148,6 +148,8 @@ struct Signal {
     /// The revision that the watcher reads next, or 0 if it is caught up.
     reading: AtomicU64,
     account: Account,
+    /// The token with which the watcher's client has logged in.
+    token: Option<TokenHash>,
 }
 
 impl Signal {
@@ -180,10 +182,14 @@ impl Watchers {
         self.interests.lock().watchers.len()
     }
 
-    /// Makes each watcher check whether it is still permitted.
-    pub(super) fn wake_all(&self) {
+    /// Wakes the watchers that have logged in with one of `tokens`, so that they check their login.
+    pub(super) fn wake_holders_of(&self, tokens: &BTreeSet<TokenHash>) {
         let interests = self.interests.lock();
-        interests.wake_all(interests.position.revision);
+        for Interest { signal, .. } in interests.watchers.values() {
+            if signal.token.is_some_and(|token| tokens.contains(&token)) {
+                signal.wake(interests.position.revision);
+            }
+        }
     }
 }
 
@@ -501,7 +507,8 @@ impl Watcher {
         let revision = AtomicU64::new(0);
         let waker = AtomicWaker::new();
         let reading = AtomicU64::new(next.revision);
-        let signal = Arc::new(Signal { revision, waker, reading, account: account.clone() });
+        let token = caller.login.as_ref().and_then(|login| login.token);
+        let signal = Arc::new(Signal { revision, waker, reading, account: account.clone(), token });
         let id = {
             let mut interests = watchers.interests.lock();
             backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));

@@ -95,6 +95,36 @@ async fn expired_token_ends_its_idle_streams() {
     assert_eq!(denial, Error::Apply(Denial::InvalidCredentials.into()));
 }
 
+/// The new password also ends a token that another client holds.
+#[tokio::test(start_paused = true)]
+async fn change_of_users_wakes_other_watchers_once() {
+    let mut member = Member::start();
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
+    member.issue("token");
+    let _stream = member.session().log_in(Credentials::Token(b"token")).await.unwrap();
+    let service = member.service.clone();
+    let root = Caller { login: Some(Login::certificate(ROOT)), ..caller() };
+    let session = service.session(&root);
+    let mut watcher = session.watch(KeyRange::ALL, Some(2)).await.unwrap().value;
+    watcher.read().unwrap();
+
+    let mut count_wakeups = async || {
+        let mut wakeups = 0;
+        while timeout(3 * RENEWAL_INTERVAL, watcher.changed()).await.is_ok() {
+            watcher.read().unwrap();
+            wakeups += 1;
+        }
+        wakeups
+    };
+    let change_password = async {
+        // The dispatcher has not yet seen that authentication is on.
+        count_wakeups().await;
+        session.change_auth(AuthChange::SetPassword { user: ROOT.into(), password: None }).await.unwrap();
+        count_wakeups().await
+    };
+    assert_eq!(member.serve(change_password, Member::commit).await, 1);
+}
+
 /// The client has logged in at the leader, and this follower has not applied that yet.
 #[tokio::test]
 async fn member_catches_up_before_it_rejects_a_token() {
