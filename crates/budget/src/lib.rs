@@ -13,6 +13,9 @@
 //!
 //! `docs/design/limits.md` explains the rules.
 
+// On Windows, this crate's errors would hide the message in crates/tls/src/lib.rs.
+#![cfg(unix)]
+
 mod cache;
 mod charge;
 mod eviction;
