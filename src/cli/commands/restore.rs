@@ -106,10 +106,11 @@ impl Restore {
         // After a failed restore, a member must not bootstrap an empty cluster in the directory. So
         // the mark of an unfinished restore is set before the source is read, with two exceptions
         // for a migration from etcd, which may have to keep using the directory:
-        // - The directory holds etcd's data, beside which no member starts without a store.
+        // - The directory holds only etcd's data, beside which no member bootstraps.
         // - The source is a local snapshot of etcd, which is checked before anything is written.
-        let has_etcd_data = etcd_directory::find(&self.data_dir).is_some();
-        if !has_etcd_data && !is_local_etcd_snapshot {
+        let has_no_store = matches!(raftkv_log::owner(&self.data_dir), Ok(None));
+        let has_only_etcd_data = has_no_store && etcd_directory::find(&self.data_dir).is_some();
+        if !has_only_etcd_data && !is_local_etcd_snapshot {
             raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
         }
 
@@ -120,9 +121,9 @@ impl Restore {
         let summary = if is_etcd_snapshot {
             self.restore_etcd(&source, own)?
         } else {
-            if has_etcd_data {
-                // `restore_backup` sets the mark even if the file is missing or is not a backup.
-                BackupHeader::read(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
+            if has_only_etcd_data {
+                // `restore_backup` sets the mark even if the file is missing or corrupt.
+                restore::verify_backup(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
             }
             self.restore_backup(&source, own)?
         };
