@@ -98,11 +98,13 @@ pub(super) async fn respond(
     if uri.path().starts_with(V1_PREFIX) {
         return v1::respond(request, kv, events, builder).await;
     }
-    let (kv, key) = match (kv, target::key(uri)) {
-        (Ok(kv), Ok(key)) => (kv, key),
-        (Err(rejection), _) | (_, Err(rejection)) => {
-            return raftexample::reject(&client.api, method, builder, rejection);
-        }
+    let kv = match kv {
+        Ok(kv) => kv,
+        Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),
+    };
+    let key = match target::key(uri) {
+        Ok(key) => key,
+        Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),
     };
     match Route::of(&key) {
         Route::Key => raftexample::respond(request, kv, &key, builder).await,
