@@ -111,8 +111,14 @@ async function readChanges(prefix, at) {
   const hasMore = first.cursor && first.changes.length === PAGE_CHANGES;
   if (!hasMore || groupByRevision(first.changes).length > PAGE_REVISIONS) return first;
 
-  const rest = await read('v1/history', { prefix, at, cursor: first.cursor, limit: CHANGES_MAX - PAGE_CHANGES });
-  return { ...rest, changes: [...first.changes, ...rest.changes] };
+  try {
+    const rest = await read('v1/history', { prefix, at, cursor: first.cursor, limit: CHANGES_MAX - PAGE_CHANGES });
+    return { ...rest, changes: [...first.changes, ...rest.changes] };
+  } catch (error) {
+    if (error.status !== 410) throw error;
+    // A compaction has passed the cursor.
+    return read('v1/history', { prefix, at, limit: CHANGES_MAX });
+  }
 }
 
 /** Returns the `rows` of the revisions up to `at`, and the parameters of the `older` page if there is one. */
