@@ -102,6 +102,7 @@ impl Availability {
             }
             self.caught_up_once.cancel();
 
+            // A `leader` of 0 means that this member knows no leader.
             let has_lost_leader = tokio::select! {
                 biased;
                 lost = leadership.wait_for(|now| now.leader == 0) => match lost {

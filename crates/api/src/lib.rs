@@ -56,7 +56,8 @@ impl Api {
         let name = connection.client_name();
         let login = if self.limits.allows_certificate_login { name.map(Login::certificate) } else { None };
         let account = connection.account().clone();
-        // Whether the client may use the store while authentication is off.
+        // Whether the client may use the store while authentication is off. A connection is exempt
+        // if it came in at an address that requires no TLS.
         let has_open_access = name.is_some() || connection.is_exempt() || !self.limits.requires_certificate;
         Ok(Caller { protocol, address: connection.peer_addr()?, account, login, has_open_access })
     }
@@ -79,7 +80,8 @@ impl Api {
     }
 
     /// Checks that there is a leader, that this member has caught up with it, and that its disk
-    /// works. Returns `false` if the member is a learner that waits for its promotion.
+    /// works. A failed check is an error. Returns `Ok(false)` if the member is a learner that waits
+    /// for its promotion.
     pub async fn is_ready(&self) -> Result<bool, raftkv_kv::Error> {
         if self.service.node_status().await?.wal.hung {
             return Err(raftkv_kv::Error::NotApplied(Rejection::DiskHung));

@@ -157,10 +157,11 @@ fn counter(to: &mut Registry, name: &str, help: &str, value: u64) {
     add::<Counter>(to, name, help).inc_by(value);
 }
 
-/// Converts OpenMetrics, the only text that the library writes, to the format that all scrapers read.
+/// Converts OpenMetrics, the only text that the library writes, to the format that all scrapers
+/// read.
 ///
-/// OpenMetrics omits `_total` in the `HELP` and `TYPE` lines of a counter. A parser of the Prometheus
-/// format would take its samples for another metric, without a type or a description.
+/// OpenMetrics omits `_total` in the `HELP` and `TYPE` lines of a counter. A parser of the
+/// Prometheus format would take its samples for another metric, without a type or a description.
 fn to_text_format(registry: &Registry) -> String {
     let mut open_metrics = String::new();
     text::encode(&mut open_metrics, registry).expect("writing to a String succeeds");

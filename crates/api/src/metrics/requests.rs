@@ -172,7 +172,8 @@ impl Requests {
     fn encode_counts(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut family = encoder.encode_descriptor("requests", "Client requests.", None, MetricType::Counter)?;
         for (protocol, operation) in self.used_rows() {
-            // Zeros are included, because PromQL's `rate` misses the first increase of a new series.
+            // Zeros are included, because PromQL's `rate` misses the first increase of a new
+            // series.
             for &outcome in Outcome::VARIANTS {
                 let count = self.row(protocol, operation).outcomes[outcome as usize].load(Relaxed);
                 let labels =
@@ -191,6 +192,7 @@ impl Requests {
                 continue;
             }
             let row = self.row(protocol, operation);
+            // The library writes the bound `f64::MAX` as `+Inf`.
             let bounds_seconds = BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::MAX]);
             let counts = row.buckets.iter().map(|count| count.load(Relaxed));
             let buckets: Vec<_> = bounds_seconds.zip(counts).collect();
@@ -226,7 +228,9 @@ pub struct Measurement<'a> {
     protocol: Protocol,
     /// A front end may correct this value after decoding the request.
     pub operation: Operation,
+    /// `None` if the request stays out of the latency histogram.
     started: Option<Instant>,
+    /// `Canceled` until `conclude` sets another outcome.
     outcome: Outcome,
 }
 
