@@ -64,7 +64,7 @@ impl Bucket {
         Ok(!page.result.objects.is_empty() || page.page_token.is_some())
     }
 
-    /// Requests one page of up to 1,000 objects at a time.
+    /// Lists raftkv's objects in a range of paths. It requests up to 1,000 objects at a time.
     pub(super) fn list(&self, paths: Range<String>) -> Entries<'_> {
         Box::pin(async_stream::try_stream! {
             let directory = self.directory();
@@ -99,7 +99,8 @@ impl Bucket {
     /// Returns the size and the content of an object, or `None` if it does not exist.
     pub(super) async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
         match self.read(name).await {
-            // A missing bucket has the same status, and so may a proxy that has lost its route.
+            // Check the error code and not the status 404. A missing bucket has that status too,
+            // and so may a proxy that has lost its route.
             Err(Error::S3 { source: S3Error::Rejected { code }, .. }) if code == "NoSuchKey" => Ok(None),
             other => other.map(Some),
         }

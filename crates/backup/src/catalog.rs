@@ -38,10 +38,11 @@ pub struct Catalog<'a> {
 /// The files that a catalog lists.
 enum Selection {
     All,
-    /// The name of a manual backup has no timeline, so it belongs to one only if there is no other.
     Timeline {
         timeline: Timeline,
-        has_manual_backups: bool,
+        /// Whether manual backups are listed, too. Their names have no timeline, so they count only
+        /// if the cluster has a single timeline.
+        lists_manual_backups: bool,
     },
 }
 
@@ -82,8 +83,8 @@ impl<'a> Catalog<'a> {
         Err(Error::SeveralClusters { url: target.url(""), clusters: catalogs.len(), flags: flags.collect() })
     }
 
-    /// Returns the `wanted` timeline, or else the newest. Fails if two were written at the same
-    /// time.
+    /// Returns the `wanted` timeline, or else the newest. Without `wanted`, it fails if two
+    /// timelines were written at the same time.
     pub(crate) async fn choose_timeline(&self, wanted: Option<TimelineId>) -> Result<Choice, Error> {
         let mut ids = self.timeline_ids();
         ids.extend(wanted);
@@ -91,7 +92,8 @@ impl<'a> Catalog<'a> {
             return Ok(Choice { timeline: ids.pop_first().unwrap_or_default(), abandoned: String::new() });
         }
 
-        // The operator may have deleted the files of a timeline.
+        // The operator may have deleted the files of a timeline, so keep only the timelines that
+        // still have some. Each gets a line of text for the messages below.
         let mut lines = BTreeMap::new();
         for id in ids {
             let catalog = self.select(id).await?;
@@ -154,7 +156,7 @@ impl<'a> Catalog<'a> {
             Some(claim) => claim.timeline.clone(),
             None => Timeline { id, ..Timeline::default() },
         };
-        Selection::Timeline { timeline, has_manual_backups: self.timeline_ids().len() <= 1 }
+        Selection::Timeline { timeline, lists_manual_backups: self.timeline_ids().len() <= 1 }
     }
 
     /// Returns the newest manual backup that a selection from this catalog leaves out.
@@ -190,8 +192,9 @@ impl<'a> Catalog<'a> {
 
     /// Lists older files, too.
     ///
-    /// It lists the recent hours again, because where a segment ends depends on the files before
-    /// it. Each range is [`GROWTH`] times as long as the last, so the repeated part is small.
+    /// It lists the recent hours again, because where a segment (a run of consecutive archive
+    /// files) ends depends on the files before it. Each range is [`GROWTH`] times as long as the
+    /// last, so the repeated part is small.
     pub(crate) async fn extend(&mut self) -> Result<(), Error> {
         self.scan.since = Time(self.scan.since.0.saturating_sub(self.step_millis));
         self.step_millis = self.step_millis.saturating_mul(GROWTH);
@@ -267,7 +270,7 @@ impl Selection {
     fn includes(&self, name: &Name) -> bool {
         match self {
             Selection::All => true,
-            Selection::Timeline { has_manual_backups, .. } if name.kind == Kind::Manual => *has_manual_backups,
+            Selection::Timeline { lists_manual_backups, .. } if name.kind == Kind::Manual => *lists_manual_backups,
             Selection::Timeline { timeline, .. } => timeline.includes(name),
         }
     }

@@ -27,7 +27,8 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
         Some(endpoint) => is_plain(&endpoint)?,
         None => false,
     };
-    // Without this, even a plain connection fails on a machine that has no CA certificates.
+    // Without this, even a plain connection fails on a machine that has no CA certificates. A web
+    // identity still needs them, because the client exchanges its token over HTTPS.
     let needs_no_ca = is_plain && get(Setting::WebIdentityTokenFile).is_none();
     builder
         .with_bucket_name(bucket)

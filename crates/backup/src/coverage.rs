@@ -54,6 +54,7 @@ impl Span {
             match gap.after {
                 Some(to) if from <= to => spans.push(Span { from, to }),
                 Some(_) => {}
+                // The gap's start is unknown, so no earlier moment counts as restorable.
                 None => spans.clear(),
             }
             let Some(until) = gap.until else { return spans };
@@ -101,8 +102,8 @@ impl Gap {
         }
     }
 
-    /// Merges the gaps with the least time between them, until few enough are left. An open gap
-    /// stays as it is.
+    /// Merges the gaps with the least time between them, until at most `GAPS_MAX` are left. An open
+    /// gap stays as it is.
     pub(super) fn limit(gaps: &mut Vec<Gap>) {
         let millis = |point: Option<RestorePoint>| point.map_or(0, |point| point.time.0);
         let distance = |nth: &usize| millis(gaps[*nth].after).saturating_sub(millis(gaps[nth - 1].until));
@@ -206,7 +207,7 @@ impl Coverage {
         }
     }
 
-    /// Adds a gap after the last span, unless there is one.
+    /// Adds a gap after the last span, unless the last gap is already open.
     pub(super) fn open_gap(&mut self, listing: &Listing) {
         if !self.gaps.last().is_some_and(Gap::is_open) {
             self.gaps.push(gap_between(listing, self.spans.last().map(|span| span.to), None));
@@ -222,6 +223,8 @@ fn find_spans(listing: &Listing, backups: &[Name]) -> Vec<Span> {
     let mut previous: Option<Name> = None;
     for &backup in backups {
         let span = Span { from: RestorePoint::end_of(backup), to: listing.end(&backup).point() };
+        // Either an archive file ends at this backup, or nothing has changed since the previous
+        // backup.
         let is_linked = archived.contains(&backup.hash()) || previous.is_some_and(|old| old.hash() == backup.hash());
         match spans.last_mut() {
             Some(last) if is_linked && span.from.revision <= last.to.revision => last.to = last.to.max(span.to),

@@ -111,6 +111,8 @@ impl Directory {
             let mut rest = paths.clone();
             loop {
                 let names = self.first_names(rest.clone()).await?;
+                // Only a full page can have a successor. Appending a zero byte gives the first
+                // possible name after this page.
                 let next = names.get(PAGE_NAMES - 1).map(|last| format!("{last}\0"));
                 let mut names = names.into_iter();
                 while names.len() > 0 {
@@ -204,6 +206,7 @@ impl Directory {
         step("create", path, create).await
     }
 
+    /// Returns the size and the content of a file, or `None` if it does not exist.
     pub async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
         self.check_reachable().await?;
         let path = self.path.join(name);
@@ -273,6 +276,7 @@ impl Page {
             }
             self.names.push(name);
             if self.names.len() > PAGE_NAMES {
+                // Drop the largest name. No name from there on can be in this page.
                 self.range.end = self.names.pop().expect("the page is full");
             }
         }
@@ -326,6 +330,7 @@ async fn step<T: Send + 'static>(
     let run = async {
         let guard = LOCK.lock().await;
         blocking::run(move || {
+            // The thread holds the lock until the work ends, even after a timeout.
             let _guard = guard;
             work()
         })

@@ -159,6 +159,7 @@ pub fn is_intact(file: impl BufRead, identities: &Identities) -> bool {
     let keys = identities.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);
     match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
         Ok(mut plaintext) => io::copy(&mut plaintext, &mut io::sink()).is_ok(),
+        // `NoMatchingKeys` means that the header could be parsed.
         Err(error) => matches!(error, DecryptError::NoMatchingKeys),
     }
 }

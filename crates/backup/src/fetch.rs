@@ -83,6 +83,8 @@ impl Fetch<'_> {
         }
     }
 
+    /// Chooses the cluster and its timeline, and lists their recent files. A *timeline* is one
+    /// history of a cluster: a clone or a rollback starts another.
     async fn open_catalog<'a>(&self, target: &'a Target) -> Result<Catalog<'a>, Error> {
         let catalog = Catalog::choose_cluster(target, self.cluster_id).await?;
         for segment in &catalog.listing.unfinished {
@@ -182,8 +184,9 @@ impl Fetch<'_> {
         let Some(base) = catalog.listing.base(self.until) else { return Ok(None) };
         let reaches = |name: Name| matches!(self.until, Some(Moment::Revision(revision)) if name.revision >= revision);
         if reaches(base) {
-            // An earlier backup with its archive is more exact (see `Listing::base`). So use this
-            // backup alone only if no older files are left to list.
+            // An earlier backup with its archive is more exact, because this backup may have later
+            // changes to users, which do not raise the revision. So use this backup alone only if
+            // no older files are left to list.
             return Ok(catalog.is_complete().then_some(Plan { base, archives: Vec::new() }));
         }
         // A file is named after its last change, so the one that passes the moment is needed, too.
@@ -205,6 +208,7 @@ impl Fetch<'_> {
         if self.until.is_some() {
             return Err(if file.path().exists() { Error::OneMoment(file.url) } else { Error::Missing(file.url) });
         }
+        // A special file, such as a pipe, is never decrypted, so it counts as plaintext.
         if file.path().exists() && !file.path().is_file() {
             self.identities.accept_plaintext(&file.url)?;
         }
@@ -237,6 +241,7 @@ impl Fetch<'_> {
             |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
         let (earlier, later): (Vec<_>, Vec<_>) = listing.backup_names().partition(starts_before);
         let Some(base) = earlier.into_iter().max_by_key(|name| listing.end(name).index.max(name.index)) else {
+            // No usable backup starts early enough. Name a damaged one that does, if there is one.
             for segment in listing.damaged.iter().rev() {
                 if let Some(damage) = segment.last.damage()
                     && !segment.first.is_archive()

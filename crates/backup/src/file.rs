@@ -117,7 +117,9 @@ impl ListedFile {
     }
 
     fn new(name: Name, found: &Found) -> Self {
-        // Two members have encrypted the same large archive file, and either may have written last.
+        // Several checksums mean that two members have each encrypted the same large archive file,
+        // and either may have written last. A missing file keeps a checksum, so that a deletion can
+        // find that marker.
         let is_ambiguous = found.checksums.len() > 1 && found.size_bytes.is_some();
         let checksum = if is_ambiguous { None } else { name.checksum.or(found.checksums.first().copied()) };
         let condition = match found.size_bytes {

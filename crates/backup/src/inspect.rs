@@ -44,6 +44,8 @@ fn directory(path: &Path) -> Result<Findings, Error> {
             lines.push(format!("member {}{cluster}, bootstrap hash {:016x}", owner.id, owner.bootstrap_hash));
             true
         }
+        // The directory has no identity, but a mark or set-aside files show that a member has used
+        // it.
         Ok(None) if !lines.is_empty() => return Ok(Findings { lines, state: None, is_corrupt: true }),
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
         Err(error @ StartError::Wal(WalError::OtherFormat { .. })) => return Err(error.into()),

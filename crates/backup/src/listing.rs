@@ -214,17 +214,21 @@ impl Listing {
         segments
     }
 
-    /// Whether the files have changes that a cluster lacks. Its journal starts at `archived`, its
-    /// store is at `revision`, and its last backup has `backup_index`.
+    /// Whether the files have changes that a cluster lacks. That cluster's journal, the queue of
+    /// its unarchived changes, starts at `archived`, its store is at `revision`, and its last
+    /// backup has `backup_index`.
     ///
     /// The cluster itself may have uploaded a file that starts at `archived`. But it uploads a
-    /// successor of that file only after it has released the file from its journal.
+    /// successor of that file only after it has released (removed) the file's changes from its
+    /// journal.
     pub(super) fn is_ahead_of(&self, archived: Hash, revision: u64, backup_index: u64) -> bool {
         let mut unreleased = self.archives.iter().filter(|segment| segment.previous() == Some(archived));
         let is_continued = |segment: &Segment| self.chain(&segment.last.name).next().is_some() || segment.files > 1;
         if unreleased.any(is_continued) {
             return true;
         }
+        // Otherwise, look for a revision that the store has not reached. Only files after the last
+        // backup or at the journal's start count, because older ones may be from before a rollback.
         self.names().any(|name| {
             let is_later = name.index > backup_index || name.previous() == Some(archived);
             is_later && name.revision > revision
@@ -267,7 +271,8 @@ impl Listing {
     fn newest_base(&self) -> Option<Name> {
         let newest = self.backup_names().next_back()?;
         // A manual backup has no archive, so prefer the newest scheduled backup if its archive
-        // ends later.
+        // ends later. The exception is a rollback between the two backups, after which the newer
+        // one has the lower revision.
         if let Some(scheduled) = self.scheduled_backups().next_back() {
             let end = self.end(&scheduled);
             let ends_later = (end.revision, end.index) > (newest.revision, newest.index);
@@ -295,6 +300,7 @@ impl Listing {
     pub(super) fn next_unusable(&self, base: Name) -> Option<&Segment> {
         let end = self.end(&base);
         let end_hash = self.chain(&base).last().map_or(base.hash(), |segment| segment.hash());
+        // Whether a file comes after the end of the chain.
         let is_later = |name: &Name| {
             // A rollback leaves files with high indexes, but none above that of the next backup.
             let is_abandoned = name.index <= base.index && name.time < end.time;

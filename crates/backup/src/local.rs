@@ -92,6 +92,8 @@ impl LocalBackup {
         if !has_hash || cluster_id != Some(name.cluster_id) || state.revision() != name.revision {
             return Err(self.file.unusable("it was renamed or replaced, and has the content of another backup"));
         }
+        // The backup was chosen for the time in its name, so its last revision must not be later
+        // than the wanted time.
         if self.archives.is_empty() && matches!(self.until, Some(Moment::UnixMillis(at)) if at < end.revision_millis) {
             return Err(self
                 .file
@@ -121,6 +123,7 @@ impl LocalBackup {
             replayed.map_err(|why| file.unusable(why))?;
         }
         if !self.archives.is_empty() {
+            // The archive lacks the renewals of leases, so each granted lease gets its full TTL.
             state.renew_granted_leases();
         }
         Ok(changes)

@@ -19,7 +19,8 @@ pub struct Name {
     pub cluster_id: ClusterId,
     /// When a backup was taken, or the time of the last change in an archive file.
     pub time: Time,
-    /// Orders the files of a cluster in one target. See
+    /// Orders the files of a cluster in one target. It is the log index at the file's end, but a
+    /// backup may get a higher one so that it sorts last. See
     /// [`Listing::next_index`](super::Listing::next_index).
     pub index: u64,
     /// The last revision in the file.
@@ -126,6 +127,8 @@ impl Name {
             Some(rest) => rest.split_once('-')?,
             None => ("0", fields),
         };
+        // The fields are the index, the revision, up to two hashes, and perhaps a checksum. The
+        // limit of 5 keeps the checksum, which contains a dash, in one piece.
         let fields = Vec::from_iter(fields.splitn(5, '-'));
         let [index, revision, ref hashes @ ..] = fields[..] else { return None };
         let kind = match hashes {

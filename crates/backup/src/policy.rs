@@ -1,4 +1,8 @@
 //! The backup flags that all voters share, so that no single leader decides what is deleted.
+//!
+//! Each voter *announces* its flags through the log, as numbers. For each flag, the largest value
+//! takes effect. `BACKUP_ALLOW_PLAINTEXT` is therefore inverted: 0 allows plaintext, and the safe
+//! value 1 forbids it.
 
 use std::time::Duration;
 
@@ -18,7 +22,8 @@ pub struct Policy {
     pub retention: Duration,
     /// The maximum number of full backups, if there is one.
     pub keep: Option<usize>,
-    /// Whether a member without recipients may end the encryption of the backups.
+    /// Whether a member without public keys (`--backup-recipients`) may end the encryption of the
+    /// backups.
     pub allows_plaintext: bool,
 }
 
@@ -62,7 +67,8 @@ impl Policy {
     /// than an interval ahead proves a wrong clock, which must not stop the backups.
     pub(crate) fn is_due(&self, last: Time, now: Time) -> bool {
         let interval = self.interval.as_secs();
-        // The interval is 0 if the only member with a target has just lost its vote.
+        // The interval is 0 if the only member with a target has just lost its vote. Both quotients
+        // are then `None`, and the comparison is false.
         let is_later_interval = now.seconds().checked_div(interval) > last.seconds().checked_div(interval);
         let is_clock_wrong = last.seconds() > now.seconds() + interval;
         is_later_interval || is_clock_wrong

@@ -251,6 +251,7 @@ fn first_revision(state: &State, first: FirstRevision, now: Duration) -> Result<
         // A watcher may start at the first revision, and a backup lacks the events of `last`.
         FirstRevision::Keep => last.saturating_add(1),
     };
+    // With a clock that is unset or behind, `revision_from_clock` returns `last`.
     if revision <= last {
         return Err(Error::ClockBehind(last));
     }
@@ -270,7 +271,7 @@ fn revision_from_clock(last: u64, written: Duration, now: Duration) -> u64 {
     };
     let revision = revisions_since(CLOCK_MIN).max(last.saturating_add(revisions_since(written)));
     // Above 14 digits, use the Unix time in microseconds. Version 0.1 does so, and may have
-    // restored the same data.
+    // restored the same data. This needs a clock that is set, and a result above `last`.
     let unix_micros = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
     if revision > SHORT_REVISION_MAX && unix_micros > last && now >= CLOCK_MIN { unix_micros } else { revision }
 }

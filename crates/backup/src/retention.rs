@@ -20,7 +20,7 @@ const RECENT_RECEIPTS: usize = 16;
 /// Older receipts are thinned to about this many per retention, or per `--backup-keep` backups.
 const STEPS: u64 = 32;
 
-/// Beyond this, the oldest receipt is dropped, which can only delay a deletion.
+/// Beyond this many receipts, the oldest receipt is dropped, which can only delay a deletion.
 const RECEIPTS_MAX: usize = 160;
 
 /// Proves that this cluster has taken and verified a backup.
@@ -95,6 +95,8 @@ impl<'a> Retention<'a> {
     /// policy lets no file expire yet.
     pub fn expire(&self, receipts: &mut Vec<Receipt>, policy: &Policy, now: Time, clock_millis: u64) -> Option<Name> {
         let count = receipts.last()?.number + 1;
+        // The newest expired backup is itself kept: restoring the oldest moments within the
+        // retention starts from it.
         let first_kept = receipts.iter().rposition(|receipt| {
             let keeps_enough = policy.keep.is_some_and(|keep| count - receipt.number >= keep as u64);
             (keeps_enough || receipt.is_expired(policy, now, clock_millis)) && self.find(receipt).is_some()
@@ -144,6 +146,7 @@ impl<'a> Retention<'a> {
     pub fn files_before(&self, first_kept: Name) -> Vec<Segment> {
         let Listing { backups, archives, damaged, unfinished, .. } = self.listing;
         let (older, kept) = self.backups.split_at(self.position(first_kept));
+        // The archive segments that some backups lead to, each identified by the hash at its start.
         let starts = |backups| BTreeSet::from_iter(self.listing.reachable(backups).map(Segment::previous));
         let obsolete = starts(older);
         let needed = starts(kept);
@@ -152,7 +155,8 @@ impl<'a> Retention<'a> {
         let mut segments = Vec::from_iter(older.map(|file| Segment::of(*file)));
         segments.extend(damaged.iter().chain(unfinished).filter(|segment| segment.first.precedes(&first_kept)));
         segments.extend(archives.iter().filter(|segment| {
-            // The revision orders a file whose predecessor is lost, or on another machine.
+            // No backup leads to a file whose predecessor is lost or on another machine, so
+            // `precedes` judges that file by its revision.
             let is_older = obsolete.contains(&segment.previous()) || segment.first.precedes(&first_kept);
             is_older && !needed.contains(&segment.previous())
         }));

@@ -17,7 +17,7 @@ const LOG_FILES: u64 = 32;
 const LOG_FILE_BYTES: u64 = 16 << 20;
 
 /// Besides its next snapshot, the log soon needs this much for its next WAL segment.
-const URGENT_BYTES: u64 = 64 << 20;
+const NEXT_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// An amount of disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -54,7 +54,8 @@ impl Room {
         urgent: Space { bytes: 0, files: 0 },
     };
 
-    /// Measures the disk of a directory, which need not exist yet. This blocks.
+    /// Measures the disk of a directory, which need not exist yet. This blocks. `state_bytes` is
+    /// the estimated size of the log's next snapshot.
     pub fn measure(path: &Path, log: &DiskUsage, state_bytes: u64) -> io::Result<Room> {
         let existing = existing_ancestor(path)?;
         let stats = rustix::fs::statvfs(&existing)?;
@@ -70,7 +71,7 @@ impl Room {
     /// Returns the room on the disk of a log that may grow by `growth_bytes`.
     pub fn shared(free: Space, growth_bytes: u64, state_bytes: u64) -> Room {
         let reserved = Space { bytes: growth_bytes, files: LOG_FILES + growth_bytes / LOG_FILE_BYTES };
-        let urgent = Space { bytes: growth_bytes.min(state_bytes + URGENT_BYTES), files: LOG_FILES };
+        let urgent = Space { bytes: growth_bytes.min(state_bytes + NEXT_SEGMENT_BYTES), files: LOG_FILES };
         Room { free, reserved, urgent }
     }
 

@@ -23,8 +23,9 @@ const HOUR_MILLIS: u64 = 3_600_000;
 /// A background scan reads at most 20,000 names per second.
 const PAUSE_PER_FILE: Duration = Duration::from_micros(50);
 
-/// A background scan fails rather than use more memory than this many extra segments take. A
-/// healthy target has up to [`USUAL_SEGMENTS`] for each hour and for each backup.
+/// To bound its memory, a background scan fails if it finds more than this many segments beyond
+/// those of a healthy target. A healthy target has up to [`USUAL_SEGMENTS`] for each hour and for
+/// each backup.
 const EXTRA_SEGMENTS_MAX: usize = 50_000;
 const USUAL_SEGMENTS: usize = 3;
 
@@ -180,6 +181,8 @@ impl Target {
                 clusters.push(name.cluster_id);
                 entries = list_from(after(&format!("raftkv-{}", name.cluster_id)));
             } else if let Some((other_target, _)) = path.split_once('/') {
+                // Skip a subdirectory with foreign files. The `max` ensures progress even if this
+                // path sorts after the `~` that `after` appends.
                 entries = list_from(after(&format!("{other_target}/")).max(after(&path)));
             }
         }

@@ -44,8 +44,9 @@ pub struct Record {
     pub verify_error: Option<FailedAttempt>,
     /// The number of files whose content only their private key can verify.
     pub unverifiable_files: u64,
-    /// The number of damaged files, and the newest of them.
+    /// The number of damaged files.
     pub damaged_files: u64,
+    /// The newest damaged files, in at most `NAMED_MAX` entries.
     pub damaged: Vec<DamagedFiles>,
     /// When the leader last found a new gap or a new damaged file.
     pub last_loss: Option<Time>,
@@ -56,6 +57,7 @@ pub struct Record {
     /// The proofs of this cluster's backups, from old to new. The retention needs them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) receipts: Vec<Receipt>,
+    /// Identify this cluster, as opposed to a clone, as the writer of its timeline.
     #[serde(skip_serializing_if = "Tokens::is_empty")]
     pub(super) tokens: Tokens,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -208,6 +210,8 @@ impl Record {
         // their end.
         let mut later = self.gaps.clone();
         later.retain(|gap| gap.is_open() || !before.gaps.contains(gap));
+        // An open gap that the check has found is merged into the first kept gap, and supplies its
+        // start.
         if let Some(next) = later.first_mut()
             && let Some(open) = gaps.pop_if(|gap| gap.is_open())
         {

@@ -96,7 +96,8 @@ impl Target {
             #[cfg(feature = "testing")]
             Target::Memory(memory) => memory.put(name, parts).await?,
         };
-        // The other files are streamed, so their checksum was not known in time for their name.
+        // Backups and large archive files are streamed, so their checksum was not known in time for
+        // their name.
         if !is_small_archive {
             self.add_marker(name, Marker::Checksum(checksum)).await?;
         }
@@ -131,6 +132,7 @@ impl Target {
         if let Target::Bucket(bucket) = self {
             return bucket.discard(&name.to_string()).await;
         }
+        // In a directory, `NAME.partial` is the unfinished file itself.
         self.remove_marker(name, Marker::Partial).await
     }
 

@@ -9,6 +9,9 @@
 //! timeline 00000000   a ◀── a-b ◀── b-c ◀── c-d          the original
 //! timeline 5e1f09c2          ▲───── b-x      y ◀── y-z   a clone from the time of b
 //! ```
+//!
+//! Each letter is the hash of a point in the history. `a` and `y` are full backups, and `a-b` is
+//! the archive file with the changes from `a` to `b`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,7 +26,8 @@ use super::{Error, Name, Target};
 /// A deposed leader may still write its token, so the cluster remembers this many.
 const TOKENS_MAX: usize = 8;
 
-/// Keeps the record small. The files of an older ancestor can be restored with its own ID.
+/// Keeps the replicated status of the backups small. The files of an older ancestor can be restored
+/// with its own ID.
 const ANCESTORS_MAX: usize = 8;
 
 /// A larger file is not a list of timelines.

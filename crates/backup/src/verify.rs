@@ -33,7 +33,8 @@ pub async fn is_fault_of_file(target: &Target, file: ListedFile, error: &Error) 
     if !error.is_refusal() {
         return false;
     }
-    // As a probe, read another file: the list of timelines.
+    // As a probe, read another file: the list of timelines. A missing list has no claims, and does
+    // not prove that reads work.
     let probe = Timelines::read(target, file.name.cluster_id).await;
     probe.is_ok_and(|timelines| !timelines.claims.is_empty())
 }
@@ -49,7 +50,7 @@ pub async fn is_intact(file: ListedFile, mut content: Content<'_>, identities: &
     let (sender, parts) = mpsc::channel(QUEUED_PARTS_MAX);
     let download = async move {
         while let Some(part) = content.try_next().await? {
-            // The check may end early.
+            // Sending fails if the check has ended early. The download still runs to its end.
             sender.send(part).await.ok();
         }
         Ok(())

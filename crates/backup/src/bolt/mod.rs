@@ -11,6 +11,10 @@
 //! bucket    root page u64, sequence u64, then a page if the root is 0
 //! ```
 //!
+//! Pages 0 and 1 are meta pages, which point to the bucket that lists all top-level buckets.
+//! `branch` and `leaf` are the elements of the tree's pages. An element's offset leads from the
+//! element to its key, and in a leaf the value follows the key.
+//!
 //! The Rust ports of bbolt map the file and trust its content. This reader checks every offset.
 
 mod writer;
@@ -35,8 +39,10 @@ const META_BYTES: usize = 56;
 /// Far more levels than a tree of 2^64 keys has.
 const DEPTH_MAX: usize = 64;
 
+/// The fields of a meta page, followed by their checksum.
 type Meta = [u8; META_BYTES + 8];
 
+/// Receives a key and its value.
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> io::Result<()>;
 
 pub struct Database {
@@ -154,7 +160,8 @@ fn slice(bytes: &[u8], start: usize, len: usize) -> io::Result<&[u8]> {
     bytes.get(start..start + len).ok_or_else(|| corrupt("an element exceeds its page"))
 }
 
-/// Reads a number of up to 8 bytes.
+/// Reads a number of `len` bytes, at most 8. The callers take `start` and `len` from the layout at
+/// the top of this file.
 fn number(bytes: &[u8], start: usize, len: usize) -> io::Result<u64> {
     let mut padded = [0; 8];
     padded[..len].copy_from_slice(slice(bytes, start, len)?);

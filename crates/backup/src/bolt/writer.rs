@@ -10,6 +10,7 @@ use super::{BRANCH, ELEMENT_BYTES, HEADER_BYTES, LEAF, MAGIC, fnv1a};
 
 const PAGE_BYTES: usize = 4096;
 const VERSION: u32 = 2;
+/// Two more kinds of pages, besides `BRANCH` and `LEAF`.
 const META: u64 = 4;
 const FREE_LIST: u64 = 16;
 
@@ -38,7 +39,7 @@ pub struct Writer<'a> {
     buckets: Vec<Pair>,
     /// The written leaves of the current bucket.
     leaves: Vec<Child>,
-    /// The content of its next leaf.
+    /// The content of the current bucket's next leaf.
     pairs: Vec<Pair>,
     pair_bytes: usize,
 }
@@ -87,6 +88,8 @@ impl<'a> Writer<'a> {
         buckets.sort();
         let root = self.write_leaf(&buckets, IS_BUCKET)?.page_id;
         self.write_page(FREE_LIST_PAGE, FREE_LIST, 0, &[])?;
+        // Write both meta pages. Each uses its page ID as the transaction ID. The two zeros in
+        // `meta` are the flags and the root bucket's sequence.
         for id in 0..FREE_LIST_PAGE {
             let mut meta = MAGIC.to_vec();
             meta.extend([VERSION, PAGE_BYTES as u32, 0].map(u32::to_le_bytes).concat());

@@ -16,7 +16,7 @@ use raftkv_kv::backup::{
 use raftkv_log::offline::CREATED;
 
 use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS};
-use super::{revision_of, wal, warn_of_large_values};
+use super::{leading_number, wal, warn_of_large_values};
 use crate::bolt::corrupt;
 
 /// A message shows this much of a key or a name.
@@ -58,6 +58,7 @@ pub fn load(path: &Path) -> io::Result<Loaded> {
         return Err(io::Error::other(format!("correct the following in etcd, and take a new snapshot:\n  {list}")));
     }
     warnings.extend(warn_of_large_values(&state, "--max-value-bytes"));
+    // Without a checksum, the file is a member's own database and not a saved snapshot.
     if !snapshot.has_checksum {
         warnings.extend(check_wal(path, &snapshot)?);
         warnings.push(format!(
@@ -96,6 +97,7 @@ struct Loader {
 }
 
 impl Loader {
+    /// Passes the changes to the builder, grouped by revision.
     fn add_keys(&mut self, snapshot: &Snapshot) -> io::Result<()> {
         let mut current = 0;
         let mut changes = Vec::new();
@@ -111,6 +113,7 @@ impl Loader {
                 end_revision(current, &mut changes);
                 current = revision;
             }
+            // A change with an empty key only raises the revision.
             if !key.is_empty() {
                 changes.push((key, after.map(key_value)));
             }
@@ -125,7 +128,7 @@ impl Loader {
         snapshot.database.visit(AUTH, &mut |name, value| {
             match name {
                 AUTH_ENABLED => is_enabled = value != [0],
-                AUTH_REVISION => version = revision_of(value)?,
+                AUTH_REVISION => version = leading_number(value)?,
                 _ => return Err(corrupt(&format!("it has the unknown authentication setting {}", quote(name)))),
             }
             Ok(())
@@ -160,6 +163,7 @@ impl Loader {
         for permission in &role.key_permission {
             let keys = bounds(permission);
             let start = quote(&permission.key);
+            // The end is exclusive, so it may be the longest key plus one byte.
             if permission.key.len() > KEY_BYTES_MAX || permission.range_end.len() > KEY_BYTES_MAX + 1 {
                 self.problems.push(format!("role {name:?}: the permission on {start} exceeds {KEY_BYTES_MAX} bytes"));
             }

@@ -56,7 +56,7 @@ const SHA256_BYTES: u64 = 32;
 const REVISION_BYTES: usize = 17;
 const TOMBSTONE: u8 = b't';
 
-/// By default, neither etcd nor raftkv accepts a write above this size.
+/// By default, neither etcd nor raftkv accepts a write above 1.5 MiB.
 const DEFAULT_VALUE_BYTES_MAX: usize = 3 << 19;
 
 /// A lease as etcd stores it.
@@ -107,7 +107,8 @@ impl Snapshot {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let size = file.metadata()?.len();
-        // The size of the database is a multiple of 512 bytes.
+        // The size of the database is a multiple of 512 bytes, so the remainder shows whether a
+        // SHA-256 follows it.
         match size % 512 {
             0 => lock(&file)?,
             SHA256_BYTES => verify(&file, size - SHA256_BYTES)?,
@@ -121,7 +122,7 @@ impl Snapshot {
         let mut compacted = 0;
         self.database.visit(META, &mut |name, value| {
             if COMPACTIONS.contains(&name) {
-                compacted = compacted.max(revision_of(value)?);
+                compacted = compacted.max(leading_number(value)?);
             }
             Ok(())
         })?;
@@ -133,17 +134,18 @@ impl Snapshot {
         let mut index = 0;
         self.database.visit(META, &mut |name, value| {
             if name == APPLIED_INDEX {
-                index = revision_of(value)?;
+                index = leading_number(value)?;
             }
             Ok(())
         })?;
         Ok(index)
     }
 
-    /// Visits the revision, the key and the new version of each change, from old to new.
+    /// Visits the revision, the key and the new version of each change, from old to new. The
+    /// version is `None` for a deletion, and for a change that only raises the revision.
     fn visit_changes(&self, mut visit: impl FnMut(u64, Bytes, Option<KeyValue>)) -> io::Result<()> {
         let has_keys = self.database.visit_if_exists(KEYS, &mut |name, value| {
-            let revision = revision_of(name)?;
+            let revision = leading_number(name)?;
             let change = KeyValue::decode(value).map_err(|_| corrupt("a key is invalid"))?;
             let exists = name.get(REVISION_BYTES) != Some(&TOMBSTONE) && !change.key.is_empty();
             let is_valid = revision > 1
@@ -160,7 +162,8 @@ impl Snapshot {
     }
 }
 
-fn revision_of(bytes: &[u8]) -> io::Result<u64> {
+/// Parses the first 8 bytes as a revision or an index, which must not be negative.
+fn leading_number(bytes: &[u8]) -> io::Result<u64> {
     let revision = bytes.first_chunk().and_then(|bytes| u64::try_from(i64::from_be_bytes(*bytes)).ok());
     revision.ok_or_else(|| corrupt("a revision is invalid"))
 }

@@ -60,8 +60,8 @@ struct Request {
 pub struct Unapplied {
     /// These changed keys, and are certainly missing.
     pub committed: usize,
-    /// These may be missing. etcd saves its commit index lazily, and 3.4 saves its applied index
-    /// only after a write to keys.
+    /// These may be missing. etcd saves its commit index lazily, and etcd 3.4 saves its applied
+    /// index only after a write to keys.
     pub pending: usize,
 }
 

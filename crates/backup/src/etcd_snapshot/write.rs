@@ -80,7 +80,9 @@ fn write_keys(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
         }
         out.put(change_name(revision, position, !version.exists()), change.encode_to_vec())
     })?;
-    // `--bump-revision` counts from the last change, so the newest revision must have one.
+    // `--bump-revision` counts from the last change, so the newest revision must have one. A
+    // deletion with an empty key serves as that change. In a backup, which has no history, the
+    // first complete revision is the one after the current revision.
     let newest = state.revision().max(state.first_complete_revision());
     if last < newest {
         out.put(change_name(newest, 0, true), Vec::new())?;
@@ -120,6 +122,8 @@ fn write_leases(state: &State, out: &mut Writer<'_>, warnings: &mut Vec<String>)
     let mut negative = 0;
     for (id, lease) in state.leases().iter() {
         let left_millis = lease.deadline_millis.saturating_sub(state.time().clock_millis);
+        // A lease that stands for a single key's TTL gets only its remaining time. A granted lease
+        // gets its full TTL.
         let ttl_millis = if lease.is_of_key { left_millis } else { lease.ttl_millis };
         let ttl_seconds = ttl_millis.div_ceil(1000).clamp(1, TTL_SECONDS_MAX);
         out.put(id.to_be_bytes(), Lease { id, ttl_seconds }.encode_to_vec())?;
@@ -184,6 +188,7 @@ fn permission(Bounds { start, end }: &Bounds, access: Access) -> Permission {
         Access::Write => Type::Write,
         Access::ReadWrite => Type::Readwrite,
     };
+    // In etcd, a zero byte means no end, and an empty end means a single key.
     let range_end = match end {
         None => vec![0],
         Some(end) if end.strip_suffix(&[0]) == Some(&start[..]) => Vec::new(),

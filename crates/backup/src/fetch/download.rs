@@ -20,7 +20,8 @@ use crate::{Bucket, Damage, Error, ListedFile, Target, verify};
 pub const DOWNLOADS_MAX: usize = 16;
 
 impl Fetch<'_> {
-    /// Verifies files, and fails with [`Error::Damaged`] at the first that is not intact.
+    /// Downloads and verifies files, and fails with [`Error::Damaged`] at the first that is not
+    /// intact.
     ///
     /// S3 objects go into one temporary file, because a file for each could exceed the descriptor
     /// limit. Files in a directory are used in place.

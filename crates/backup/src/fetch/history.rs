@@ -3,6 +3,10 @@
 //!
 //! The times in the archive do not always ascend, because a leader may set a wrong clock back. So a
 //! time means the last revision that was written at or before it.
+//!
+//! A *base* is the full backup at which a replay starts, and its *chain* is the archive files that
+//! continue it. A *segment* is a run of consecutive archive files. An *orphan* is a file whose
+//! predecessor is not listed.
 
 use futures_util::Stream;
 use raftkv_kv::backup::{Journal, PastChange};
@@ -47,9 +51,9 @@ impl Fetch<'_> {
             let mut catalog = self.open_catalog(&target).await?;
             let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
             let listing = &catalog.listing;
-            // The newest revision that has not been returned yet.
             let newest = listing.archives_in_order().pop();
             let revisions = newest.iter().chain(listing.damaged.last()).map(|segment| segment.last.name.revision);
+            // The newest revision that has not been returned yet.
             let mut next = revisions.max().unwrap_or(0);
             // The hashes of the backups whose chains are done. An older chain stops at them.
             let mut replayed = Vec::new();
@@ -109,6 +113,8 @@ impl Fetch<'_> {
     /// Plans the restore of a time. Returns `None` if no files cover it.
     pub(super) async fn plan_to_time(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Plan>, Error> {
         let listing = &catalog.listing;
+        // There are two candidates: a backup that covers the time by itself, and a replay through
+        // the archive file `last`. The replay is preferred if `last` is later in the log.
         let needs_no_archive = |base: &Name| base.time.0 == millis || listing.chain(base).next().is_none();
         let backup = listing.base(Some(Moment::UnixMillis(millis))).filter(needs_no_archive);
         if let Some(Stop { segment, file: last, .. }) = self.locate(catalog, millis).await?
@@ -116,7 +122,8 @@ impl Fetch<'_> {
         {
             let reaches_time = last.time.max(listing.end(&segment.last.name).time).0 >= millis;
             let chain = if reaches_time { listing.chain_to(segment) } else { None };
-            // If `last` ends before the time, a missing file after it may have the moment.
+            // A missing file may be the reason that there is no chain. And if `last` ends before
+            // the time, a missing file after it may have the moment. Report either as an error.
             let may_end_early = last.time.0 < millis && !listing.has_backup_after(&last, millis);
             if (chain.is_none() || may_end_early)
                 && let Some(base) = listing.backup_names().rfind(|base| base.index < last.index)

@@ -14,7 +14,8 @@ pub struct Verification {
     pub size_bytes: u64,
     /// The encrypted files without a checksum, if there is no private key to verify them with.
     pub unverified_files: u64,
-    /// The files for the newest moment, or `None` if they are encrypted and there is no private key.
+    /// The files for the newest moment, or `None` if they are encrypted and there is no private
+    /// key.
     pub newest: Option<Result<LocalBackup, Error>>,
 }
 

@@ -3,6 +3,10 @@
 //! The changes wait in the *journal*, a queue in the replicated state. Every few seconds, the
 //! leader writes the journal to the target and reads the file back. Then it *releases* those
 //! changes: it proposes a command that removes them from the journal on all members.
+//!
+//! The *record* is the replicated status of the backups. The *claim* is an entry in the target that
+//! names this cluster as the writer of its *timeline*, which is its history as opposed to that of a
+//! clone.
 
 use std::time::Duration;
 
@@ -46,7 +50,7 @@ const FLAT_RETENTION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The inodes for an archive file and for its subdirectory.
 pub const ARCHIVE_FILES: u64 = 2;
 
-/// How often a member that stops repeats a failed upload.
+/// How many times a member that stops repeats a failed upload.
 const STOP_RETRIES: usize = 4;
 
 const DISK_SHORT: &str = "the target failed, and the disk of the log had no room for the unarchived changes";
@@ -55,7 +59,7 @@ const TOO_LARGE: &str = "the target failed, and the unarchived changes exceeded 
 pub struct Archiver<'a> {
     leader: &'a Leader<'a>,
     writer: &'a Writer<'a>,
-    /// Held from reading the journal until its records are released, so that each file starts where
+    /// Held from reading the journal until its changes are released, so that each file starts where
     /// the previous one ends.
     uploads: Mutex<()>,
 }
@@ -68,6 +72,7 @@ impl<'a> Archiver<'a> {
     pub async fn run(&self) {
         let mut poller = Poller::new();
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        // Changes wait until then, unless they reach `FILE_BYTES`.
         let mut upload_at = Instant::now();
         // Without changes, an attempt still renews the claim on the timeline, and checks that the
         // newest file exists.
@@ -111,7 +116,8 @@ impl<'a> Archiver<'a> {
         self.writer.claim(target).await?;
         let journal = scheduler.source.journal();
         let record = self.leader.record.lock().clone();
-        // A backup that has completed meanwhile may have made the files expire.
+        // A missing file is a loss only if the last backup is still the same. A backup that has
+        // completed meanwhile may have made the file expire.
         if lacks_predecessor(target, &record, &journal).await? && self.leader.record.lock().last == record.last {
             self.leader.report_lost_files();
         }
@@ -138,6 +144,8 @@ impl<'a> Archiver<'a> {
         loop {
             poller.until(|| source.journal().size_bytes() >= FILE_BYTES).await;
             let start = source.journal().start();
+            // Give the upload one interval, unless it fails earlier. A successful upload moves the
+            // start of the journal.
             let deadline = Instant::now() + INTERVAL;
             while self.leader.archive_error.lock().is_none() && Instant::now() < deadline {
                 poller.tick().await;
@@ -248,6 +256,7 @@ impl ArchiveFile {
         record: &Record,
         journal: &Journal,
     ) -> Result<Self, Error> {
+        // Subdirectories and checksums in names are used only once no member runs version 0.1.
         let are_all_upgraded = scheduler.are_all_upgraded();
         let has_long_retention = scheduler.policy().retention > FLAT_RETENTION_MAX;
         let mut name = Name {

@@ -3,6 +3,9 @@
 //! A *check* lists all files without reading them. It compares them with the replicated [`Record`]
 //! of the backups, records the gaps and the damaged files that it finds, and then applies the
 //! retention.
+//!
+//! A *timeline* is one history of the cluster: a clone or a rollback starts another. This leader's
+//! takeover of the timeline has *settled* once any previous writer has had time to notice it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +26,8 @@ use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Target};
 /// The time between two checks of a small target, unless the backup interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A failed check is repeated after this delay, plus at most a multiple of the time that it took.
+/// A failed check is repeated after this delay. The rate limit may add to that, but at most
+/// `RETRY_PAUSE_FACTOR` times the duration of the failed check.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 const RETRY_PAUSE_FACTOR: u32 = 10;
 
@@ -72,7 +76,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Checks the files that the cluster has written so far, and counts the listed `files`.
+    /// Checks the files that the cluster has written so far, and counts the listed `files`. The
+    /// rate limit needs that count even after an error.
     async fn check(&self, files: &mut u64) -> Result<(), Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;
@@ -84,9 +89,12 @@ impl Checker<'_> {
         let before = leader.record.lock().clone();
         let head = leader.head();
         let journal = source.journal();
+        // The journal holds the unarchived changes, so the archive must reach its start.
         let archived = if journal.is_recording() { Some(Hash::of(journal.start())) } else { None };
         drop(journal);
         let time = leader.now();
+        // Start with all timelines that are no longer written. `select` removes those that have a
+        // file.
         let mut empty_timelines =
             BTreeSet::from_iter(before.other_timelines.iter().filter(|other| !other.is_live).map(|other| other.id));
         let select = |file: ListedFile| {
@@ -134,8 +142,8 @@ impl Checker<'_> {
         if before.has_open_gap() || archived.is_some_and(|hash| !listing.leads_to(&backups, hash)) {
             coverage.open_gap(listing);
         }
-        // An encrypted backup without a checksum counts as lost, because the leader cannot verify
-        // it.
+        // Ask for a new backup if the last recorded one is lost. An encrypted backup without a
+        // checksum counts as lost, because the leader cannot verify it.
         let newest = backups.last().copied().filter(|backup| !listing.backup(*backup).needs_key());
         if newest != before.last_backup() {
             leader.needs_backup.set();

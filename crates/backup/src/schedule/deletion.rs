@@ -53,6 +53,7 @@ async fn make_room_for_log(scheduler: &Scheduler, cluster_id: ClusterId) -> Resu
 
     let timelines = Timelines::read(target, cluster_id).await?;
     let record = scheduler.read_record();
+    // Another cluster has taken over this timeline, so this member must not delete its files.
     if timelines.is_taken(record.timeline.id, &record.tokens) {
         return Ok(());
     }

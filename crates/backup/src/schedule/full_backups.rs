@@ -76,7 +76,8 @@ impl FullBackups<'_> {
                 leader.needs_backup.set();
                 warn!(%error, "scheduled backup failed");
             }
-            // If the target cannot keep up with the writes, one gap follows the other.
+            // Back off after a gap as after a failure. If the target cannot keep up with the
+            // writes, one gap follows the other, and each would start a full backup at once.
             if outcome.is_err() || has_gap || !source.journal().is_recording() {
                 retry_at = Instant::now() + backoff.next_delay();
             } else {
@@ -123,6 +124,7 @@ impl FullBackups<'_> {
             Some(success) => success,
             None => self.take(target, &listing).await?,
         };
+        // Files may be lost, so let the checker list the whole target.
         if usable.is_none() || record.has_open_gap() {
             leader.scheduler.needs_check.set();
         }
@@ -141,7 +143,9 @@ impl FullBackups<'_> {
             let _guard = self.archiver.lock_uploads().await;
             match target.discard(name).await {
                 Ok(()) => info!(url = target.url_of(name), "removed an unfinished backup"),
-                // If the target refuses deletes, each retry would leave another copy behind.
+                // If the target refuses deletes, each retry would leave another copy behind. So an
+                // unfinished file from the current interval fails this backup. An older one only
+                // causes a warning.
                 Err(error) if !leader.scheduler.policy().is_due(name.time, leader.now()) => return Err(error),
                 discarded => warn_if_not_discarded(discarded),
             }
@@ -170,12 +174,14 @@ impl FullBackups<'_> {
         if file.name.hash() != Some(Hash::of(journal.end())) {
             return Ok(None);
         }
-        // This backup stays the only current one, so it must still be intact.
+        // The store is unchanged, so this backup also serves for the new interval. It must still be
+        // intact.
         let is_intact = verify_file(leader, target, ListedFile { checksum: last.checksum(), ..file }).await?;
         Ok(is_intact.then_some(Success { time: now, ..last }))
     }
 
-    /// Writes and verifies a new backup, and records its receipt.
+    /// Writes and verifies a new backup, and records its receipt, which proves to the retention
+    /// that this cluster has taken it.
     async fn take(&self, target: &Target, listing: &Listing) -> Result<Success, Error> {
         let leader = self.leader;
         let source = &leader.scheduler.source;

@@ -42,6 +42,7 @@ impl<'a> Leader<'a> {
         let mut poller = Poller::new();
         let cluster_id = loop {
             poller.tick().await;
+            // Only the read barrier matters here, so `Ok(false)` passes, too.
             if scheduler.source.leads(term).await.is_ok()
                 && let Some(cluster_id) = scheduler.source.known_cluster_id()
             {
@@ -78,6 +79,8 @@ impl<'a> Leader<'a> {
 
     /// Returns the newest files that this cluster has verified.
     pub fn head(&self) -> Head {
+        // Changes are released from the journal once they are archived, so the archive reaches its
+        // start.
         let released_index = self.scheduler.source.journal().start().index;
         let record = self.record.lock();
         let index_of =

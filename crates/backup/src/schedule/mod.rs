@@ -11,6 +11,10 @@
 //! leader.rs        what they share during a term
 //! poller.rs        how they wait
 //! ```
+//!
+//! The *target* is the directory or S3 prefix with the files. The *journal* is the replicated queue
+//! of unarchived changes, and the *record* is the replicated status of the backups. A *gap* is a
+//! period that cannot be restored.
 
 mod archiver;
 mod checker;
@@ -136,6 +140,7 @@ impl Schedule {
             unarchived_bytes: source.journal().size_bytes(),
             early_deletions: metrics.early_deletions.get(),
             spans: record.spans(),
+            // The status omits the record's internal fields.
             record: Record {
                 receipts: Vec::new(),
                 tokens: Tokens::default(),
@@ -224,7 +229,8 @@ impl Scheduler {
         loop {
             poller.tick().await;
             let mut record = self.read_record();
-            // A leader without a schedule records no gap.
+            // A stopped journal means a gap. A leader without a schedule does not record it, so add
+            // it to this copy.
             if !self.source.journal().is_recording() {
                 record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
             }
@@ -265,7 +271,8 @@ impl Scheduler {
         Record::parse(&self.source.record())
     }
 
-    /// Whether this member or an earlier leader encrypts, and the voters have not ended that.
+    /// Whether new files must be encrypted: either this member has public keys, or an earlier
+    /// leader has encrypted and the voters have not agreed to allow plaintext.
     fn requires_encryption(&self) -> bool {
         let allows_plaintext = self.source.read_settings(Policy::agreed).is_some_and(|policy| policy.allows_plaintext);
         !self.schedule.recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
@@ -289,7 +296,8 @@ impl Scheduler {
         }
     }
 
-    /// Estimates the size of a snapshot, which also contains the journal.
+    /// Estimates the size of a snapshot, which also contains the journal. The journal counts as at
+    /// least the size that triggers an early upload.
     fn snapshot_bytes(&self) -> u64 {
         self.source.size_bytes() + self.source.journal().size_bytes().max(archiver::FILE_BYTES)
     }

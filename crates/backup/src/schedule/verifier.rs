@@ -54,6 +54,7 @@ pub async fn run(leader: &Leader<'_>) {
                 let mut record = leader.record.lock();
                 record.round = Some(round);
                 record.verify_error = None;
+                // The first round has the number 1, so round 0 completes a pass over all files.
                 if round.number == 0 {
                     record.verified = Some(leader.now());
                 }

@@ -90,6 +90,8 @@ impl<'a> Writer<'a> {
             timeline: record.timeline,
         };
         // Nothing needs to be written if this claim is unchanged, and is the most recent of all.
+        // One comparison checks both, because `renewed` above is the highest stored sequence
+        // number.
         if stored.get(claim.timeline.id) == Some(&claim) && state.deleted.is_empty() {
             return Ok(());
         }
@@ -120,6 +122,8 @@ impl<'a> Writer<'a> {
         let id = leader.timeline_id();
         let is_taken = timelines.is_taken(id, &leader.record.lock().tokens);
         let offset = leader.scheduler.source.journal().end().offset;
+        // A comparison and a new token are due at the start of the term, and when the token is old
+        // and the store has changed since.
         let is_due = state.compared.is_none_or(|last| last.time.elapsed() >= TOKEN_LIFETIME && last.offset != offset);
         if is_taken || is_due {
             if is_taken || self.is_archive_ahead(target).await? {
@@ -138,6 +142,7 @@ impl<'a> Writer<'a> {
             state.token = Some(token);
         }
 
+        // A claim that exists at this term's first read is from a previous writer.
         if state.seen.is_none() && timelines.get(leader.timeline_id()).is_some() {
             state.settles_at = Some(Instant::now() + TAKEOVER_DELAY);
         }
@@ -165,6 +170,7 @@ impl<'a> Writer<'a> {
         let leader = self.leader;
         if leader.scheduler.are_all_upgraded() {
             let head = leader.head();
+            // The ID 0 belongs to the first timeline.
             let id = TimelineId(self.nonce().max(1));
             warn!(old = %head.id, new = %id, "{DIVERGED}: the backups continue on a new timeline");
             let mut record = leader.record.lock();
