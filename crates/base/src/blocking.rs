@@ -98,7 +98,8 @@ impl<F: FnMut(&[u8]) -> io::Result<usize>> io::Write for WriteFn<F> {
     }
 }
 
-/// Drops a value on a thread that may block, because freeing it takes long.
+/// Drops a value on a thread that may block, because freeing it takes long. The simulation drops it
+/// at once.
 pub fn drop_later(value: impl Send + 'static) {
     if !is_in_place() {
         spawn_blocking(move || drop(value));

@@ -38,7 +38,7 @@ impl<T: Copy + TryInto<u64>> Threshold<T> {
             return false;
         }
         let Some(seed) = SEED.get() else { return false };
-        // Fibonacci hashing.
+        // Fibonacci hashing. The top bit of the hash is the coin flip.
         let mix = |hash: u64, value: T| (hash ^ value.try_into().unwrap_or(0)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         mix(mix(seed, self.normal).rotate_left(32), self.tiny) >> 63 == 1
     }
