@@ -64,6 +64,9 @@ impl ConnectionContext {
         if matches!(failure, RequestError::Unreachable | RequestError::Exhausted) {
             self.stats.borrow_mut().record_failures(failure, 1, now);
         }
+        // A closed loop, which sends each request after the previous response, has nothing to send
+        // after the end of the run. An open loop, which sends at a fixed rate, may have overdue
+        // requests.
         let deadline = if self.settings.duration.is_none() {
             // Without this, the run would never end when the server does not come back.
             self.outage_deadline(source)

@@ -41,6 +41,8 @@ pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: S
             // Counted once for the connection, not once for each client.
             Err(failure) => context.stats.borrow_mut().record_failures(failure, 1, Instant::now()),
         }
+        // Pass `Broken` even after a failure to connect, so that `should_reconnect` does not count
+        // that failure again.
         sources.retain_mut(|source| context.should_reconnect(source, RequestError::Broken));
         if sources.is_empty() {
             return;

@@ -61,7 +61,8 @@ pub struct Settings {
     /// The maximum number of requests in flight on each connection.
     pub pipeline: usize,
     pub threads: usize,
-    /// Requests per second over all connections. `None` selects a closed loop.
+    /// Requests per second over all connections. `None` selects a closed loop, which sends each
+    /// request after the previous response.
     pub rate: Option<f64>,
     pub arrivals: Arrivals,
     pub reads_percent: u8,
@@ -74,6 +75,7 @@ pub struct Settings {
     pub warm_up: Duration,
     /// The number of operations to send after the warm-up.
     pub stop_after: Option<u64>,
+    /// Whether to write every key once before the warm-up.
     pub preload: bool,
     /// How long a request may wait for its response.
     pub timeout: Duration,

@@ -1,4 +1,7 @@
 //! The results of a run, as the table and the JSON show them.
+//!
+//! An *open loop* sends at a given rate, however slow the responses are. A *closed loop* sends each
+//! request after the previous response.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -62,6 +62,7 @@ pub struct Load {
 impl Source {
     /// Returns the `index`th of `count` sources.
     pub fn new(load: &Load, timeline: Timeline, index: usize, count: usize) -> Self {
+        // The large factor keeps runs with adjacent seeds from sharing the seeds of their sources.
         let mut random =
             fastrand::Rng::with_seed(load.settings.seed.wrapping_mul(1_000_003).wrapping_add(index as u64));
         let schedule = Schedule::new(&load.settings, timeline.start, index, count, &mut random);

@@ -1,5 +1,8 @@
 //! The outcomes of operations: latencies, failures by kind, and successes per second. `report`
 //! turns them into figures.
+//!
+//! In an *open loop*, a schedule says when each operation is *due*, however slow the server is.
+//! Latencies count from that time.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -186,6 +189,7 @@ impl RequestError {
     /// Returns whether the same request would fail again, because the request itself is invalid.
     pub fn is_permanent(self) -> bool {
         match self {
+            // Request Timeout, Too Many Requests.
             RequestError::Status(408 | 429) => false,
             RequestError::Status(status) => (400..500).contains(&status),
             // INVALID_ARGUMENT, UNIMPLEMENTED, UNAUTHENTICATED.

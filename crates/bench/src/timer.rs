@@ -1,6 +1,6 @@
-//! A timer with microsecond precision, for the requests of an open loop. Tokio's timer counts whole
-//! milliseconds, which is longer than a read takes. On Linux this timer uses a timerfd. Each
-//! timerfd is an open file, so all clients of a thread share one.
+//! A timer with microsecond precision, for the requests of an open loop, which follow a schedule.
+//! Tokio's timer counts whole milliseconds, which is longer than a read takes. On Linux this timer
+//! uses a timerfd. Each timerfd is an open file, so all clients of a thread share one.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -23,6 +23,7 @@ pub struct Worker {
     /// Each server with its requests.
     pub servers: Vec<(Server, Arc<Templates>)>,
     pub progress: Arc<Progress>,
+    /// This worker's index, from 0 to `threads - 1`.
     pub thread: usize,
     pub threads: usize,
 }
@@ -55,7 +56,7 @@ impl Worker {
         })
     }
 
-    /// Returns the numbers of this worker's connections.
+    /// Returns the numbers of this worker's connections. Thread 1 of 4 has 1, 5, 9 and so on.
     fn connections(&self) -> impl Iterator<Item = usize> {
         (self.thread..self.settings.connections).step_by(self.threads)
     }
@@ -93,6 +94,8 @@ impl Worker {
                 timer: timer.clone(),
             };
             if settings.protocol == Protocol::Etcd {
+                // A `Source` yields the operations of one simulated client. With gRPC, `pipeline`
+                // clients share a connection. With HTTP/1, a connection is one client.
                 let clients = connection * settings.pipeline..(connection + 1) * settings.pipeline;
                 let total = settings.connections * settings.pipeline;
                 let sources = clients.map(|client| Source::new(&self.load, timeline, client, total)).collect();
@@ -103,6 +106,7 @@ impl Worker {
             }
         }
         connections.join_all().await;
+        // Takes the result out of the `Rc`. The empty replacement is never used.
         stats.replace(Stats::new(timeline, self.progress.clone()))
     }
 }
