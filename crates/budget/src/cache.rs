@@ -22,7 +22,9 @@ const ENTRY_BYTES: usize = 256;
 pub struct Cache<K, V> {
     budget: Arc<Budget>,
     entries: HashMap<K, Entry<V>>,
+    /// By user name.
     shares: BTreeMap<String, Share<K>>,
+    /// Entries are numbered in the order of their insertion.
     last_number: u64,
     bytes: usize,
 }

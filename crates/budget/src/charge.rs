@@ -1,4 +1,5 @@
-//! Charges, which count memory toward the budget, and the queues in which large charges wait.
+//! Charges, which count memory toward the budget, and the queues in which large charges wait. A
+//! charge is *small* up to `SMALL_BYTES_MAX`, and *large* above it.
 //!
 //! Requests and responses have one queue each. A queue grants memory while the budget's total stays
 //! below the queue's threshold. Each user waits separately, so an allocation that does not fit
@@ -9,9 +10,10 @@
 //! may *overdraw*: it grows beyond the threshold until its request has finished. If that takes too
 //! long, the next charge may overdraw, too.
 //!
-//! **Reservations.** A *reservation* charges memory before the work begins. It waits even if it is
-//! small, because hundreds of connections can reserve at once. Up to a fixed total, reservations
-//! *bypass* the queue, so that a short request does not wait behind slow downloads.
+//! **Reservations.** A *reservation* charges memory before the work begins. Above
+//! `UNRESERVED_BYTES_MAX`, it waits even if it is small, because hundreds of connections can
+//! reserve at once. Up to a fixed total, reservations *bypass* the queue, so that a short request
+//! does not wait behind slow downloads.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -31,7 +33,8 @@ use super::fair_semaphore::Turns;
 use super::{Account, SMALL_BYTES_MAX};
 
 /// How long after an overdraft has begun the same user may begin another. An overdraft can last
-/// indefinitely, for example in an open Redis `MULTI`. Slow clients are evicted before this timeout.
+/// indefinitely, for example in an open Redis `MULTI`. Slow clients are evicted before this
+/// timeout.
 pub(super) const OVERDRAFT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long after an overdraft has begun another user may begin one.
@@ -40,8 +43,8 @@ pub(super) const OTHER_USER_TIMEOUT: Duration = Duration::from_millis(250);
 /// The reservations that bypass a queue may take the budget divided by this.
 const BYPASS_DIVISOR: usize = 16;
 
-/// A reservation up to this size never waits. It is less than a connection costs, and covers one key
-/// with its value, as in a transaction of Kubernetes.
+/// A reservation up to this size never waits. It is less than a connection costs, and covers one
+/// key with its value, as in a transaction of Kubernetes.
 pub const UNRESERVED_BYTES_MAX: usize = 6 << 10;
 
 /// An allocation can never be granted, because the budget is too small.
@@ -56,6 +59,7 @@ pub struct OverBudget {
 pub(super) struct Queue {
     /// The threshold for the budget's total.
     pub used_bytes_max: usize,
+    /// Lets only the first allocation of each user try to get memory.
     turns: Turns,
     /// The number of waiting allocations.
     len: AtomicUsize,
@@ -159,6 +163,7 @@ impl Account {
 pub struct Charge {
     account: Account,
     bytes: usize,
+    /// Whether the charge waits in the queue of the requests, or in that of the responses.
     is_request: bool,
     /// The number of this charge's overdraft, or 0.
     overdraft: u64,
@@ -233,8 +238,8 @@ impl Charge {
         self.grow_in_queue(bytes).await
     }
 
-    /// Waits until `more_bytes` may be added for work that has not begun. Unlike [`Charge::grow`], it
-    /// also waits for a small size. The reservation ends when the charge shrinks or is attached.
+    /// Waits until `more_bytes` may be added for work that has not begun. Unlike [`Charge::grow`],
+    /// it also waits for a small size. The reservation ends when the charge shrinks or is attached.
     pub async fn reserve(&mut self, more_bytes: usize) -> Result<(), OverBudget> {
         let bytes = self.bytes + more_bytes;
         let is_granted = more_bytes <= UNRESERVED_BYTES_MAX || self.account.is_granted_now(self.queue(), more_bytes);
@@ -271,6 +276,8 @@ impl Charge {
         // its client does not read. It would then keep its turn, and block the queue.
         let waiting = tokio::spawn(more.wait_in_queue(bytes - self.bytes, self.overdraft != 0));
         let mut more = blocking::finished(AbortOnDropHandle::new(waiting)).await;
+        // This charge takes over the bytes and any new overdraft, so dropping `more` frees nothing.
+        // At most one of the two overdraft numbers is not 0.
         self.bytes += mem::take(&mut more.bytes);
         self.overdraft = self.overdraft.max(more.overdraft);
         Ok(())
@@ -298,6 +305,7 @@ impl Charge {
             };
             tokio::select! {
                 biased;
+                // Enough connections were evicted. Take their memory before they have closed.
                 () = &mut evicting => {
                     self.resize(bytes);
                     return self;

@@ -5,6 +5,13 @@
 //! - A charge takes the total above the budget ([`Account::add`]).
 //! - A measurement shows that the sockets or the process use too much ([`Budget::enforce`]).
 //! - An allocation has waited too long in its queue ([`Account::evict_for`]).
+//!
+//! The limits, for a budget of 64 MiB:
+//!
+//! - `bytes_max`, 64 MiB: eviction starts when the charges exceed it.
+//! - `eviction_target`, 60 MiB: eviction brings the charges down to it.
+//! - `connections_target`: the same 60 MiB minus the caches, which no eviction frees.
+//! - `with_sockets_bytes_max`, 128 MiB: the limit for charges and kernel socket buffers together.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
@@ -69,8 +76,9 @@ impl Budget {
         }
     }
 
-    /// Records bytes that may have stayed in a socket. Between two regular measurements, the server can
-    /// send an event to a thousand frozen watchers, or accept a thousand sockets that are already full.
+    /// Records bytes that may have stayed in a socket. Between two regular measurements, the server
+    /// can send an event to a thousand frozen watchers, or accept a thousand sockets that are
+    /// already full.
     pub fn record_unmeasured(&self, bytes: usize) {
         if self.unmeasured_bytes.fetch_add(bytes, Relaxed) + bytes > self.bytes_max / UNMEASURED_DIVISOR {
             self.measure_sockets();
@@ -137,7 +145,8 @@ impl Account {
             let fits = |remaining: &Candidates| remaining.bytes() + bytes <= budget.connections_target();
             let mut candidates = Candidates::new(budget, Account::bytes);
             let fitted_before = fits(&candidates);
-            // Evict all slow clients at once, or each would delay the queue by its overdraft.
+            // Evict all slow clients at once, or each would delay the queue by its overdraft. Only
+            // an authenticated client may cause that.
             let evicts_slow = waited >= SLOW_TIME && self.user().is_some();
             candidates.evict_while(|remaining, user, reason| {
                 (evicts_slow && remaining.has_slow())
@@ -201,7 +210,8 @@ impl Account {
         deadline_millis <= self.budget().now_millis() && self.is_in_transfer() && !self.waits_for_server()
     }
 
-    /// Returns whether the client has read everything, and a busy server has yet to write or read more.
+    /// Returns whether the client has read everything, and a busy server has yet to write or read
+    /// more.
     fn waits_for_server(&self) -> bool {
         let buffers = &self.0.socket_buffers;
         let has_work = self.0.is_write_blocked.load(Relaxed) || buffers.sizes().receive_bytes > 0;

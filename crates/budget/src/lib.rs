@@ -3,8 +3,9 @@
 //! Each connection has an [`Account`], and everything that the server holds for it has a
 //! [`Charge`]. The total stays within the [`Budget`] by backpressure first, and by eviction last:
 //!
-//! - Backpressure: the server stops reading an unauthenticated connection once it holds 1 MiB. While
-//!   the budget is exceeded, it also stops reading from each user whose connections were evicted.
+//! - Backpressure: the server stops reading an unauthenticated connection once it holds 1 MiB.
+//!   While the budget is exceeded, it also stops reading from each user whose connections were
+//!   evicted.
 //! - `charge.rs`: a large allocation or a reservation waits in a queue until it fits.
 //! - `eviction.rs`: the server closes connections if a queue is stuck or the budget is exceeded.
 //! - `order.rs`: the order in which connections are evicted.
@@ -44,7 +45,8 @@ pub use self::charge::{Charge, OverBudget, UNRESERVED_BYTES_MAX};
 pub use self::fair_semaphore::FairSemaphore;
 use self::socket_buffers::SocketBuffers;
 
-/// An allocation or a connection up to this size is *small*. A small allocation never waits.
+/// An allocation or a connection up to this size is *small*. A small allocation waits only if it is
+/// a reservation.
 pub const SMALL_BYTES_MAX: usize = 128 << 10;
 
 /// The memory limit of a connection before login. It fits the 100 concurrent streams that RFC 9113
@@ -62,7 +64,7 @@ const SOCKETS_PER_MILLI: u64 = 20;
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
-    /// The sum of all charges.
+    /// The sum of all charges, which `charged_bytes` returns. `used_bytes` adds the sockets to it.
     used: AtomicUsize,
     /// The part of `used` that is in caches, which no eviction frees.
     cache_bytes: AtomicUsize,
@@ -76,6 +78,7 @@ pub struct Budget {
     /// While `used` is above this, the connections of `evicted_users` are not read. Evicted
     /// connections free their memory only when all their tasks have run, and a flood is faster.
     pause_bytes: AtomicUsize,
+    /// The users that have lost a connection. `None` stands for all unauthenticated clients.
     evicted_users: Mutex<BTreeSet<Option<String>>>,
     /// A request may wait for the memory of its response, so the two have separate queues.
     requests: Queue,
@@ -101,6 +104,8 @@ impl Budget {
             next_measurement_millis: AtomicU64::new(0),
             pause_bytes: AtomicUsize::new(usize::MAX),
             evicted_users: Mutex::default(),
+            // Large requests wait once a quarter of the budget is in use, and large responses at
+            // three quarters. So the requests leave memory for their responses.
             requests: Queue::new(bytes_max / 4),
             responses: Queue::new(bytes_max / 4 * 3),
             accounts: Mutex::default(),
@@ -126,7 +131,7 @@ impl Budget {
             bytes: AtomicUsize::new(0),
             socket_buffers: SocketBuffers::default(),
             socket_bytes: AtomicUsize::new(0),
-            used_millis: AtomicU64::new(self.now_millis()),
+            touch_millis: AtomicU64::new(self.now_millis()),
             is_watcher: AtomicBool::new(false),
             transfers: AtomicUsize::new(0),
             transferred_bytes: AtomicUsize::new(0),
@@ -170,7 +175,7 @@ impl Budget {
         self.evictions.load(Relaxed)
     }
 
-    /// Returns the size of the largest allocation.
+    /// Returns the size of the largest allocation that a queue can grant.
     pub fn large_bytes_max(&self) -> usize {
         self.responses.used_bytes_max
     }
@@ -219,10 +224,11 @@ struct Usage {
     /// The size of the socket buffers at the last measurement.
     socket_bytes: AtomicUsize,
     /// [`Budget::enforced_millis`] at the last request.
-    used_millis: AtomicU64,
+    touch_millis: AtomicU64,
     is_watcher: AtomicBool,
     /// The number of charges that wait for the client to send or to read.
     transfers: AtomicUsize,
+    /// Counts toward the next update of `progress_millis`. It is not a total.
     transferred_bytes: AtomicUsize,
     /// When the client last kept up with the minimum rate, or began to be measured.
     progress_millis: AtomicU64,
@@ -282,7 +288,7 @@ impl Account {
     /// Records a request, so that the connection does not count as idle.
     #[inline]
     pub fn touch(&self) {
-        self.0.used_millis.store(self.budget().enforced_millis.load(Relaxed), Relaxed);
+        self.0.touch_millis.store(self.budget().enforced_millis.load(Relaxed), Relaxed);
     }
 
     /// Records that the client waits for events, so that its silence does not make it idle.
@@ -292,7 +298,7 @@ impl Account {
 
     /// Returns whether the client has not logged in, or is silent and has no watcher.
     fn is_idle(&self) -> bool {
-        let is_silent = self.0.used_millis.load(Relaxed) + IDLE_MILLIS <= self.budget().enforced_millis.load(Relaxed);
+        let is_silent = self.0.touch_millis.load(Relaxed) + IDLE_MILLIS <= self.budget().enforced_millis.load(Relaxed);
         self.user().is_none() || (is_silent && !self.0.is_watcher.load(Relaxed))
     }
 
@@ -306,7 +312,8 @@ impl Account {
         self.0.id
     }
 
-    /// Closes the connection with a TCP reset. A client could mistake EOF for the end of a response.
+    /// Closes the connection with a TCP reset. A client could mistake EOF for the end of a
+    /// response.
     pub fn evict(&self) {
         self.0.socket_buffers.discard();
         self.0.is_evicted.store(true, Release);

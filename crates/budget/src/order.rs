@@ -132,10 +132,12 @@ impl Candidates {
 }
 
 impl Group {
-    /// Reorders the connections so that the IP address with the most memory always loses the next one.
-    /// Otherwise a flood from one machine would end every handshake on a busy member.
+    /// Reorders the connections so that the IP address with the most memory always loses the next
+    /// one. Otherwise a flood from one machine would end every handshake on a busy member.
     fn interleave_addresses(&mut self) {
-        // Each connection is ranked by the running total of its address.
+        // Each connection is ranked by the running total of its address. With equal sizes, three
+        // connections from A get 1, 2 and 3, and one from B gets 1. So A loses two before B loses
+        // any. Slow connections are still evicted first.
         let mut address_bytes = BTreeMap::new();
         let mut ranked = Vec::new();
         for candidate in self.connections.drain(..) {

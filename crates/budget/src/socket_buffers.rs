@@ -41,7 +41,8 @@ impl State {
     )]
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         match self {
-            // SAFETY: The descriptor is open in this state, which cannot change while it is borrowed.
+            // SAFETY: The descriptor is open in this state, which cannot change while it is
+            // borrowed.
             State::Open(socket) => Some(unsafe { BorrowedFd::borrow_raw(*socket) }),
             State::Closing { socket, .. } => Some(socket.as_fd()),
             State::Closed => None,
@@ -70,10 +71,12 @@ impl SocketBuffers {
         self.sizes().send_bytes > NEGLIGIBLE_BYTES_MAX
     }
 
-    /// Stops measuring `stream`. If it has bytes to deliver and was not reset, a duplicate stays open.
+    /// Stops measuring `stream`. If it has bytes to deliver and was not reset, a duplicate stays
+    /// open.
     pub fn release(&self, stream: &TcpStream, write_timeout: Duration) -> io::Result<()> {
         let has_unsent = self.has_unsent();
         *self.0.lock() = State::Closed;
+        // `SO_LINGER` is set if `reset` was called.
         if has_unsent && sockopt::socket_linger(stream)?.is_none() {
             let socket = stream.as_fd().try_clone_to_owned()?;
             shutdown(&socket, Shutdown::Write)?;
@@ -103,7 +106,8 @@ impl SocketBuffers {
         *self.0.lock() = State::Closed;
     }
 
-    /// Resets the connection and frees its buffers now. In a flood, its task may not run for seconds.
+    /// Resets the connection and frees its buffers now. In a flood, its task may not run for
+    /// seconds.
     pub fn discard(&self) {
         if let Some(socket) = self.0.lock().descriptor() {
             disconnect(socket);
@@ -152,6 +156,7 @@ fn measure(_: BorrowedFd<'_>) -> Sizes {
 
 #[cfg(target_os = "linux")]
 fn disconnect(socket: BorrowedFd<'_>) {
+    // Connecting to `AF_UNSPEC` aborts a TCP connection, but leaves its descriptor open.
     if let Err(error) = rustix::net::connect_unspec(socket) {
         debug!(%error, "cannot disconnect a socket");
         reset(socket);
