@@ -129,8 +129,8 @@ impl Client {
         self.field(Request::new(Method::GET, "/status"), "cluster_id").await
     }
 
-    /// Returns how many bytes the store can grow before it reaches its quota, or `None` if the server
-    /// runs 0.1.
+    /// Returns how many bytes the store can grow before it reaches its quota, or `None` if the
+    /// server runs raftkv 0.1, which does not report it.
     ///
     /// # Errors
     ///

@@ -35,7 +35,8 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Pause after each member was tried once.
 const ROUND_PAUSE: Duration = Duration::from_millis(100);
-/// No attempt starts with less time left, unless the whole timeout is short.
+/// No attempt starts with less time left, unless the whole timeout is short: the minimum is at most
+/// an eighth of one endpoint's share of the timeout.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(500);
 
 static X_LEADER_TIMEOUT: HeaderName = HeaderName::from_static("x-leader-timeout");
@@ -59,7 +60,7 @@ pub struct Client {
 struct Contact {
     has_tried: AtomicBool,
     /// Whether a server was found. A failed TLS handshake or an open but silent connection counts.
-    has_response: AtomicBool,
+    found_server: AtomicBool,
 }
 
 #[derive(Clone)]
@@ -157,7 +158,7 @@ impl Client {
     /// Returns whether the client has tried to send a request, but no endpoint has ever responded.
     /// Either the endpoints are wrong, or the members are down.
     pub fn is_unreachable(&self) -> bool {
-        self.contact.has_tried.load(Ordering::Relaxed) && !self.contact.has_response.load(Ordering::Relaxed)
+        self.contact.has_tried.load(Ordering::Relaxed) && !self.contact.found_server.load(Ordering::Relaxed)
     }
 
     /// Retries a request until a member serves it or the timeout expires.
@@ -176,7 +177,8 @@ impl Client {
             let endpoint = (first + attempts.failed) % self.endpoints.len();
             let time = time_per_endpoint.min(deadline - Instant::now());
             if request.needs_leader {
-                // The member must report a missing leader before the attempt times out.
+                // The member must report a missing leader before the attempt times out, so it waits
+                // for an election for only half of the time.
                 request = request.header(X_LEADER_TIMEOUT.clone(), &format!("{}ms", time.as_millis() / 2));
             }
             let outcome = self.attempt(endpoint, &request, attempts.connect_timeout, Instant::now() + time).await;
@@ -271,7 +273,7 @@ impl Client {
     ) -> Result<(HeaderMap, Incoming), Failure> {
         let endpoint = &self.endpoints[endpoint];
         let response = self.exchange(endpoint, request, connect_by).await.map_err(Failure::Connection)?;
-        self.contact.has_response.store(true, Ordering::Relaxed);
+        self.contact.found_server.store(true, Ordering::Relaxed);
         let (head, body) = response.into_parts();
         if head.status.is_success() {
             return Ok((head.headers, body));
@@ -310,7 +312,7 @@ impl Client {
             Ok(response) => response,
             // The connection is open, so the connect timeout no longer applies.
             Err(_) if connection.connection_metadata().is_some() => {
-                self.contact.has_response.store(true, Ordering::Relaxed);
+                self.contact.found_server.store(true, Ordering::Relaxed);
                 response.await
             }
             Err(_) => return Err(request.not_sent(&format!("{endpoint}: connection timed out"))),
@@ -324,7 +326,7 @@ impl Client {
             let why = format!("{endpoint}: {why}");
             // In TLS 1.3, the server rejects a certificate after the client has sent its request.
             if error.is_connect() || raftkv_tls::is_rejection(error) {
-                self.contact.has_response.store(true, Ordering::Relaxed);
+                self.contact.found_server.store(true, Ordering::Relaxed);
                 return Error::Handshake(HandshakeFailure::of(error), why);
             }
             return request.lost(why);

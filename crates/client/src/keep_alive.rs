@@ -46,11 +46,12 @@ impl KeepAlive {
         Ok(KeepAlive { ttl, renewed: sent })
     }
 
-    /// Renews the lease until it is lost, and returns the last error. `renew` gets the request timeout.
+    /// Renews the lease until it is lost, and returns the last error. `renew` gets the request
+    /// timeout.
     ///
     /// [`Error::NotFound`] means that the lease has ended. After any other error, the holder has a
-    /// quarter of the TTL to stop its work. For example, with a TTL of 20 s and a renewal sent at 0 s,
-    /// the attempts run from 5 s to 15 s, and the lease expires at 20 s at the earliest.
+    /// quarter of the TTL to stop its work. For example, with a TTL of 20 s and a renewal sent at 0
+    /// s, the attempts run from 5 s to 15 s, and the lease expires at 20 s at the earliest.
     pub async fn until_lost<F>(mut self, mut renew: impl FnMut(Duration) -> F) -> Error
     where
         F: Future<Output = Result<Duration, Error>>,

@@ -22,6 +22,7 @@ impl Client {
     /// - [`Error::NotFound`] if the lease does not exist, or ends during the wait.
     /// - The [common errors](Error#common-errors).
     pub async fn lock(&self, name: &str, lease: u64, value: &str, wait: Duration) -> Result<Option<Lock>, Error> {
+        // A retry is safe without an idempotency key, because the lease keeps its position.
         let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name))).without_idempotency_key();
         let mut request = request.parameter("lease", &lease.to_string()).parameter("value", value);
         if wait.as_millis() > 0 {

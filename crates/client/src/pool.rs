@@ -47,6 +47,7 @@ impl Pool {
         tcp.set_nodelay(true);
 
         let Some(mut config) = tls else { return Pool::Plain(builder.build(tcp)) };
+        // Lets the TCP connector accept `https://` URLs.
         tcp.enforce_http(false);
         config.alpn_protocols = vec![if is_http2 { "h2" } else { "http/1.1" }.into()];
         let mut connector = HttpsConnector::from((tcp, config.clone()));

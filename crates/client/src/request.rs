@@ -48,7 +48,7 @@ impl Response {
         }
     }
 
-    /// Returns the revision of the key.
+    /// Returns the revision of the key from `ETag`, or 0 without that header.
     pub fn revision(&self) -> u64 {
         let etag = self.headers.get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
         etag.trim_matches('"').parse().unwrap_or(0)
@@ -112,7 +112,8 @@ impl Request {
         Request { has_idempotency_key: false, ..self }
     }
 
-    /// Marks the request as read-only, although its method is not GET.
+    /// Treats the request like a read, although its method is not GET: it is safe to repeat, and a
+    /// lost response gives `Error::NotApplied`.
     pub fn reads(self) -> Self {
         Request { writes: false, ..self.without_idempotency_key() }
     }

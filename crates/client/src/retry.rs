@@ -11,6 +11,7 @@ use crate::request::Request;
 
 /// How long the first round waits for a connection before it tries the next member.
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(300);
+/// The connect timeout doubles at most 8 times, to about 77 s.
 const CONNECT_TIMEOUT_MAX: Duration = CONNECT_TIMEOUT_MIN.saturating_mul(256);
 
 /// Counts the attempts that have failed in a row.
@@ -121,7 +122,8 @@ impl LastErrors {
         self.rejection.unwrap_or(self.other)
     }
 
-    /// Returns the error to report when an attempt has failed with an `error` that no retry can fix.
+    /// Returns the error to report when an attempt has failed with an `error` that no retry can
+    /// fix.
     ///
     /// If an earlier attempt may have been applied, the outcome usually stays unknown. For example,
     /// a retry of "delete this user" fails precisely because the first attempt succeeded. Or the

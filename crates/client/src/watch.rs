@@ -1,7 +1,7 @@
 //! Watches keys, and resumes on another member if the connection fails.
 //!
-//! The member sends server-sent events. Each *message* consists of lines such as `event: put`, `id:
-//! …` and `data: …`. After a failover, the next member continues after the last ID.
+//! The member sends server-sent events. Each *message* consists of lines such as `event: put`,
+//! `id: …` and `data: …`. After a failover, the next member continues after the last ID.
 
 use std::time::Duration;
 
