@@ -25,6 +25,7 @@ pub const BODY_COPIES: usize = 2;
 /// [`read_rest`] keeps discarding a rejected upload as long as the client sends this much per
 /// timeout period. With flow control, a large upload takes many round trips.
 const UPLOAD_BYTES_MIN: usize = 128 << 10;
+/// `read_rest` gives up after this many timeout periods, however fast the client sends.
 const LINGER_PERIODS_MAX: usize = 10;
 
 /// A complete body. It counts against the budget until it is dropped.

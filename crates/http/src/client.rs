@@ -69,7 +69,8 @@ impl Client {
         Box::pin(self.api.session(&self.caller).log_in(credentials)).await.map(Cow::Owned)
     }
 
-    /// Returns the caller of a request if it has what the route needs. Call this before reading the body.
+    /// Returns the caller of a request if it has what the route needs. Call this before reading the
+    /// body.
     pub async fn authorize(
         &self,
         authorization: Option<Authorization>,

@@ -28,9 +28,10 @@ pub const HEADERS_MAX: usize = 100;
 /// Maximum total size of the request headers.
 const HEADER_BYTES_MAX: usize = 16 << 10;
 
-/// Fits the longest key, fully escaped, and a host name.
+/// Fits the longest key, with each byte escaped as `%XX`, and a host name.
 const REQUEST_LINE_BYTES_MAX: usize = 3 * KEY_BYTES_MAX + 1024;
 
+/// Maximum size of the *head* of a request: its request line and its headers.
 pub const HEAD_BYTES_MAX: usize = HEADER_BYTES_MAX + REQUEST_LINE_BYTES_MAX;
 
 /// HTTP/1 responses up to this size are not charged to the memory budget. hyper buffers only a few
@@ -72,13 +73,18 @@ pub async fn http(
     let builder = ResponseBuilder::new(headers);
     // A streaming call takes the body.
     let mut body = Some(body);
+    // The console's files contain no data, so they are served even if the checks have failed.
     let mut response = match (console::Resource::find(&method, uri.path(), &request_headers), checked) {
         (Some(resource), _) => {
             measurement.operation = Operation::Status;
             resource.respond(builder)
         }
         (None, Err(rejection)) if uri.path().starts_with(rest::V1_PREFIX) => {
-            builder.problem(&rejection, !rest::headers::is_read(&method), false)
+            let writes = !rest::headers::is_read(&method);
+            // An idempotency key matters only for an unknown outcome, which these checks never
+            // have.
+            let is_idempotent = false;
+            builder.problem(&rejection, writes, is_idempotent)
         }
         (None, Err(rejection)) => builder.rejection(&rejection),
         (None, Ok(Some(origin))) if is_preflight => builder.preflight(origin),
@@ -98,7 +104,8 @@ pub async fn http(
         }
     };
 
-    // A browser responds to a Basic challenge with its own prompt, and the script never sees the 401.
+    // A browser responds to a Basic challenge with its own prompt, and the script never sees the
+    // 401.
     if is_from_javascript && response.status() == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Bearer realm="raftkv""#));
     }
@@ -136,7 +143,8 @@ pub async fn grpc(
         client.api.measure(Protocol::Etcd, method.map_or(Operation::Other, |method| method.operation));
     // gRPC clients put arbitrary names in `:authority`, so it is not checked. DNS rebinding still
     // fails, because a browser sends `Origin` with every request that has a body.
-    let response = match check_head(client, request.headers(), request.uri(), false) {
+    let check_host = false;
+    let response = match check_head(client, request.headers(), request.uri(), check_host) {
         Ok(_) => grpc::respond(client, method, request, &mut measurement).await,
         Err(rejection) => grpc::reject(client, request.into_body(), grpc::status(rejection), &mut measurement).await,
     };

@@ -48,6 +48,7 @@ impl ApiError {
         ApiError { revision, ..ApiError::new(StatusCode::PRECONDITION_FAILED, reason) }
     }
 
+    /// Adds the position of the store at the rejection. `Header` is not an HTTP header.
     pub fn header(self, header: Header) -> Self {
         ApiError { header: Some(header), ..self }
     }

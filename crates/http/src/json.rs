@@ -8,7 +8,7 @@ use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
 use raftkv_kv as kv;
 use serde::Serialize;
 
-/// The fields and list items in a request. The largest valid transaction has fewer.
+/// Maximum number of fields and list items in a request. The largest valid transaction has fewer.
 pub const ITEMS_MAX: usize = 100_000;
 
 /// Memory for a decoded item, which may take only two bytes on the wire.

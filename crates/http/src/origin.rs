@@ -9,8 +9,8 @@
 //! - **DNS rebinding.** The page's own host name changes its address to 127.0.0.1. The browser then
 //!   believes that page and server belong together, but it still sends that name in `Host`.
 //!
-//! Command-line tools and client libraries send none of these headers, and their `Host` names the
-//! server.
+//! Command-line tools and client libraries send neither `Origin` nor `Sec-Fetch-Site`, and their
+//! `Host` names the server.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -48,6 +48,7 @@ impl Origin {
         let port = match authority.port_u16() {
             Some(port) => port,
             None if authority.as_str() == authority.host() => default_port,
+            // The text after the colon is not a valid port.
             None => return None,
         };
         Some(Origin { scheme, host: authority.host().to_ascii_lowercase(), port })
@@ -163,6 +164,7 @@ impl OriginPolicy {
 /// `fetch` of Node.js sends that header too, together with `Sec-Fetch-Mode`, which such a page
 /// cannot add.
 pub fn is_from_browser(headers: &HeaderMap) -> bool {
+    // PowerShell's HTTP client also calls itself Mozilla.
     let is_browser = |agent: &str| agent.starts_with("Mozilla/") && !agent.contains("PowerShell/");
     headers.get(USER_AGENT).is_some_and(|agent| agent.to_str().is_ok_and(is_browser))
         || (headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key(SEC_FETCH_MODE))

@@ -36,7 +36,8 @@ impl ResponseBody {
         ResponseBody { first: Bytes::new(), rest: Some(chunks.map_ok(Frame::data).boxed()) }
     }
 
-    /// Charges each chunk above `free_bytes` to the account, until the client has read it.
+    /// Charges each chunk that is longer than `free_bytes` to the account, until the client has
+    /// read it.
     pub fn charged(self, account: &Account, free_bytes: usize) -> Self {
         let charge = move |account: &Account, chunk: Bytes| {
             if chunk.len() <= free_bytes {
@@ -164,6 +165,7 @@ impl ResponseBuilder {
         self.with(header::CONTENT_TYPE, kind).respond(status, ResponseBody { first: content.into(), rest: None })
     }
 
+    /// Returns an error as one line of plain text. `problem` returns it as JSON.
     pub fn rejection(self, rejection: &ApiError) -> HttpResponse {
         self.reject(rejection, TEXT, rejection.line())
     }

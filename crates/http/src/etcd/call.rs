@@ -30,7 +30,7 @@ pub struct Call<'a> {
     pub input: Input<'a>,
     /// The limit for a request after its decompression.
     pub request_bytes_max: usize,
-    /// Whether the request is a `TxnRequest`.
+    /// Whether the request is a `TxnRequest`, whose nested operations need memory too.
     pub is_txn: bool,
     /// Whether the client wants to fail fast without a leader, to try another member.
     pub needs_leader: bool,
@@ -65,8 +65,8 @@ impl Call<'_> {
         self.encoding.encode(&account, &response, false).map(Reply::Response)
     }
 
-    /// Like [`Call::unary`], but sends a long range while it is read. Sets `operation` if the
-    /// request is for more than one key.
+    /// Like [`Call::unary`], but sends a long range while it is read. Changes `operation`, the
+    /// label in the metrics, to `List` if the request is for more than one key.
     pub async fn range<F>(
         mut self,
         handler: impl FnOnce(Etcd, RangeRequest) -> F,
@@ -184,8 +184,8 @@ async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
     Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
 }
 
-/// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their lists
-/// joined. The length comes first, so the range is read twice.
+/// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their
+/// lists joined. The length comes first, so the range is read twice.
 async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messages<Bytes>, Status> {
     let mut length = first.encoded_len();
     let mut measured = rest.clone();

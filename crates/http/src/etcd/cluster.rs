@@ -28,6 +28,7 @@ impl Etcd {
         let member = |kv::ListedMember { status, .. }| Member {
             id: status.id,
             name: status.profile.name,
+            // The code generator spells etcd's `peerURLs` this way.
             peer_ur_ls: status.urls.iter().map(ToString::to_string).collect(),
             client_ur_ls: status.profile.client_urls.iter().map(|url| url.for_client(self.client.is_tls)).collect(),
             is_learner: !status.votes,

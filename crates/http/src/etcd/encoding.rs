@@ -119,6 +119,7 @@ impl Encoding {
         let encoded = match self {
             Encoding::Grpc => {
                 let length = response.encoded_len();
+                // The charge may exceed the budget, and so evict this very connection.
                 let _charge = (length > SMALL_BYTES_MAX).then(|| json::charge_encoding(account, length));
                 if account.is_evicted() {
                     return Err(error::evicted());

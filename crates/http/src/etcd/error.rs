@@ -61,6 +61,7 @@ pub fn outcome(error: &Status) -> Outcome {
     if matches!(error.code(), Code::Unavailable | Code::Internal) { Outcome::ServerError } else { Outcome::ClientError }
 }
 
+/// Like `status`, for an error that comes with a revision. etcd's errors have no place for that.
 pub fn of(rejection: Revisioned<Error>) -> Status {
     status(rejection.value)
 }
@@ -146,6 +147,7 @@ fn rejection(rejection: Rejection) -> Status {
     }
 }
 
+/// Returns etcd's status for a failed membership change.
 pub fn change(failure: ChangeFailure) -> Status {
     let precondition = |text| etcd(Code::FailedPrecondition, text);
     match failure {

@@ -68,6 +68,7 @@ pub async fn respond(
     };
 
     let request_bytes_max = method.request_bytes_max();
+    // Owns the body that `input` borrows, so its memory stays charged during the call.
     let mut buffered = None;
     let input = if method.is_client_streaming {
         let body = body.take().expect("the caller passes a body");

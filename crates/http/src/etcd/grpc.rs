@@ -52,6 +52,7 @@ pub async fn respond(
     };
 
     let request_bytes_max = method.request_bytes_max();
+    // Owns the body that `input` borrows, so its memory stays charged during the call.
     let mut buffered = None;
     let input = if method.is_client_streaming {
         Input::Stream(Encoding::Grpc.split(client, body))
@@ -94,8 +95,9 @@ pub async fn respond(
 
 /// Turns a stream of responses into HTTP/2 frames. The last frame has the gRPC status.
 ///
-/// Small responses that are ready together are batched. For example, two small responses and a large
-/// one become a frame with the two small responses, followed by a frame with the large response.
+/// Small responses that are ready together are batched. For example, two small responses and a
+/// large one become a frame with the two small responses, followed by a frame with the large
+/// response.
 struct Frames {
     responses: Messages<Bytes>,
     account: Account,

@@ -12,7 +12,7 @@ use super::convert::{consistency, delete, key_value, put, query, range_response}
 use super::{Etcd, Messages, error, txn};
 
 /// The response to a range request. For a long range, `first` has only the header and the count,
-/// and `rest` yields all keys.
+/// and `rest` yields all keys in *parts*: pages that are read one at a time, at the same revision.
 pub struct RangeResult {
     pub first: RangeResponse,
     pub rest: Option<Parts>,
@@ -50,6 +50,7 @@ impl Etcd {
             page.entries = Vec::new();
             page.more = false;
             let all = Query { revision: Some(list.revision), count: false, ..query.clone() };
+            // A stale read is enough: this member has just served that revision.
             match kv.parts(all, Consistency::Stale).await {
                 Ok(parts) => {
                     let first = range_response(self.header(header), page);
@@ -116,6 +117,7 @@ impl Etcd {
     }
 
     pub async fn compact(self, request: CompactionRequest) -> Result<CompactionResponse, Status> {
+        // A negative revision lies before all history, so it counts as compacted.
         let Ok(revision) = u64::try_from(request.revision) else {
             return Err(error::etcd(Code::OutOfRange, "mvcc: required revision has been compacted"));
         };

@@ -47,6 +47,7 @@ impl Etcd {
         let batches = requests.map_ok(|queued| queued.request.id.cast_unsigned()).try_ready_chunks(KEEP_ALIVES_MAX);
         Box::pin(try_stream! {
             let mut batches = batches.take_until(Box::pin(async { self.kv().until_revoked().await }));
+            // The error is a pair: the IDs that were collected so far, and the stream's status.
             while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
                 let Revisioned { header, value } = self.kv().renew_all(ids.clone(), None).await.map_err(error::of)?;
                 for (id, ttl_millis) in ids.into_iter().zip(value) {

@@ -24,6 +24,7 @@ impl Etcd {
         if service.leadership().leader != 0 {
             service.caught_up().await.map_err(error::status)?;
         }
+        // The ID of the member that the reported alarm names, or `None` to report no alarm.
         let member = match (request.action(), request.alarm()) {
             (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => service.alarm(),
             (AlarmAction::Activate, AlarmType::Nospace) => {
@@ -93,7 +94,8 @@ impl Etcd {
         Ok(HashKvResponse {
             header: self.header(header),
             hash: value as u32,
-            // A new store was never compacted.
+            // The history of a new store begins at revision 1. etcd reports "never compacted" as
+            // -1.
             compact_revision: if status.compacted > 1 { status.compacted.cast_signed() } else { -1 },
             hash_revision: revision.cast_signed(),
         })
@@ -116,6 +118,7 @@ impl Etcd {
             let mut is_padded = false;
             while !is_padded {
                 let part = parts.recv().await.transpose().map_err(failed)?;
+                // After the last part, one more round sends the padding.
                 is_padded = part.is_none();
                 let blob = part.unwrap_or_else(|| vec![0; padding_bytes(sent_bytes)].into());
                 hash.update(&blob);
@@ -170,6 +173,7 @@ fn major_and_minor(version: &str) -> Option<(u32, u32)> {
 
 impl Etcd {
     pub async fn check_health(self, request: HealthCheckRequest) -> Result<HealthCheckResponse, Status> {
+        // In gRPC's health protocol, the empty name stands for the whole server.
         match &request.service[..] {
             "" => Ok(HealthCheckResponse { status: ServingStatus::Serving as i32 }),
             _ => Err(Status::not_found("unknown service")),

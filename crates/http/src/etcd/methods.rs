@@ -21,7 +21,9 @@ enum Rule {
     Anyone,
     /// Each request in the stream is checked instead. Clients expect that for watches.
     PerRequest,
+    /// Any user, or any client while authentication is off.
     User,
+    /// Like `User`, but a user needs the role `root`.
     Root,
 }
 

@@ -22,7 +22,8 @@ pub fn grpc_methods() -> impl Iterator<Item = GrpcMethod> {
             (false, true) => "server_stream",
             (false, false) => "unary",
         };
-        // Streams and locks wait by design. A contended lock would raise etcd's alert for slow calls.
+        // Streams and locks wait by design. A contended lock would raise etcd's alert for slow
+        // calls.
         let is_timed = !method.is_server_streaming && method.operation != Operation::Lock;
         GrpcMethod::new(method.grpc_path, kind, is_timed)
     })
@@ -100,7 +101,8 @@ struct OpenCall {
 
 impl OpenCall {
     fn fail(&mut self, error: &Status) {
-        // The call of an HTTP/1 client that has left ends with `Unavailable`, but nothing has failed.
+        // The call of an HTTP/1 client that has left ends with `Unavailable`, but nothing has
+        // failed.
         self.code = Some(if self.client.closing.is_cancelled() { Code::Cancelled } else { error.code() });
     }
 

@@ -49,8 +49,8 @@ type Messages<T> = BoxStream<'static, Result<T, Status>>;
 /// A request in a stream. It may wait there until the client has read earlier responses.
 struct Queued<T> {
     request: T,
-    /// The member's revision when the request arrived, or `None` if the member had not yet caught up
-    /// since its start.
+    /// The member's revision when the request arrived, or `None` if the member had not yet caught
+    /// up since its start.
     revision: Option<u64>,
 }
 
@@ -72,7 +72,8 @@ impl Etcd {
         self.api.session(&self.caller)
     }
 
-    /// Returns the response header for a result at this position.
+    /// Returns the response header for a result at this position. It is always `Some`, which is the
+    /// form that the generated messages need.
     fn header(&self, header: Header) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: header.revision.cast_signed(), ..self.header_without_revision() })
     }

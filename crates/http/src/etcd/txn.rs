@@ -44,6 +44,7 @@ pub fn blocks(txn: &TxnRequest, ops_max: usize) -> Result<Vec<Block<'_>>, Status
 /// Adds a transaction's block, followed by its nested blocks. Returns the index of the first.
 fn add_block<'a>(txn: &'a TxnRequest, blocks: &mut Vec<Block<'a>>) -> Result<u32, Status> {
     let index = blocks.len();
+    // A placeholder keeps this index, while the operations append their nested blocks.
     blocks.push(Block::default());
     let mut when = Vec::new();
     for compare in &txn.compare {
@@ -62,6 +63,7 @@ fn op<'a>(op: &'a RequestOp, blocks: &mut Vec<Block<'a>>) -> Result<Op<'a>, Stat
         Some(Request::RequestPut(put)) => convert::put(put),
         Some(Request::RequestDeleteRange(delete)) => convert::delete(delete),
         Some(Request::RequestTxn(txn)) => add_block(txn, blocks).map(Op::Txn),
+        // etcd gives this message for an empty operation.
         None => Err(error::invalid("key not found")),
     }
 }

@@ -78,6 +78,7 @@ struct WatchStream {
     ready: UnboundedReceiver<i64>,
     /// The watcher that has sent a fragment. It continues first, as clientv3 expects.
     fragmented: Option<i64>,
+    /// The progress request that is being served.
     progress: Option<Progress>,
     /// Progress requests that wait until the store reaches the start of all watchers.
     waiting_progress: usize,
@@ -87,14 +88,16 @@ struct WatchStream {
     idle_check: Option<Instant>,
 }
 
-/// A progress request. Its response follows all events up to `revision`, and precedes all later ones:
-/// a reconnecting client resumes after that revision, and would otherwise miss or repeat events.
+/// A progress request. Its response follows all events up to `revision`, and precedes all later
+/// ones: a reconnecting client resumes after that revision, and would otherwise miss or repeat
+/// events.
 struct Progress {
     revision: u64,
     /// The watchers that may not have reached the revision.
     behind: Vec<i64>,
 }
 
+/// The store's `Watcher`, with the state that this stream keeps for it.
 struct Watch {
     watcher: Watcher,
     /// The request, without its keys.
@@ -135,6 +138,7 @@ impl WatchStream {
             if response.is_some() {
                 return Ok(response);
             }
+            // Lets other tasks run. This is tokio's scheduling budget, not the memory budget.
             coop::consume_budget().await;
         }
         Ok(None)
@@ -147,9 +151,11 @@ impl WatchStream {
         let request = async {
             match requests {
                 Some(requests) => requests.next().await,
+                // No request can follow, so only a shutdown or a disconnect ends this wait.
                 None => client.wait(pending()).await.unwrap_or(Some(Err(error::stopped()))),
             }
         };
+        // Completes when `has_started` holds for all watchers.
         let started = async {
             let last_start = self.watches.values().map(|watch| watch.options.start_revision).max().unwrap_or(0);
             self.etcd.api.service.wait_for_revision(last_start.cast_unsigned().saturating_sub(1)).await;
@@ -227,6 +233,7 @@ impl WatchStream {
             self.idle_check.get_or_insert(last_sent + self.etcd.api.limits.etcd_progress_interval);
         }
         let wake = Arc::new(Enqueue { id, is_queued: AtomicBool::new(false), ready: self.ready_sender.clone() });
+        // Queues the first read, because the history may already have events.
         wake.clone().wake();
         self.ended.remove(&id);
         self.watches.insert(id, Watch { watcher, options: request, last_sent, wake });
@@ -371,8 +378,8 @@ impl WatchStream {
             let found = match watch.watcher.read_until(revision_max) {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
-                // clientv3 would close a canceled watch without an error. After `Unavailable`, it logs in
-                // for a new stream and resumes all its watches.
+                // clientv3 would close a canceled watch without an error. After `Unavailable`, it
+                // logs in for a new stream and resumes all its watches.
                 Err(ended @ ApplyError::Denied(Denial::NoCredentials | Denial::InvalidCredentials)) => {
                     return Err(Status::unavailable(error::status(ended.into()).message()));
                 }
@@ -385,10 +392,12 @@ impl WatchStream {
             }
             // The events are in memory twice while they are encoded.
             if charge.grow(2 * bytes).await.is_err() {
-                // The client must read the keys again, because this revision does not fit into a response.
+                // The client must read the keys again, because this revision does not fit into a
+                // response.
                 return Ok(Some(self.end(id, revision + 1)));
             }
 
+            // `continues` means that the read has stopped in the middle of a revision.
             if !found.continues {
                 break;
             } else if watch.options.fragment && bytes >= FRAGMENT_BYTES {
@@ -404,6 +413,7 @@ impl WatchStream {
         if watch.watcher.poll_changed(&mut Context::from_waker(&waker)).is_ready() {
             waker.wake();
         }
+        // The last fragment is sent even if it is empty, because the client waits for it.
         if events.is_empty() && !was_fragmented {
             return Ok(None);
         }
@@ -411,7 +421,8 @@ impl WatchStream {
         Ok(Some(WatchResponse { events, fragment: self.fragmented.is_some(), ..self.response(id, revision) }))
     }
 
-    /// Ends a watcher, and tells the client the oldest revision that it can watch.
+    /// Ends a watcher, and tells the client the oldest revision that it can watch. `oldest` is 0 if
+    /// the client must not take the end for a compaction.
     fn end(&mut self, id: i64, oldest: u64) -> WatchResponse {
         self.watches.remove(&id);
         // Clients need not cancel an ended watcher, so the set could grow without bound.
@@ -428,7 +439,8 @@ impl WatchStream {
     }
 }
 
-/// Cancels a watcher. clientv3 compares the reason with Go's text for a gRPC error, and logs in again.
+/// Cancels a watcher. clientv3 compares the reason with Go's text for a gRPC error, and logs in
+/// again.
 fn canceled(failure: kv::Error, response: WatchResponse) -> WatchResponse {
     let status = error::status(failure);
     let cancel_reason = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());

@@ -1,4 +1,4 @@
-//! Replaces an invalid `:authority` before h2 sees it.
+//! Replaces an invalid `:authority` (HTTP/2's `Host`) before h2, the HTTP/2 library, sees it.
 //!
 //! Some gRPC clients send their whole target as `:authority`, for example `a:2379,b:2379`. etcd
 //! ignores the value, but h2 resets the stream. [`AuthorityFilter`] overwrites such a value with
@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 use super::http2_frame::{CONTINUATION, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
 
+/// The length of the fields that the flag `PRIORITY` adds before the headers.
 const PRIORITY_BYTES: usize = 5;
 
 // Frame flags (RFC 9113 §6.2).
@@ -199,10 +200,13 @@ fn replace_authority(fields: &[u8]) -> Option<Vec<u8>> {
     let mut rest = fields;
     loop {
         let before = &fields[..fields.len() - rest.len()];
+        // The high bits of the first byte give the kind of the field. The other 7, 6, 5 or 4 bits
+        // start an integer.
         let (is_added_to_table, name_index) = match rest.first()? {
             // A reference to a table entry. The filter has already seen each dynamic entry as a
             // literal, so only the empty authority of the static table needs a replacement.
             0x80.. => match take_integer(&mut rest, 7)? {
+                // Becomes the literal `:authority: _`, which stays out of the dynamic table.
                 AUTHORITY_INDEX => return Some([before, &[AUTHORITY_INDEX as u8], &placeholder(1), rest].concat()),
                 _ => continue,
             },
@@ -218,6 +222,7 @@ fn replace_authority(fields: &[u8]) -> Option<Vec<u8>> {
         };
 
         let is_authority = match name_index {
+            // Index 0 means that the name follows as a string.
             0 => *take_string(&mut rest)? == *b":authority",
             index => index == AUTHORITY_INDEX,
         };
@@ -243,6 +248,7 @@ fn take_integer(input: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     if value < mask {
         return Some(value);
     }
+    // A prefix of all ones continues with 7 bits per byte, until a byte has its high bit clear.
     for shift in [0, 7, 14, 21] {
         let byte = *input.split_off_first()?;
         value += usize::from(byte & 0x7f) << shift;
@@ -268,6 +274,7 @@ fn take_string<'a>(input: &mut &'a [u8]) -> Option<Cow<'a, [u8]>> {
 
 /// Returns a string literal of `length` underscores.
 fn placeholder(length: usize) -> Vec<u8> {
+    // Writes the length as `take_integer` reads it, with a prefix of 7 bits.
     let mut literal = vec![length.min(0x7f) as u8];
     if let Some(mut rest) = length.checked_sub(0x7f) {
         while rest >= 0x80 {

@@ -1,7 +1,7 @@
 //! Serves HTTP/2 on one client connection.
 //!
 //! A connection multiplexes many requests. hyper has no timeouts for idle connections or unread
-//! responses, so [`serve`] enforces both.
+//! responses, so [`serve`] enforces both. h2 is the HTTP/2 library inside hyper.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -91,8 +91,8 @@ fn builder(limits: &Limits) -> Builder<TokioExecutor> {
 /// response unread, or if the server stops.
 pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connection: Connection) {
     let limits = &client.api.limits;
-    // The events for a paused watcher may fill the socket, so writes get the long timeout.
-    // `Activity` enforces the short timeout for all other responses.
+    // The events for a paused watcher may fill the socket, so writes get the long `pause_timeout`.
+    // `Activity` enforces the short `write_timeout` for all other responses.
     connection.set_write_timeout(limits.pause_timeout);
     let connection = Http2Connection::new(connection);
     let Http2Connection { socket, activity, .. } = &connection;
@@ -114,6 +114,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
             } else {
                 let may_stay_unread = gateway::may_stay_unread(&request);
                 // Boxed, or the task of every gRPC call would be as large as this future.
+                // An unread request body needs no action here: it affects only its own stream.
                 let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
                 // HTTP/2 forbids this header.
                 response.headers_mut().remove(CONNECTION);
@@ -330,6 +331,7 @@ impl Drop for Stream {
 /// the next chunk only when flow control has let the previous chunk through.
 struct Chunks<B> {
     body: B,
+    /// The part of the body's current frame that hyper has not received yet.
     rest: Bytes,
     stream: Stream,
     /// Whether the client may leave the response unread without being disconnected.

@@ -120,6 +120,7 @@ impl AsyncRead for Socket {
         let Shared { connection, received, progress, .. } = &mut *self.0.lock();
         let room_bytes = connection.account().room_bytes();
         if received.is_batch_full(room_bytes) {
+            // No waker is registered here: `poll_drain` wakes the task when the next batch starts.
             progress.is_batch_full = true;
             return Poll::Pending;
         }

@@ -1,6 +1,7 @@
 //! The metrics port. It serves probes and metrics in plain HTTP/1, and has no route to the keys.
 //!
-//! It has its own connection limit and no part in the client budget, so that clients cannot fail a probe.
+//! It has its own connection limit and no part in the client budget, so that clients cannot fail a
+//! probe.
 
 use std::convert::Infallible;
 use std::sync::Arc;

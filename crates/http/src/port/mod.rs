@@ -31,7 +31,7 @@ use super::options::Options;
 use super::rest::SharedEvents;
 
 /// Memory for an HTTP/1 connection: its task and hyper's initial buffers.
-const CONNECTION_BYTES: usize = 22 << 10;
+const HTTP1_CONNECTION_BYTES: usize = 22 << 10;
 
 /// Memory for a connection before its first bytes.
 const SILENT_BYTES: usize = 4 << 10;
@@ -78,6 +78,7 @@ pub async fn serve(
 struct Port {
     api: Arc<Api>,
     options: Arc<Options>,
+    /// The recently encoded watch events, which all connections share.
     events: Arc<SharedEvents>,
 }
 
@@ -103,7 +104,7 @@ impl Protocol for Port {
 
         // A client that needs no password is freed from the limits that apply before a login.
         client.api.session(&client.caller).claim_connection();
-        charge.resize(CONNECTION_BYTES);
+        charge.resize(HTTP1_CONNECTION_BYTES);
         // Boxed, so that a connection takes only the memory of its own protocol.
         match protocol {
             Some(WireProtocol::Http1) => Box::pin(http1::serve(Arc::new(client), &self.events, connection)).await,
@@ -131,6 +132,7 @@ impl Protocol for Port {
         }
     }
 
+    /// A starting member delays HTTP/2, so a TLS client that offers both versions gets HTTP/1.
     fn prefers_http1(&self) -> bool {
         self.api.availability.is_starting()
     }

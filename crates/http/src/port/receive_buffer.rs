@@ -18,7 +18,7 @@ use raftkv_budget::{Account, Charge};
 use super::http2_frame::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
 use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 
-// RFC 9113, §4.1.
+/// The highest bit of a stream ID is reserved (RFC 9113, §4.1).
 const STREAM_ID_MASK: u32 = u32::MAX >> 1;
 
 /// The size of a batch when the budget is exhausted. Reading must go on, because requests may need
@@ -39,6 +39,7 @@ pub fn stream_bytes(headers: usize) -> usize {
 
 /// An upper bound on the memory of the frames in h2.
 pub struct ReceiveBuffer {
+    /// What the handlers have read, and the charge for what h2 still buffers.
     pub consumption: Arc<Consumption>,
     /// The memory of what has arrived since the last [`ReceiveBuffer::update`].
     received_bytes: usize,
@@ -71,7 +72,8 @@ impl ReceiveBuffer {
         }
     }
 
-    /// Returns whether the next byte belongs to the next batch.
+    /// Returns whether the next byte belongs to the next batch. A batch never ends within a
+    /// payload. `room_bytes` is the free budget that this connection may use.
     pub fn is_batch_full(&self, room_bytes: usize) -> bool {
         self.bytes_to_skip == 0 && self.batch_bytes >= room_bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX)
     }
@@ -103,8 +105,10 @@ impl ReceiveBuffer {
         self.head.clear();
         self.bytes_to_skip = length;
         if matches!(kind, HEADERS | CONTINUATION) {
-            // With HPACK, each byte may be a header. A request has its own charge, but trailers do not.
+            // With HPACK, each byte may be a header. A request has its own charge, but trailers do
+            // not.
             self.batch_bytes += stream_bytes(length);
+            // A request's `CONTINUATION` frames count as trailers too, which only overestimates.
             let is_trailers = stream <= self.last_stream;
             if is_trailers {
                 self.received_bytes += stream_bytes(length);
@@ -120,6 +124,7 @@ impl ReceiveBuffer {
 
     /// Updates the charge. Call it after h2 has handed out the new requests.
     pub fn update(&mut self) {
+        // The head of each frame is subtracted, because `received_bytes` has already counted it.
         let table_bytes = std::mem::take(&mut self.data_frames) * (FRAME_OVERHEAD_BYTES - FRAME_HEAD_BYTES);
         self.frame_table.resize(table_bytes.max(self.frame_table.bytes()));
 

@@ -59,6 +59,7 @@ impl Protocol for Starting {
         connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await;
     }
 
+    /// Only HTTP/1 gets a response here, so a TLS client that offers both versions gets HTTP/1.
     fn prefers_http1(&self) -> bool {
         true
     }

@@ -160,6 +160,7 @@ fn is_condition(name: &HeaderName, value: &HeaderValue, is_read: bool) -> bool {
     match name.as_str() {
         // A read may ignore these and return the whole value, as its status then shows.
         "if-none-match" | "if-modified-since" | "if-range" | "range" => !is_read,
+        // These matter only for a write. `If` is the precondition header of WebDAV.
         "idempotency-key" | "content-range" | "if" => !is_read,
         "expect" => !is_read && !value.as_bytes().eq_ignore_ascii_case(b"100-continue"),
         name => name.starts_with("if-"),

@@ -51,6 +51,7 @@ pub struct HttpRequest<'a> {
 fn is_public(method: &Method, path: &str) -> bool {
     match path {
         "/livez" | "/readyz" | "/health" | "/version" | "/metrics" | "/v1/auth" => is_read(method),
+        // A login has its password in the body. `DELETE` logs out, and needs the token.
         "/v1/auth/tokens" => method != Method::DELETE,
         _ => false,
     }

@@ -102,6 +102,7 @@ async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Conten
             });
             (JSON, format!("{version}\n"))
         }
+        // Only the metrics port gets here. On the client port, `content` serves `/status`.
         Service::Status => return Err(not_public()),
     };
     Ok(Content { status: StatusCode::OK, media_type, body })

@@ -86,6 +86,7 @@ async fn get(
 fn value(request: &HttpRequest<'_>, read: kv::Revisioned<Option<KeyValue>>, builder: ResponseBuilder) -> HttpResponse {
     let builder = builder.raft(read.header, request.client.api.service.leadership().leader);
     let Some(entry) = read.value else {
+        // This is raftexample's text for a missing key.
         return builder.rejection(&ApiError::new(StatusCode::NOT_FOUND, "Failed to GET"));
     };
     let builder = builder.revision(entry.revisions.modify);

@@ -12,7 +12,7 @@ use raftkv_kv::{self as kv, KEY_BYTES_MAX};
 
 use crate::error::ApiError;
 
-const PREFIXES: [&[u8]; 7] = [b"api/", b"v1/", b"v2/", b"v3/", b"v3beta/", b"raft/", b"ui/"];
+const RESERVED_PREFIXES: [&[u8]; 7] = [b"api/", b"v1/", b"v2/", b"v3/", b"v3beta/", b"raft/", b"ui/"];
 
 /// The reserved names, for error messages.
 pub const RESERVED: &str = "api/… v1/… v2/… v3/… v3beta/… raft/… ui/… metrics health livez readyz version status";
@@ -47,7 +47,7 @@ impl Route {
             b"readyz" => Route::Service(Service::Readyz),
             b"version" => Route::Service(Service::Version),
             b"status" => Route::Service(Service::Status),
-            _ if PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => Route::Reserved,
+            _ if RESERVED_PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => Route::Reserved,
             _ => Route::Key,
         }
     }
@@ -66,6 +66,7 @@ pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     let key = decode(path.as_bytes()).ok_or_else(|| {
         ApiError::bad_request("malformed percent escape in the key; a percent sign itself is written %25")
     })?;
+    // `read_failed` adds no "not applied" to these messages, so they suit any method.
     match key.len() {
         0 => Err(ApiError::read_failed(kv::Error::EmptyKey)),
         1..=KEY_BYTES_MAX => Ok(key),

@@ -67,7 +67,8 @@ pub fn name(segment: &str) -> Result<String, ApiError> {
     Ok(name.into_owned())
 }
 
-/// Reads a small JSON body. An error shows the expected `form` and quotes no input, which may be a password.
+/// Reads a small JSON body. An error shows the expected `form` and quotes no input, which may be a
+/// password.
 pub async fn read_json<T: DeserializeOwned>(request: &mut Request<'_>, form: &str) -> Result<T, ApiError> {
     let too_large = || ApiError::too_large(&format!("the body exceeds {UNAUTHENTICATED_BYTES_MAX} bytes"));
     let text = body::read(request.client, request.body, UNAUTHENTICATED_BYTES_MAX, too_large).await?;

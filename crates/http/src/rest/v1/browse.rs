@@ -60,6 +60,7 @@ struct Listed<'a> {
 #[derive(Serialize, Clone, Copy)]
 struct Preview {
     size_bytes: usize,
+    /// The remaining TTL, if the key has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_ms: Option<u64>,
 }
@@ -124,6 +125,8 @@ impl Options {
         if !(1..=LIMIT_MAX).contains(&limit) {
             return Err(ApiError::bad_request(format!("limit= must be from 1 to {LIMIT_MAX}")));
         }
+        // This cursor holds only a key. Without a cursor, the key is empty, so the page starts at
+        // the prefix.
         let ([], next_key) = cursor::decode(&parameters.bytes("cursor").unwrap_or_default())?;
         let start = next_key.max(prefix.clone());
         let end = KeyRange::Prefix(prefix[..].into()).end();
@@ -228,6 +231,7 @@ async fn scan(kv: Session<'_>, options: &Options) -> Result<Scanned, ApiError> {
                 }
                 match group_end {
                     Some(group_end) => start = group_end,
+                    // The group consists of 0xff bytes, so no key can follow it.
                     None => return Ok(Scanned { header, groups, entries, next_key: None }),
                 }
             } else {
@@ -247,6 +251,7 @@ async fn scan(kv: Session<'_>, options: &Options) -> Result<Scanned, ApiError> {
         if batches == BATCHES_MAX {
             return Ok(Scanned { header, groups, entries, next_key: Some(start) });
         }
+        // Stale reads rarely wait, so a long search must yield to other tasks.
         tokio::task::consume_budget().await;
     }
 }

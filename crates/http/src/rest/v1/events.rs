@@ -13,11 +13,13 @@ use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
 
-/// Cache size limit. The newest part stays even if it is larger.
-const BYTES_MAX: usize = 2 << 20;
-const PARTS_MAX: usize = 64;
+/// The limits of the cache. A *part* is the encoded result of one read by a watcher. The newest
+/// part stays even if it exceeds the size limit.
+const CACHE_BYTES_MAX: usize = 2 << 20;
+const CACHE_PARTS_MAX: usize = 64;
 
-/// A long poll ends within a revision only if its events exceed this size.
+/// A long poll normally returns whole revisions. Once its events reach this size, it may stop in
+/// the middle of a revision.
 const POLL_BYTES_MAX: usize = 4 << 20;
 
 /// The encoding of events. `prev` adds the previous versions.
@@ -70,12 +72,13 @@ impl SharedEvents {
         watcher.wait_for_turn().await;
         let from = watcher.position();
         // Only streams use the cache. A long poll reads on to the end of its revision.
-        let may_share = matches!(format, Format::Stream { .. });
-        if may_share {
+        let is_stream = matches!(format, Format::Stream { .. });
+        if is_stream {
             let recent = self.0.lock();
             if let Some(part) = recent.find(watcher.keys(), format, from)
                 && account.has_space(part.events.text.len())
             {
+                // Another watcher has read these events already, so this one skips past them.
                 watcher.follow(part.next, part.events.text.len())?;
                 return Ok(Some(part.events.clone()));
             }
@@ -89,7 +92,7 @@ impl SharedEvents {
         let mut bytes = size_bytes(&events, prev);
         // A client may start its next long poll at the next revision, so the last revision must be
         // complete.
-        while continues && !may_share && bytes < POLL_BYTES_MAX {
+        while continues && !is_stream && bytes < POLL_BYTES_MAX {
             watcher.wait_for_turn().await;
             let last_revision = events[events.len() - 1].revision;
             let rest = watcher.read_until(last_revision)?;
@@ -98,7 +101,7 @@ impl SharedEvents {
             continues = rest.continues && watcher.position().revision == last_revision;
         }
 
-        // Until now, the events have shared their large values with the store. Encoding copies them.
+        // So far, the events share their large values with the store. Encoding copies them.
         let mut charge = account.charge(0);
         charge.grow(bytes).await?;
         let revision = watcher.seen();
@@ -107,7 +110,7 @@ impl SharedEvents {
             Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),
         };
         let events = Encoded { text: text.into(), revision };
-        if may_share {
+        if is_stream {
             let keys = watcher.keys().clone();
             let next = watcher.position();
             self.0.lock().keep(Part { keys, format, from, next, events: events.clone() });
@@ -138,7 +141,7 @@ impl Recent {
     fn keep(&mut self, part: Part) {
         self.bytes += part.events.text.len();
         self.parts.push_back(part);
-        while self.parts.len() > PARTS_MAX || (self.bytes > BYTES_MAX && self.parts.len() > 1) {
+        while self.parts.len() > CACHE_PARTS_MAX || (self.bytes > CACHE_BYTES_MAX && self.parts.len() > 1) {
             let oldest = self.parts.pop_front().expect("there are several");
             self.bytes -= oldest.events.text.len();
         }
@@ -285,11 +288,11 @@ mod tests {
             let format = Format::Stream { prev: false };
             Part { keys, format, from: WatchPosition::start_of(1), next: WatchPosition::start_of(2), events }
         };
-        for (bytes, kept) in [(BYTES_MAX / 2, 1), (BYTES_MAX / 2, 2), (1, 2), (2 * BYTES_MAX, 1)] {
+        for (bytes, kept) in [(CACHE_BYTES_MAX / 2, 1), (CACHE_BYTES_MAX / 2, 2), (1, 2), (2 * CACHE_BYTES_MAX, 1)] {
             recent.keep(part(bytes));
             assert_eq!(recent.parts.len(), kept);
         }
-        (0..2 * PARTS_MAX).for_each(|_| recent.keep(part(1)));
-        assert_eq!((recent.parts.len(), recent.bytes), (PARTS_MAX, PARTS_MAX));
+        (0..2 * CACHE_PARTS_MAX).for_each(|_| recent.keep(part(1)));
+        assert_eq!((recent.parts.len(), recent.bytes), (CACHE_PARTS_MAX, CACHE_PARTS_MAX));
     }
 }

@@ -19,6 +19,7 @@ const LIMIT_MAX: u64 = 10_000;
 struct Page<'a> {
     revision: u64,
     oldest: OldestMoment,
+    /// How much the history can grow before it drops a change after `since=`.
     room_bytes: u64,
     value_bytes_max: usize,
     changes: Vec<Change<'a>>,
@@ -69,6 +70,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         None => {
             let since = request.moment("since", &keys).await?;
             let at = request.moment("at", &keys).await?;
+            // The range ends after all changes of revision `at`, which defaults to the highest
+            // possible revision. `after` is 0 without `since=`.
             (since.unwrap_or(0), HistoryCursor { revision: at.unwrap_or(i64::MAX as u64), skip: usize::MAX })
         }
     };
@@ -77,7 +80,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let query = HistoryQuery { keys, after, before, limit: limit as usize };
     let Revisioned { header, value: (page, oldest) } =
         request.kv.history(query, consistency).await.map_err(ApiError::read)?;
-    // A compaction between two pages must not look like the end.
+    // A compaction between two pages must not look like the end. With `after == 0`, the client has
+    // asked only for as much as the history still has.
     let is_start_compacted = after != 0 && after < oldest.revision;
     let is_end_compacted = before.revision < oldest.revision;
     if is_start_compacted || is_end_compacted {

@@ -62,6 +62,7 @@ async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 /// Combines the mutually exclusive `ttl` and `lease` options of a put.
 pub fn lease_option(ttl_millis: Option<u64>, lease: Option<u64>) -> Result<LeaseOption, ApiError> {
     match (ttl_millis, lease) {
+        // As in etcd, lease 0 means no lease.
         (None, None | Some(0)) => Ok(LeaseOption::None),
         (Some(ttl_millis), None) => Ok(LeaseOption::TtlMillis(ttl_millis)),
         (None, Some(lease)) => Ok(LeaseOption::Lease(lease)),
@@ -122,6 +123,7 @@ async fn delete_range(mut request: Request<'_>) -> HandlerResult {
         Preconditions { idempotency_key: request.headers.idempotency_key()?, ..Preconditions::default() };
     request.reject_unused()?;
     let delete = Op::Delete { keys: keys_to_delete(range, all)?, prev: false };
+    // `transact` needs a key only to report a failed condition, and this request has none.
     let Revisioned { header, value } = transact(request.kv, b"", preconditions, delete).await?;
     let OpResult::Deleted { count, .. } = value else { unreachable!("the operation deletes") };
     Ok(Success::json(header, &serde_json::json!({ "revision": header.revision, "deleted": count })))
@@ -150,6 +152,7 @@ async fn transact(
     let txn = vec![Block { when: preconditions.compares, then: vec![op], or_else: Vec::new() }];
     let Revisioned { header, value: mut result } =
         kv.transact(txn, preconditions.idempotency_key.as_deref()).await.map_err(ApiError::write)?;
+    // `or_else` is empty, so there is a result only if the preconditions held.
     if let Some(value) = result.results.pop() {
         return Ok(Revisioned { header, value });
     }

@@ -33,6 +33,7 @@ async fn grant(mut request: Request<'_>) -> HandlerResult {
     let idempotency_key = request.headers.idempotency_key()?;
     request.reject_unused()?;
     let ttl_millis = ttl_millis.ok_or_else(|| ApiError::bad_request("specify the lease TTL: ?ttl=30s"))?;
+    // ID 0 lets the store choose.
     let lease =
         request.kv.grant(id.unwrap_or(0), ttl_millis, idempotency_key.as_deref()).await.map_err(ApiError::write)?;
     let json = json!({ "lease": lease.value, "ttl_ms": ttl_millis });

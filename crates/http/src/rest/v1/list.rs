@@ -54,6 +54,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let mut query = query(limit.unwrap_or(LIMIT_DEFAULT));
     let mut count_from_cursor = None;
     if let Some(cursor) = cursor {
+        // Only the first page counts the keys. The cursor carries that total to the later pages.
         let ([cluster_id, first_revision, count], last_key) = cursor::decode(&cursor)?;
         let cluster_id = ClusterId::new(cluster_id).ok_or_else(cursor::invalid)?;
         if revision.is_some_and(|revision| revision != first_revision) {

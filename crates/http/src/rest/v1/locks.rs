@@ -19,7 +19,7 @@ struct Holder<'a> {
     #[serde(flatten)]
     value: Option<Field<'a>>,
     lease: u64,
-    /// The revision that created the key. Each later holder has a higher one.
+    /// The fencing token: the revision that created the key. Each later holder has a higher one.
     token: u64,
 }
 
@@ -47,6 +47,7 @@ async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
     let description = request.parameters.bytes("value").unwrap_or_default().into_owned();
     let lease = lease(&mut request)?;
 
+    // A period lasts until the member's availability changes.
     let period = request.api.availability.period();
     if !period.is_available {
         return Err(ApiError::write_failed(raftkv_kv::Error::NotApplied(Rejection::NoLeader)));

@@ -55,6 +55,7 @@ pub async fn discover(request: Request<'_>) -> HandlerResult {
 /// Adds a member whose ID the cluster chooses.
 async fn add(mut request: Request<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
+    // The key is ignored. Consuming it keeps `reject_unused` from rejecting the request.
     request.headers.idempotency_key()?;
     request.reject_unused()?;
     let urls = read_urls(request.client, request.body).await?;

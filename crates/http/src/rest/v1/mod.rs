@@ -64,6 +64,7 @@ struct Request<'a> {
 /// A successful result, before it becomes an HTTP response.
 struct Success {
     status: StatusCode,
+    /// The log position and the revision that the result reflects. It is not an HTTP header.
     header: Header,
     /// The revision of the key.
     etag: Option<u64>,

@@ -150,6 +150,7 @@ fn check_size(blocks: &[Block<'_>]) -> Result<(), ApiError> {
 /// transactions. Returns the index of its block.
 fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, ApiError> {
     let index = blocks.len();
+    // Reserve the index first, because converting the operations appends the nested blocks.
     blocks.push(Block::default());
     let when = txn.when.into_iter().map(Compare::convert).collect::<Result<_, _>>()?;
     let then = txn.then.into_iter().map(|op| op.convert(blocks)).collect::<Result<_, _>>()?;

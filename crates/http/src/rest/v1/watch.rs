@@ -106,6 +106,7 @@ async fn long_poll(mut reader: Reader, time: Duration, header: Header) -> Handle
         if let Some(found) = reader.next().await.map_err(ApiError::read_failed)? {
             break found;
         }
+        // `Err` means that the time is up, and `Ok(false)` that the watch has ended.
         if timeout_at(deadline, reader.changed()).await != Ok(true) {
             if reader.period.ended.is_cancelled() {
                 return Err(no_leader());
