@@ -101,7 +101,7 @@ pub struct OldestMoment {
     pub time: String,
 }
 
-/// A change of one key.
+/// A change of one key, as the history lists it. A watch reports an `Event` instead.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Change {
     /// The revision of the change.
@@ -129,7 +129,7 @@ pub struct Lease<K = Entry> {
     pub left_ms: u64,
     /// The milliseconds that each renewal grants.
     pub ttl_ms: u64,
-    /// The user that has granted the lease. Only that user and the role `root` see it.
+    /// The user that has granted the lease. Only that user and the role `root` see this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// The keys that expire with the lease.
@@ -180,7 +180,7 @@ pub struct Lock {
     pub token: u64,
 }
 
-/// A change of one key.
+/// A change of one key, as a watch reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Event {
     /// The revision of the change. All changes of a transaction share one.
