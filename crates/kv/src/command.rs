@@ -48,8 +48,8 @@ pub const RANGE_COMPARES_MAX: usize = 16;
 /// Maximum nesting depth of transactions.
 pub const DEPTH_MAX: usize = 128;
 
-/// The highest revision that a bump may reach. It leaves room for writes below 2^53, above which
-/// many JSON parsers lose precision.
+/// The highest revision that `Command::Bump` may reach. It leaves room for writes below 2^53, above
+/// which many JSON parsers lose precision.
 pub const BUMPED_REVISION_MAX: u64 = 1 << 52;
 
 /// A change of the store.
@@ -320,7 +320,8 @@ fn is_within_limits(blocks: &[Block<'_>]) -> bool {
 
 /// Returns whether the blocks form a tree of limited depth. There must be at least one block.
 fn is_well_nested(blocks: &[Block<'_>]) -> bool {
-    // How deep each block is nested. 0 if no operation refers to it.
+    // The depth of each block, or 0 if no operation refers to it. The first block has depth 1 but
+    // is not nested, so the deepest block may have `DEPTH_MAX + 1`.
     let mut depths = vec![0; blocks.len()];
     depths[0] = 1;
     for (parent, block) in blocks.iter().enumerate() {
@@ -388,7 +389,8 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Returns what the command does to the size of the store.
+    /// Returns what the command does to the size of the store. A full store or disk rejects
+    /// `Takes`, and the last of the log space is reserved for `Frees`.
     pub fn space(&self) -> Space {
         match self {
             Command::Put { .. } | Command::Grant { .. } => Space::Takes,
@@ -406,8 +408,8 @@ impl<'a> Command<'a> {
             Command::Renew { .. } | Command::Settings { .. } | Command::Alarm { .. } | Command::RecordBackup { .. } => {
                 Space::Keeps
             }
-            // An operator must be able to log in to free space, and to lock out the user that has
-            // taken it.
+            // These may free nothing, but need the same priority. An operator must be able to log
+            // in to free space, and to lock out the user that has taken it.
             Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
                 Space::Frees
             }

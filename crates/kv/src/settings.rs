@@ -111,6 +111,7 @@ impl SettingStatus {
 
 /// Logs each change of a value in effect, and each new disagreement, until the member stops.
 pub async fn log_changes(mut settings: watch::Receiver<SharedSettings>) {
+    // Start from this member's own flags, so that only values that differ from them are logged.
     let own = SharedSettings { own: settings.borrow().own.clone(), ..SharedSettings::default() };
     let mut logged = SettingStatus::list(&own);
     settings.mark_changed();

@@ -26,8 +26,9 @@ pub struct Envelope<'a> {
     /// with the same key gets the original result, and another command with that key is rejected.
     #[serde(with = "serde_bytes")]
     pub idempotency_key: Option<&'a [u8]>,
-    /// Whether the commands share the largest work limit, `Cost::LONG`. A member proposes only one
-    /// long envelope at a time, so that ordinary commands never wait behind many.
+    /// Whether the commands share the largest work limit, `Cost::LONG`. A work limit bounds the
+    /// keys that they visit and the bytes that they copy. A member proposes only one long envelope
+    /// at a time, so that ordinary commands never wait behind many.
     pub is_long: bool,
     /// The commands, in order.
     pub commands: SmallVec<[Command<'a>; 1]>,

@@ -82,6 +82,7 @@ impl KeyRange<'_> {
     /// Returns the first key after the range, or `None` if it has no end.
     pub fn end(&self) -> Option<Vec<u8>> {
         match self {
+            // Appending a zero byte gives the next possible key.
             KeyRange::One(one) => Some([&one[..], &[0]].concat()),
             KeyRange::Prefix(prefix) => prefix_end(prefix),
             KeyRange::Span { end, .. } => end.as_ref().map(|end| end.to_vec()),
@@ -118,6 +119,8 @@ pub(crate) fn quote_key(key: &[u8]) -> String {
 }
 
 /// Returns the first key after all keys with this prefix, or `None` if there is no such key.
+///
+/// For example, the prefixes `ab` and `ab\xff` both end at `ac`.
 fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     let mut end = prefix[..=last].to_vec();

@@ -230,11 +230,12 @@ impl Session<'_> {
         ApplyError::Denied(denial)
     }
 
-    /// Records the outcome of an envelope's audited commands. [`Session::propose`] explains
-    /// `callers`.
+    /// Records the outcome of an envelope's audited commands. `callers` has the caller of each
+    /// command, or is empty if they all come from this session's caller.
     pub(super) fn record_commands(&self, envelope: &Envelope<'_>, callers: &[Caller], proposed: &Proposed) {
         for (position, command) in envelope.commands.iter().enumerate() {
             let Some(event) = event_of(command) else { continue };
+            // The member may propose this command again. Only a final outcome is recorded.
             if Retry::of(envelope, position, proposed).is_some() {
                 continue;
             }

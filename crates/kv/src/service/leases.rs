@@ -21,7 +21,8 @@ pub struct LeaseStatus {
     pub ttl_millis: u64,
     /// The time until the lease expires.
     pub left_millis: u64,
-    /// The user that has granted it. Only that user and the role `root` see it.
+    /// The user that has granted the lease. It is `None` unless the caller is that user or has the
+    /// role `root`.
     pub owner: Option<String>,
     /// The attached keys, if they were requested.
     pub keys: Vec<Vec<u8>>,

@@ -189,7 +189,8 @@ struct Waiter {
     /// The revision at which this call wrote the key. A retry writes it again, possibly through
     /// another member, and the cleanup of this call then leaves it alone.
     mod_revision: u64,
-    /// Whether a client may have been told that it holds the lock. The key must then stay.
+    /// Whether the key stays when this call ends: a client may have been told that it holds the
+    /// lock, or `try_lock` keeps its place in the queue.
     keeps_key: bool,
 }
 
@@ -209,6 +210,7 @@ impl Waiter {
         let attach = LeaseOption::Lease(lease);
         let put = |prev| Op::Put { key: key[..].into(), value: Some(value[..].into()), lease: attach, prev };
         let or_else = vec![put(true), Op::Get(holder_query(&name))];
+        // A missing key has create revision 0, so `then` creates the key and `or_else` rewrites it.
         let block = Block { when: vec![equals(&key, Operand::CreateRevision(0))], then: vec![put(false)], or_else };
         let Revisioned { header, value: result } = session.transact(vec![block], None).await?;
 

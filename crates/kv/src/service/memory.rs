@@ -3,6 +3,8 @@
 //! The server's memory monitor calls these methods. A *defragmentation* copies values to new
 //! allocations, so that the allocator can release sparsely used pages. Values that a copy of the
 //! store still shares cannot move.
+//!
+//! A *long* read exceeds the ordinary work limit, and runs on such a copy.
 
 use std::time::Duration;
 

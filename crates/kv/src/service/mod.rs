@@ -204,6 +204,7 @@ impl Service {
     /// watches do not wake and leases do not expire.
     pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
+        // The largest command must fit, or it would wait forever.
         let large_write_bytes = COMMAND_BYTES_MAX.max(log.in_flight_bytes_max() as usize / LARGE_WRITES_DIVISOR);
         Service {
             id,

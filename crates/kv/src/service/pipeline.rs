@@ -8,6 +8,10 @@
 //! four commands, and its commit is the barrier for the fifth.
 //!
 //! Only one envelope is in flight, so a retry after a leader change cannot reorder the writes.
+//!
+//! The store *defers* a command that exceeds the work limit of its envelope: that command and the
+//! later ones change nothing, and have no result. The pipeline proposes deferred writes again in a
+//! *long* envelope, which has a higher limit.
 
 use std::collections::VecDeque;
 
@@ -192,6 +196,7 @@ impl<'a> Pipeline<'a> {
         if let Some(failure) = self.failure {
             return Err(failure);
         }
+        // This pipeline has already tried to catch up, so the denial is final.
         if self.has_current_permissions {
             return Err(Error::Apply(self.session.deny(denial, requirement)).into());
         }
@@ -294,6 +299,7 @@ impl<'a> Pipeline<'a> {
     /// Stores the final results of a batch in the queue. A write without one joins the next batch,
     /// and a read without one runs locally.
     fn store_results(&mut self, envelope: &Envelope<'_>, accepted: &[Accepted<'_>], proposed: Proposed) {
+        // A pipeline has only puts and transactions. Among those, only reads are `Space::Keeps`.
         let is_write = |nth: usize| envelope.commands[nth].space() != Space::Keeps;
         match proposed {
             Ok(applied) => {

@@ -5,7 +5,8 @@
 //!
 //! Each voter also measures its *capacity*, the largest store that its memory can hold now. The
 //! lowest capacity caps the quota. Members exchange capacities only once per second, but check each
-//! write against them, so the store cannot overshoot between two reports.
+//! write against them, so the limit also applies between two reports. Concurrent writes through
+//! other members can still exceed it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,7 +39,7 @@ const DELETION_DIVISOR: u64 = 8;
 /// Deleting this many keys takes no more memory than a large write, so it is always allowed.
 const DELETION_KEYS_MIN: u64 = 500;
 
-/// A store counts as full only if its room is below the quota divided by this.
+/// A store counts as full if its room is below both 2% of the quota and the largest command.
 const FULL_DIVISOR: u64 = 50;
 
 /// With less free space than this, each write reads the store's exact size. With more, writes skip
@@ -208,6 +209,8 @@ impl Quota {
     /// Asks all members for their capacities regularly.
     pub async fn follow_capacities(&self, log: &Handle<Store>) {
         let mut reports = Reports::default();
+        // Voters are compared with this member's index of one round earlier, so that ordinary
+        // replication lag does not exclude them.
         let mut applied_before = log.read_stale(|store| store.applied());
         loop {
             let applied = log.read_stale(|store| store.applied());

@@ -28,6 +28,7 @@ pub(super) fn bytes_max(envelope: &Envelope<'_>) -> usize {
             bytes += branch_bytes(&block.then).max(branch_bytes(&block.or_else));
         }
     }
+    // The envelope's work limit also bounds the results. A small size is below every such limit.
     if bytes <= UNRESERVED_BYTES_MAX { bytes } else { bytes.min(Cost::limit_of(envelope).bytes) }
 }
 

@@ -34,6 +34,8 @@ impl Retry {
         match proposed {
             // The results end before the first deferred command.
             Ok(applied) if position >= applied.output.len() => Some(Retry::Long),
+            // An envelope takes space if any of its commands does. A command with another effect on
+            // space may be accepted alone.
             Err(DISK_FULL) if envelope.commands[position].space() != envelope.space() => Some(Retry::Separately),
             Ok(_) | Err(_) => None,
         }

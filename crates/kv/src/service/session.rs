@@ -112,6 +112,7 @@ impl<'a> Session<'a> {
     /// Assigns the connection to the caller's user if the login is valid, as each authorized
     /// request does. This removes the 1 MiB limit that applies before login.
     pub fn claim_connection(&self) {
+        // Only the side effect matters: a successful check assigns the connection.
         self.is_permitted(Requirement::User);
     }
 
@@ -120,7 +121,8 @@ impl<'a> Session<'a> {
         self.check(requirement).is_ok()
     }
 
-    /// Like [`Session::authorize`], on the local state.
+    /// Like [`Session::authorize`], on the local state. On success, it also assigns the connection
+    /// to the caller's user.
     pub(super) fn check(&self, requirement: Requirement<'_>) -> Result<(), Denial> {
         self.service.log.read_stale(|state| {
             self.caller.authorize(state, requirement)?;

@@ -117,6 +117,7 @@ impl Session<'_> {
         let mut envelope = Envelope { idempotency_key: key.as_deref(), is_long, ..self.envelope([command].into()) };
 
         let mut committed = match self.service.reserve_write(&envelope) {
+            // The reservation holds the space until the proposal ends.
             Ok(_reservation) => self.propose_with_retries(&mut envelope, &[]).await.map(only_result),
             Err(error) => Err(error),
         };

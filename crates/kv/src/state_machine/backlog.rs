@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::store::{Chunk, DROPPED_CHANGES_MAX, Observer};
+use crate::store::{Chunk, FREED_INLINE_CHANGES_MAX, Observer};
 
 /// The dropped chunks that watchers still need. By default it keeps nothing.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub struct Backlog(Mutex<Kept>);
 
 #[derive(Debug, Default)]
 struct Kept {
-    /// The oldest revision that a watcher needs.
+    /// The oldest revision that a watcher needs, or `None` if there are no watchers.
     from: Option<u64>,
     bytes_max: u64,
     bytes: u64,
@@ -64,9 +64,11 @@ impl Observer for Backlog {
         kept.bytes += chunks.iter().map(|chunk| chunk.size_bytes()).sum::<u64>();
         kept.chunks.extend(chunks.iter().cloned());
         let unneeded = kept.take_unneeded();
-        // Freeing a large chunk here would delay the command.
+        // Freeing a large chunk here would delay the command, so only small ones are freed inline.
+        // Without watchers, the backlog was empty. `unneeded` then has only clones of `chunks`,
+        // which the caller still holds and frees itself.
         if kept.from.is_some() {
-            kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > DROPPED_CHANGES_MAX.get()));
+            kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > FREED_INLINE_CHANGES_MAX.get()));
         }
     }
 }

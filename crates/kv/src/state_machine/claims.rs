@@ -16,6 +16,8 @@
 //!
 //! A write waits only for the claims that precede it, so it cannot starve either. Claims are local
 //! hints: correctness depends on the conditions alone.
+//!
+//! A *queue* runs the scripts of one user on one member, and holds their claim.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -83,6 +85,8 @@ impl Claims {
             // The timeout starts when the claims ahead of this claim have ended.
             let start = claims[..place].iter().map(|earlier| earlier.until).max().unwrap_or(now);
             let until = (start + Duration::from_millis(claim.timeout_millis.into())).min(now + WAIT_MAX);
+            // A renewed claim keeps its token, so that its release wakes the writes that already
+            // wait.
             let released = if place < claims.len() { claims.remove(place).released } else { CancellationToken::new() };
             let (keys, ranges) = claimed_keys(&scripts[succeeded..]);
             claims.insert(place, ClaimedKeys { id: claim.id, keys, ranges, until, released });

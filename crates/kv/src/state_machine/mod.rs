@@ -48,7 +48,8 @@ impl StateMachine for Store {
     type Command<'a> = Envelope<'a>;
     type Output = Results;
 
-    /// Format 12 adds entries of the log itself. All envelopes still have format 11.
+    /// The newest command format that this version can apply. Format 12 only adds entries of the
+    /// log itself, so all envelopes still start with `command::FORMAT`, which is 11.
     const FORMAT: u32 = 12;
     const SHARED_SETTINGS_FORMAT: u32 = 12;
 
@@ -68,6 +69,7 @@ impl StateMachine for Store {
         Envelope::decode(bytes).map_or(Space::Takes, |envelope| envelope.space())
     }
 
+    /// Returns a copy for a slow entry, which the log then applies on another thread.
     fn copy_for(&self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) -> Option<Self> {
         let log_time = entry.time()?;
         if self.state.is_slow(log_time, envelopes) { Some(self.clone()) } else { None }
@@ -111,6 +113,8 @@ impl StateMachine for Store {
         self.state.defragment(&mut Defragmentation::default(), usize::MAX);
     }
 
+    /// Carries over what the service's tasks share with the `old` store when a snapshot replaces
+    /// it.
     fn on_replace(&mut self, old: &Self) {
         old.next_tick.send_replace(self.state.next_tick_millis());
         self.claims = old.claims.clone();
@@ -120,6 +124,8 @@ impl StateMachine for Store {
     fn snapshot(&self) -> WriteSnapshot {
         let mut state = self.state.clone();
         Box::new(move |out| {
+            // `after_entry` may have left large chunks above the limit. No watcher reads this copy,
+            // so the observer is `()`.
             state.shorten_history(usize::MAX, &());
             write_snapshot(&state, out)
         })

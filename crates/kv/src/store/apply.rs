@@ -15,7 +15,7 @@ use raftkv_log::{Entry, LogPosition, Space};
 
 use super::auth::authorize::Requirement;
 use super::cost::{Cost, WorkLimit};
-use super::history::{Author, DROPPED_CHANGES_MAX};
+use super::history::{Author, FREED_INLINE_CHANGES_MAX};
 use super::key::Key;
 use super::observer::Observer;
 use super::result::{ApplyError, AuthError, CommandResult, Denial, Output, Results};
@@ -31,6 +31,7 @@ struct Context<'a> {
     identity: Identity<'a>,
     idempotency_key: Option<&'a [u8]>,
     work_limit: &'a WorkLimit,
+    /// Receives the changes that the history drops, because watchers may still need them.
     observer: &'a dyn Observer,
 }
 
@@ -49,19 +50,21 @@ impl State {
             let commands = envelopes.iter().flat_map(|envelope| &envelope.commands);
             self.keys.prefetch(commands.filter_map(key_to_prefetch), Value::touch);
         }
+        // Also drops the large chunks of the history that `after_entry` has left.
         self.shorten_history(usize::MAX, observer);
     }
 
     /// Runs the commands of an envelope in order.
     ///
     /// A command that exceeds the work limit is *deferred*: it and the commands after it change
-    /// nothing and have no result. Their member proposes them again in a long envelope, which has a
-    /// higher limit.
+    /// nothing and have no result. Their member retries them, and a deferred write then gets a
+    /// long envelope, which has a higher limit.
     pub(crate) fn apply(&mut self, position: LogPosition, envelope: &Envelope<'_>, observer: &dyn Observer) -> Results {
         let Envelope { identity, idempotency_key, is_long, ref commands } = *envelope;
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
         let work_limit = &WorkLimit::new(Cost::limit_of(envelope));
         let context = Context { position, identity, idempotency_key, work_limit, observer };
+        // An entry expires only a limited number of keys, but no command may see an overdue one.
         self.expire_named(envelope);
 
         let mut results = Results::new();
@@ -85,13 +88,14 @@ impl State {
 
     /// Drops old changes from the history, unless freeing them would take long.
     pub(crate) fn after_entry(&mut self, observer: &dyn Observer) {
-        self.shorten_history(DROPPED_CHANGES_MAX.get(), observer);
+        self.shorten_history(FREED_INLINE_CHANGES_MAX.get(), observer);
     }
 
     fn apply_command(&mut self, context: Context<'_>, command: &Command<'_>) -> CommandResult {
         let result = match (self.authorize_command(context.identity, command), context.idempotency_key) {
             (Err(denial), _) => Err(denial.into()),
             // A user that may write nothing must not use up the space for stored results.
+            // Its idempotency key is ignored.
             (Ok(()), Some(key)) if self.authorize(context.identity, Requirement::Writer).is_ok() => {
                 return self.run_once(context, key, command);
             }
@@ -165,7 +169,8 @@ impl State {
             }
             Command::Txn(_) | Command::Script(_) => {
                 // Many transactions may share an entry, and each may copy values into the history.
-                self.shorten_history(DROPPED_CHANGES_MAX.get(), observer);
+                self.shorten_history(FREED_INLINE_CHANGES_MAX.get(), observer);
+                // A script's TTLs start when it ran, which was before this entry.
                 let now = if let Command::Script(script) = command {
                     self.time_back_at(script.log_time)
                 } else {
@@ -212,6 +217,7 @@ impl State {
                 Ok(Output::SettingsChanged)
             }
             Command::RecordBackup { term: proposed_in, record, ref journal } => {
+                // The command of a deposed leader is ignored.
                 if proposed_in == term {
                     self.backup_record = record.into();
                     self.change_journal(**journal);

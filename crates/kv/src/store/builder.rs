@@ -28,6 +28,7 @@ pub struct StateBuilder {
 
 impl StateBuilder {
     /// Starts a state at the log index `applied`. All its changes get the time `unix_millis`.
+    /// `compacted` is the revision of the other store's last compaction, or 0.
     pub fn new(applied: u64, compacted: u64, unix_millis: u64) -> Self {
         let mut state = State::bootstrapped(applied);
         state.log_time.unix_millis = unix_millis;
@@ -54,6 +55,8 @@ impl StateBuilder {
             last_positions.insert(key, position);
         }
         // `positions` is in key order. `order` has its indexes, in the order of the changes.
+        // For example, changes of the keys `c, a, b` give the positions `[1, 2, 0]` and the order
+        // `[2, 0, 1]`.
         let positions = Vec::from_iter(last_positions.into_values());
         let mut order = Vec::from_iter(0..positions.len());
         order.sort_unstable_by_key(|rank| positions[*rank]);

@@ -11,6 +11,9 @@
 //!
 //! A pass changes nothing that a reader or a command can see, so each member runs it on its own.
 //! It skips whatever a copy of the state shares, because moving that would double its memory.
+//!
+//! A *pass* covers the whole state: first its trees, then the values in the history. The history
+//! stores its changes in *chunks* of consecutive revisions.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
@@ -123,6 +126,7 @@ impl State {
                 pass.revision = chunk.first;
                 pass.changes = 0;
             }
+            // Only large values have allocations of their own. Small ones move with their chunk.
             if chunk.large.is_empty() || pass.changes >= chunk.len() {
                 pass.revision = chunk.last() + 1;
                 pass.changes = 0;

@@ -101,7 +101,8 @@ impl Deletions {
             pairs.take_while(|(one, other)| one == other).count()
         };
 
-        // The spans that have the least in common with their predecessors each start a group.
+        // The spans that have the least in common with their predecessors each start a group. In a
+        // tie, the span with the later deletion does.
         let mut starts: Vec<usize> = (1..spans.len()).collect();
         starts.sort_by_cached_key(|nth| (common_prefix_len(*nth), Reverse(spans[*nth].revision)));
         starts.truncate(starts.len() / 2);

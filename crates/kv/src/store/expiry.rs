@@ -35,7 +35,8 @@ const TICK_INTERVAL_MILLIS_MIN: u64 = 3;
 /// longer gap means that the log could not commit a tick, so clients could not renew either.
 const GAP_MILLIS_MAX: u64 = TICK_INTERVAL_MILLIS_MAX + 1000;
 
-/// After an unplanned election, clients find the new leader within this time.
+/// After an unplanned election, clients find the new leader within this time. So the election
+/// extends the leases by a *grace period*: this time, plus the gap since the last entry.
 const GRACE_MILLIS: u64 = 5000;
 
 impl State {
@@ -95,6 +96,7 @@ impl State {
             return Some(now);
         }
         // Only leases must expire on time. Stored results and tokens wait for the next entry.
+        // A lease is overdue 1 ms after its deadline.
         let wait = leases.first().map_or(u64::MAX, |first| (first - now).saturating_add(1));
         Some(now.saturating_add(wait.clamp(TICK_INTERVAL_MILLIS_MIN, TICK_INTERVAL_MILLIS_MAX)))
     }
@@ -103,6 +105,7 @@ impl State {
     pub(super) fn advance_time(&mut self, entry: &Entry<'_>) {
         let Some(log_time) = entry.time() else { return };
         let now = self.time_at(log_time).clock_millis;
+        // A planned election is a leadership transfer with no other term in between.
         let is_planned = entry.is_transferred() && entry.term == self.time_term + 1;
         if entry.term > self.time_term && !is_planned {
             // Since its last entry, the previous leader may have been without a quorum.
@@ -116,6 +119,7 @@ impl State {
         }
         let log_time = self.log_time.advance_to(log_time);
         if log_time.unix_millis < self.log_time.unix_millis {
+            // The leader has set Unix time back. A point-in-time restore must know where.
             self.journal.step_back = (entry.index, log_time.unix_millis);
         }
         self.clock_millis = now;

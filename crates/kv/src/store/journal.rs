@@ -55,7 +55,8 @@ pub struct Journal {
     bytes_max: u64,
     start: JournalPosition,
     end: JournalPosition,
-    /// The next position's [`JournalPosition::step_back`]. A stopped journal tracks it, too.
+    /// The log index and the Unix time of the last entry at which the leader set the time back, or
+    /// zeros. The next position carries it. A stopped journal tracks it, too.
     pub(super) step_back: (u64, u64),
     /// The full blocks of records, oldest first.
     #[serde(skip)]
@@ -144,7 +145,8 @@ impl Journal {
         }
     }
 
-    /// Discards the records before `position`, which was the end of this journal earlier.
+    /// Discards the records before `position`, which was the end of this journal earlier. Does
+    /// nothing if the position is outside the journal, for example because it was released before.
     pub(super) fn release(&mut self, position: JournalPosition) {
         if position.offset <= self.start.offset || position.offset > self.end.offset {
             return;

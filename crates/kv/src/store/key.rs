@@ -1,6 +1,7 @@
 //! A key in the state's map. Short keys are stored inline, so comparing them follows no pointers.
 //!
-//! The clones of a long key share its bytes. Otherwise deleting a prefix would hold its keys three times.
+//! The clones of a long key share its bytes. Otherwise deleting a prefix would hold its keys three
+//! times.
 
 use std::cmp::Ordering;
 use std::ops::Deref;

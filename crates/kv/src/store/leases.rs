@@ -35,7 +35,8 @@ pub struct Lease {
     pub is_of_key: bool,
     /// When the lease expires unless it is renewed, on the store's clock.
     pub deadline_millis: u64,
-    /// The term of the last renewal. Only later elections extend the lease.
+    /// The term of the last renewal. Only later elections extend the lease, so a single-key lease
+    /// has `u64::MAX`.
     pub term: u64,
     /// The grace that the deadline already includes.
     pub grace_millis: u32,
@@ -180,7 +181,7 @@ impl Leases {
     pub fn choose_id(&mut self, unix_millis: u64) -> u64 {
         loop {
             self.generated_ids += 1;
-            let id = xxh3_64_with_seed(&self.generated_ids.to_le_bytes(), unix_millis) >> 11;
+            let id = xxh3_64_with_seed(&self.generated_ids.to_le_bytes(), unix_millis) >> (u64::BITS - 53);
             if id != 0 && self.get(id).is_none() {
                 return id;
             }
@@ -234,6 +235,7 @@ impl Leases {
         let lease = self.leases.remove(&id.to_be_bytes()).expect("the lease exists");
         if let Some(owner) = self.owners.remove(&id.to_be_bytes()) {
             self.name_bytes -= owner.len() as u64;
+            // A user's count is removed with the last lease, and decremented otherwise.
             if let Some(count @ 2..) = self.counts.remove(owner.as_bytes()) {
                 self.counts.insert(owner.as_bytes().into(), count - 1);
             }

@@ -8,8 +8,8 @@
 //! apply.rs         applies commands      state.rs   the data      leases.rs          leases
 //! txn.rs           transactions          tree/      the key map   deadlines.rs       expiry order
 //! range.rs         range reads           key.rs     its keys      stored_results.rs  idempotency
-//! cost.rs          limits their work     value.rs   its values    history/           recent changes
-//! slow_entries.rs  detects slow writes   result.rs  results       deletions.rs       older deletions
+//! cost.rs          limits their work     value.rs   its values    history/           past changes
+//! slow_entries.rs  detects slow writes   result.rs  results       deletions.rs       old deletions
 //! snapshot.rs      the snapshot format   auth/      users, roles  observer.rs        side effects
 //! expiry.rs        the store's clock     steps.rs   test counter  past.rs            who and when
 //! journal.rs       unarchived changes    replay.rs  restores them defragment.rs      frees pages
@@ -58,7 +58,7 @@ pub use self::defragment::Defragmentation;
 #[cfg(feature = "testing")]
 pub use self::expiry::EXPIRED_MAX;
 pub use self::history::{Author, Change, Origin, Version};
-pub(crate) use self::history::{Chunk, DROPPED_CHANGES_MAX};
+pub(crate) use self::history::{Chunk, FREED_INLINE_CHANGES_MAX};
 pub use self::journal::Journal;
 pub use self::leases::Lease;
 pub(crate) use self::observer::Observer;

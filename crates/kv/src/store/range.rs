@@ -78,6 +78,7 @@ impl State {
         work_limit: &WorkLimit,
     ) -> Result<Version<'s>, ApplyError> {
         work_limit.visit(1)?;
+        // `since` is the revision of the change that produced `version`, or 0 if unknown.
         let (mut version, mut since) = match newest {
             // Returning early avoids a cache miss for the value's revisions.
             Newest::Value(value) if revision >= self.revision => return Ok(Version::Shared(value)),
@@ -176,8 +177,9 @@ impl State {
         self.keys.nth(before + position).map(|(key, _)| &key[..]).filter(|key| keys.reaches(key))
     }
 
-    /// Checks that these keys did not change from `revision` until the history begins. It stops
-    /// after visiting about `keys_max` keys, and returns the range that is left.
+    /// Checks that these keys did not change from `revision` until the history begins, so that a
+    /// watcher may skip that gap. It stops after visiting about `keys_max` keys, and returns the
+    /// range that is left to check, or `None` if it has checked all keys.
     ///
     /// Fails with [`ApplyError::Compacted`] if they changed, or if the store cannot tell.
     pub fn check_unchanged(
@@ -246,6 +248,7 @@ impl State {
     fn read_range(&self, query: &Query<'_>, bytes_max: usize, work_limit: &WorkLimit) -> Result<Page, ApplyError> {
         let revision = query.revision.unwrap_or(NEWEST);
         let has_filter = query.has_filter();
+        // A limit of 0 means no entries: the page has only `more` and the count.
         if query.limit == 0 && !has_filter {
             let count = self.count_at(&query.keys, revision, work_limit)?;
             return Ok(Page { more: count > 0, count: query.count.then_some(count), ..Page::default() });
@@ -262,6 +265,7 @@ impl State {
         } else if query.order.by == OrderBy::Key {
             page.fill(found, query, bytes_max, work_limit)?;
         } else {
+            // An upper bound for the entries that fit. The first entry may exceed `bytes_max`.
             let fitting = bytes_max.min(work_limit.bytes_left()) / KeyEntry::OVERHEAD_BYTES + 1;
             // One more key shows whether the page is complete.
             let count = fitting.min(usize::try_from(query.limit).unwrap_or(usize::MAX)) + 1;
@@ -334,6 +338,7 @@ fn first_sorted<'s>(
     work_limit: &WorkLimit,
 ) -> Result<Vec<Found<'s>>, ApplyError> {
     let mut first = Vec::new();
+    // The earliest dropped key in this order. Keys after it cannot be among the first `count`.
     let mut first_dropped = None;
     for found in found {
         let (key, version) = found?;

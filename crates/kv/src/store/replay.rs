@@ -42,7 +42,8 @@ impl State {
         }
     }
 
-    /// Returns the position of the current state, except for its offset.
+    /// Returns the position of the current state, except for its offset. `revision_millis` is the
+    /// Unix time at which the current revision was written.
     fn journal_position(&self, revision_millis: u64) -> JournalPosition {
         JournalPosition {
             offset: 0,
@@ -177,6 +178,8 @@ impl State {
     }
 
     /// Returns whether the next record happened after a moment.
+    ///
+    /// A replay never stops at the record of a key or a lease, which could split a revision.
     fn is_after(&self, record: &Record<'_>, moment: Moment) -> bool {
         match (moment, record) {
             (Moment::UnixMillis(until), Record::Time { log_time, .. }) => log_time.unix_millis > until,
@@ -191,6 +194,7 @@ impl State {
     fn replay_record(&mut self, record: Record<'_>) -> Option<()> {
         match record {
             Record::Time { clock_millis, log_time } => {
+                // The store's clock skips outages, so it is never ahead of the cluster's.
                 if clock_millis > log_time.clock_millis {
                     return None;
                 }

@@ -7,10 +7,11 @@ use smallvec::SmallVec;
 
 use super::value::KeyValue;
 
-/// The results of an envelope's commands, in order.
+/// The results of an *envelope*, the commands that a member proposes together, in order.
 ///
 /// The list ends early after a script that has failed, or before a command that has exceeded the
-/// work limit. In the second case, the member proposes the rest again in a long envelope.
+/// work limit. In the second case, the member proposes the rest again in a *long* envelope, which
+/// has a higher limit.
 pub type Results = SmallVec<[CommandResult; 1]>;
 
 /// The result of one command.

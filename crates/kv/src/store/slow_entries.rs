@@ -14,6 +14,9 @@ const KEYS_MAX: Threshold = Threshold { normal: 500, tiny: 2 };
 
 impl State {
     /// Returns whether an entry with this time and these envelopes is slow.
+    ///
+    /// An *envelope* holds commands that were proposed together. A *long* one has a higher work
+    /// limit, so it always counts as slow.
     pub(crate) fn is_slow(&self, log_time: Timestamp, envelopes: &[Envelope<'_>]) -> bool {
         let now = self.time_at(log_time).clock_millis;
         let has_overdue = self.leases.deadlines().has_overdue(now);
@@ -54,7 +57,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::{Block, KeyRange, LeaseOption, Op};
-    use crate::store::history::DROPPED_CHANGES_MAX;
+    use crate::store::history::FREED_INLINE_CHANGES_MAX;
     use crate::store::{read_snapshot, write_snapshot};
 
     const MANY: u64 = KEYS_MAX.normal as u64 + 1;
@@ -100,7 +103,7 @@ mod tests {
         let mut state = State::bootstrapped(1);
         let value = [7; 4000];
         state.apply_one(Command::Settings { history_bytes_max: 0 });
-        for number in 0..=DROPPED_CHANGES_MAX.get() as u64 {
+        for number in 0..=FREED_INLINE_CHANGES_MAX.get() as u64 {
             state.apply_one(Command::Put { key: &number.to_be_bytes(), value: &value });
         }
         state.apply_one(long(delete(KeyRange::ALL)));

@@ -124,6 +124,7 @@ fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
 
 fn write_journal(journal: &Journal, out: &mut HashedWriter<'_>) -> io::Result<()> {
     out.bytes(&command::to_bytes(journal))?;
+    // The count leaves out the open block, which always follows the sealed ones.
     out.number(journal.sealed.len() as u64)?;
     journal.blocks().try_for_each(|block| out.bytes(&block))
 }
@@ -416,10 +417,12 @@ impl<'a> HashedWriter<'a> {
         numbers.into_iter().try_for_each(|number| self.number(number))
     }
 
+    /// Writes only the length of `bytes`.
     fn len(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.put(&u32::try_from(bytes.len()).expect("the parts of a state are shorter").to_le_bytes())
     }
 
+    /// Writes `bytes` with a length prefix, unlike `put`.
     fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.len(bytes)?;
         self.put(bytes)

@@ -2,6 +2,11 @@
 //!
 //! It reads no system clock, randomness, I/O or local setting. Time comes from the log entries.
 //! So all members that apply the same log have the same state.
+//!
+//! Old changes leave the history in two ways. A client can *compact* it explicitly, which raises
+//! `next_compaction`. The store also drops them automatically when the history exceeds the largest
+//! of `history_bytes_max`, `HISTORY_BYTES_MIN` and an eighth of the live data. Both ways raise
+//! `compacted`, the oldest readable revision.
 
 use std::mem;
 use std::sync::Arc;
@@ -66,7 +71,8 @@ pub struct State {
     /// The oldest revision that can be read. It rises when a client compacts the history, and when
     /// the state drops old changes.
     pub(super) compacted: u64,
-    /// The lowest revision that a client may still compact to.
+    /// The lowest revision that a client may still compact to. Automatic compaction does not change
+    /// it, so it may be below `compacted`.
     pub(super) next_compaction: u64,
     /// Above this size, the history drops its oldest changes.
     pub(super) history_bytes_max: u64,
@@ -157,6 +163,7 @@ impl State {
         // A plain put detaches the key from its lease.
         if lease != 0 {
             self.leases.detach(lease, key);
+            // The tree counts one key with a lease less.
             self.keys.update_count(key, Count(1), Count(0));
         }
     }
@@ -277,6 +284,7 @@ impl State {
         }
     }
 
+    /// Creates a lease with the ID `lease`, or with a generated ID if that is 0.
     pub(super) fn grant(&mut self, term: u64, lease: u64, ttl_millis: u64, user: &str) -> Result<Output, ApplyError> {
         let lease = match lease {
             0 => self.leases.choose_id(self.time().unix_millis),
@@ -402,6 +410,8 @@ impl State {
 
     /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.
     pub fn full_read_keys(&self) -> usize {
+        // This allows at least 11 visits per key (88 bytes or more), and 4 per change in the
+        // history (16 bytes or more).
         Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
     }
 
@@ -524,6 +534,7 @@ pub fn added_bytes(command: &Command<'_>) -> u64 {
     let of_op = |op: &Op<'_>| match op {
         Op::Put { key, value, lease, .. } => of_key(key, value.as_deref().unwrap_or_default()) + of_lease(key, *lease),
         Op::Append { key, value } => of_key(key, value),
+        // The longest possible sum is `i64::MIN`.
         Op::Add { key, .. } => of_key(key, b"-9223372036854775808"),
         Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => 0,
     };

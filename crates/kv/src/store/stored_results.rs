@@ -2,6 +2,12 @@
 //!
 //! Here, the *ID* of a result is its idempotency key. The results are replicated, so a client may
 //! retry at any member.
+//!
+//! The larger a result is, the earlier the store stops accepting it. Sizes include the ID:
+//!
+//! - A large result (above 4 KiB) may bring the total to 32 MiB.
+//! - A medium result (above 128 bytes) may bring it to 48 MiB.
+//! - A small result is accepted until the total has reached 64 MiB.
 
 use bytes::Bytes;
 
@@ -77,6 +83,7 @@ impl StoredResults {
         self.add(id, StoredResult { command, result, deadline_millis: now.saturating_add(KEPT_MILLIS) });
     }
 
+    /// Stores a result that already has a deadline, such as one from a snapshot.
     pub fn add(&mut self, id: &[u8], stored: StoredResult) {
         self.bytes += size_bytes(id, &stored);
         self.deadlines.add(id, stored.deadline_millis);

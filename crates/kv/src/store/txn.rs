@@ -3,6 +3,10 @@
 //! [`State::transact`] evaluates the conditions, and then runs the operations on a [`Draft`]. It
 //! commits the draft if all operations succeed, and rolls it back otherwise. A *long* transaction
 //! is one that runs with the largest [`WorkLimit`].
+//!
+//! A transaction is a list of *blocks*, each with conditions and two branches of operations. It
+//! starts at block 0. `Op::Txn` and `Op::Step` run a later block: the conditions of a `Txn` see the
+//! state before the transaction, and those of a `Step` also see the operations so far.
 
 use std::mem;
 
@@ -244,6 +248,7 @@ impl<'s> Draft<'s> {
     fn run(&mut self, txn: &EvaluatedTxn<'_>, op: &Op<'_>) -> Result<OpResult, ApplyError> {
         match op {
             Op::Put { key, value, lease, prev } => {
+                // `prev` asks for the previous version. A put without a value keeps the old one.
                 let found = if *prev || value.is_none() { self.state.get(key) } else { None };
                 txn.work_limit.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
                 let value = match (value, &found) {
@@ -319,6 +324,7 @@ impl<'s> Draft<'s> {
             },
             LeaseOption::TtlMillis(ttl_millis) => self.grant(ttl_millis),
             LeaseOption::UnixMillis(until) if until > self.now.unix_millis => self.grant(until - self.now.unix_millis),
+            // The expiry time has passed already.
             LeaseOption::UnixMillis(_) => {
                 self.delete(&KeyRange::One(key.into()));
                 return Ok(());

@@ -223,6 +223,7 @@ pub(super) fn try_unpack(mut packed: &[u8]) -> Option<(Revisions, &[u8])> {
 #[inline]
 pub(super) fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     let (number, len) = match bytes {
+        // Fast path: a number below 128 takes one byte.
         [small @ ..0x80, ..] => (u64::from(*small), 1),
         _ => u64::decode_var(bytes)?,
     };

@@ -103,6 +103,8 @@ impl Logins {
                 Ok(_) => {
                     count_reached("login: tokens are renewed");
                     let due = BTreeSet::<_>::from_iter(due);
+                    // Forget the renewed tokens that no client holds. Their next use adds them
+                    // again.
                     self.tokens.lock().retain(|hash, login| is_held_by_client(login) || !due.contains(hash));
                 }
                 Err(error) => debug!(%error, "cannot renew tokens; retrying"),
@@ -221,7 +223,7 @@ impl Session<'_> {
     /// Catches up, because another member may just have issued the token or changed the password.
     async fn catch_up_before_rejecting(&self) -> std::result::Result<(), Error> {
         // If credentials are ignored anyway, a login must also succeed on a member without a
-        // quorum.
+        // quorum. Leader 0 means that no leader is known.
         let are_ignored = self.ignores_credentials();
         if are_ignored && self.service.leadership().leader == 0 {
             return Ok(());

@@ -33,6 +33,7 @@ use crate::command::PasswordHash;
 use crate::service::Error;
 use crate::service::{AuditEvent, AuditOutcome, Session};
 
+/// The memory that computing one hash takes. argon2 gives it in KiB.
 const HASH_BYTES: u64 = argon2::Params::DEFAULT_M_COST as u64 * 1024;
 const CONCURRENT_HASHES_MAX: u64 = 2;
 

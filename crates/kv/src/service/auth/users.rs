@@ -57,7 +57,7 @@ impl Session<'_> {
         })
     }
 
-    /// Returns a role. Only `root` may read roles that it does not have.
+    /// Returns a role. A caller without the role `root` may read only its own roles.
     pub async fn role(&self, name: &str) -> Result<Arc<Role>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read_local(|state| {

@@ -35,6 +35,7 @@ pub(super) struct Submission {
 /// script that needs higher limits, or when the batch is full.
 pub(super) fn run(service: &Service, submissions: &[Submission], limits: RunLimits) -> Vec<Vec<Effects>> {
     let mut state = service.log.read_stale(|state| state.without_history());
+    // Higher revisions in `state` will be the uncommitted writes of this batch.
     let base_revision = state.revision();
     let started = Instant::now();
     let mut bytes = 0;

@@ -2,6 +2,10 @@
 //!
 //! The context records the revision of each key that the script reads, and each write. They become
 //! the conditions and the operations of its command.
+//!
+//! A script first runs with the low limits of the *fast* queue, in a *batch* of scripts that see
+//! the writes of those before them. If it exceeds these limits, it runs again alone with higher
+//! ones.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -18,6 +22,9 @@ use crate::store::{ApplyError, Cost, Output, Requirement, State, TxnResult, Work
 
 /// The memory of a script's command besides its conditions and writes.
 const SCRIPT_BYTES: usize = 256;
+
+/// The keys that the store may visit for each operation that `RunLimits` allows.
+const VISITS_PER_OPERATION: usize = 8;
 
 /// What one run of a script may use.
 #[derive(Debug, Clone, Copy)]
@@ -76,6 +83,7 @@ pub struct TxnContext<'a> {
 impl<'a> TxnContext<'a> {
     pub(super) fn new(session: Session<'a>, before: &'a State, base_revision: u64, limits: RunLimits) -> Self {
         let log_time = before.log_time().advance_to(session.service.log.now());
+        let visits_max = VISITS_PER_OPERATION * limits.operations;
         TxnContext {
             session,
             before,
@@ -86,7 +94,7 @@ impl<'a> TxnContext<'a> {
             read_keys: BTreeSet::new(),
             read_ranges: Vec::new(),
             limits,
-            work_limit: WorkLimit::new(Cost { keys: 8 * limits.operations, bytes: limits.memory_bytes }),
+            work_limit: WorkLimit::new(Cost { keys: visits_max, bytes: limits.memory_bytes }),
             started: Instant::now(),
             needs_higher_limits: false,
         }
@@ -276,6 +284,8 @@ impl<'a> TxnContext<'a> {
 fn is_blind_write(op: &Op<'_>) -> bool {
     match op {
         Op::Put { value: Some(_), prev: false, lease, .. } => !matches!(lease, LeaseOption::Keep { .. }),
+        // Deleting one key tells the script whether it existed, which is a read. The count for a
+        // range is not validated.
         Op::Delete { keys, prev: false } => !matches!(keys, KeyRange::One(_)),
         Op::Put { .. }
         | Op::Delete { .. }

@@ -4,6 +4,9 @@
 //! has read changes before the commit. Each user has two queues. A script starts in the fast one,
 //! where all waiting scripts form one batch. If it needs more time or memory, it moves to the slow
 //! one, and runs alone. See `docs/design/scripts.md`.
+//!
+//! A *lane* is the kind of a queue, fast or slow. A *job* holds the scripts that one connection has
+//! submitted.
 
 mod batch;
 pub(super) mod context;
@@ -47,8 +50,12 @@ impl Scheduler {
 }
 
 impl Session<'_> {
-    /// Implements [`Pipeline::run_scripts`](super::Pipeline::run_scripts). The member must have
-    /// passed a read barrier since the scripts arrived.
+    /// Runs the scripts with the numbers `0..count` in order. Returns the results of only a prefix
+    /// of them, but at least one. The rest have not been applied, and the caller submits them
+    /// again.
+    ///
+    /// `script` may run many times for one number, and only its last output counts. The member must
+    /// have passed a read barrier since the scripts arrived.
     pub(super) async fn run_scripts<T: Send + 'static>(
         &self,
         count: usize,
@@ -64,6 +71,7 @@ impl Session<'_> {
             outputs.push(output);
         });
 
+        // An empty list means that the first script needs the slow lane, where it runs alone.
         let mut results = self.submit(Lane::Fast, body.clone(), count).await;
         if results.is_empty() {
             outputs.lock().clear();
@@ -78,8 +86,8 @@ impl Session<'_> {
         results.into_iter().map(with_output).collect()
     }
 
-    /// Queues scripts, and waits for their results. The list is empty if the first script needs
-    /// higher limits.
+    /// Queues scripts, and waits for the results of a prefix of them. The list is empty if the
+    /// first script needs the higher limits of the slow lane.
     async fn submit(&self, lane: Lane, body: Body, count: usize) -> Vec<Result<(), Error>> {
         let caller = self.caller.clone();
         let charge = self.account().charge(0);

@@ -23,6 +23,7 @@ use crate::service::error::DISK_FULL;
 use crate::service::writes::ENCODED_BYTES_MAX;
 use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
 
+/// The limits with which every script starts.
 const FAST: RunLimits = RunLimits {
     time: Duration::from_millis(20),
     memory_bytes: 1 << 20,
@@ -31,7 +32,8 @@ const FAST: RunLimits = RunLimits {
     is_fast: true,
 };
 
-/// The memory is lower if the client memory budget is small.
+/// The limits of a script that has exceeded `FAST`. The memory is lower if the client memory budget
+/// is small.
 const SLOW: RunLimits = RunLimits {
     time: Duration::from_secs(1),
     memory_bytes: 32 << 20,
@@ -166,6 +168,7 @@ impl Queue {
             }
         };
         let threads = self.service.scheduler.threads(self.id.lane);
+        // After a timeout, `next_caller` fails the jobs that have waited too long.
         let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Uncommitted::default() };
         let service = self.service.clone();
         let started = Instant::now();
@@ -187,6 +190,7 @@ impl Queue {
         let mut uncommitted = Uncommitted::default();
         for (position, effects) in batch.into_iter().enumerate() {
             let job = &mut self.jobs[position];
+            // If its first script needs the slow lane, the job ends with an empty list of results.
             job.count = job.results.len() + effects.len();
             // After a conflict, the job still holds the outputs of its committed scripts.
             job.charge.resize(job.charge.bytes().max(effects.iter().map(Effects::size_bytes).sum()));
@@ -271,6 +275,7 @@ impl Queue {
             match session.service.reserve_space(script) {
                 Ok(reservation) => reservations.push(reservation),
                 Err(error) if reservations.is_empty() => return self.finish(owners, [Err(error)]),
+                // Commit the scripts that fit. The rest run again.
                 Err(_) => break,
             }
         }
@@ -285,6 +290,8 @@ impl Queue {
         match outcome {
             Ok(applied) => {
                 let mut results = applied.output;
+                // The results end at the first script that fails. A failed condition is an `Ok`
+                // result.
                 let has_conflict = results.last().is_some_and(|last| last.result.is_ok() && !last.has_succeeded());
                 if has_conflict {
                     self.has_claim = true;
@@ -306,7 +313,8 @@ impl Queue {
             self.jobs[*position].results.push(result);
         }
         for job in &mut self.jobs {
-            // No later script of a connection may overtake one whose outcome is unknown.
+            // Any error ends a job. In particular, no later script of a connection may overtake one
+            // whose outcome is unknown.
             if job.results.last().is_some_and(Result::is_err) {
                 job.count = job.results.len();
             }

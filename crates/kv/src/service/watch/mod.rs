@@ -142,10 +142,11 @@ struct Slowest {
 /// Wakes one watcher.
 #[derive(Debug)]
 struct Signal {
-    /// The first revision that concerns the watcher and that it may not have read, or 0.
+    /// Set by the dispatcher: the first revision that concerns the watcher and that it may not have
+    /// read, or 0 if there is none.
     revision: AtomicU64,
     waker: AtomicWaker,
-    /// The revision that the watcher reads next, or 0 if it is caught up.
+    /// Set by the watcher: the revision that it reads next, or 0 if it is caught up.
     reading: AtomicU64,
     account: Account,
     /// The token with which the watcher's client has logged in.
@@ -424,6 +425,7 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
         let dispatched = interests.position.revision;
 
         let mut needed = None;
+        // All accounts share one budget, so any watcher gives the same limit for the backlog.
         if let Some(any_watcher) = interests.watchers.values().next() {
             let revision = slowest.map_or(dispatched, |slowest| slowest.needed_revision.min(dispatched));
             // Installing a snapshot replaces the backlog with one that keeps nothing.
@@ -466,7 +468,8 @@ pub struct Watcher {
     next: WatchPosition,
     /// The last read reached the newest change.
     is_caught_up: bool,
-    /// The watcher starts below an explicit compaction.
+    /// The watcher starts below an *explicit* compaction: one that a client has asked for, unlike
+    /// those that the history's limit causes.
     starts_compacted: bool,
     gap: Option<Gap>,
     _charge: Charge,

@@ -57,6 +57,7 @@ impl Auth {
         let user = match (identity.proof, self.user(identity.user)) {
             (Proof::None, _) => return Err(Denial::NoCredentials),
             (Proof::Certificate, user) => user.ok_or(Denial::UnknownUser)?,
+            // A password change, for example, raises `logins_since` to end the earlier logins.
             (Proof::Login { auth_version }, Some(user)) if auth_version >= user.logins_since => user,
             (Proof::Login { .. } | Proof::Invalid, _) => return Err(Denial::InvalidCredentials),
         };

@@ -114,6 +114,7 @@ impl Auth {
                 self.tokens.remove_of_user(&user);
             }
             AuthChange::GrantRole { user, role } => {
+                // The role `root` is built in, so it need not be in `roles`.
                 let role_exists = role == ROOT || self.role(&role).is_some();
                 let user = self.user_mut(&user)?;
                 if !role_exists {

@@ -17,6 +17,7 @@ const RENEWAL_MILLIS: u64 = 10_000;
 const TOKENS_PER_USER_MAX: usize = 10_000;
 
 /// A token that was issued or renewed within this time may be in use, so no login ends it.
+/// The extra 5 s allow for a late renewal.
 const IN_USE_MILLIS: u64 = RENEWAL_MILLIS + 5_000;
 
 /// A login. The store knows only the hash of the token itself.

@@ -9,6 +9,8 @@
 //!           LARGE, index into Chunk::large   the value is shared
 //!           SMALL + length, packed value     the value is copied
 //! ```
+//!
+//! A *packed* value is a key's revisions, followed by the bytes of its value.
 
 use std::cmp::Ordering;
 use std::sync::OnceLock;
@@ -23,7 +25,7 @@ use crate::store::value::{Value, take_number, try_unpack};
 /// A chunk copies values up to this size. It shares larger ones with the tree and with the key's
 /// next change, which halves their memory.
 const COPIED_VALUE_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 256, tiny: 8 };
-/// Beyond this size of a chunk, small values are shared, too.
+/// Once a chunk's whole buffer exceeds this size, the chunk shares further values of any size.
 const COPIED_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 20, tiny: 60 };
 
 /// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
@@ -157,7 +159,8 @@ impl Chunk {
         }
     }
 
-    /// Starts a change. Its two versions must follow.
+    /// Starts a change. Its two versions must follow. `previous` is the revision of the key's
+    /// previous change, or 0 if that is unknown.
     pub(super) fn put_start(&mut self, revision: u64, key: &[u8], previous: u64) {
         let age = if previous == 0 { 0 } else { revision - previous };
         let offset = u32::try_from(self.bytes.len()).expect("a transaction changes less than 4 GiB");

@@ -36,7 +36,7 @@ use crate::command::KeyRange;
 const CHUNK_BYTES: ReplicatedThreshold = ReplicatedThreshold { normal: 64 << 10, tiny: 128 };
 
 /// A chunk with more changes takes long to free, so that must not happen under the store's lock.
-pub(crate) const DROPPED_CHANGES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 10_000, tiny: 3 };
+pub(crate) const FREED_INLINE_CHANGES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 10_000, tiny: 3 };
 
 #[derive(Debug, Clone, Default)]
 pub struct History {
@@ -190,7 +190,7 @@ impl History {
     }
 
     /// Records the key order of the last changes, which share a revision. `order` holds each
-    /// change's rank in key order.
+    /// change's rank in key order: `[1, 2, 0]` for changes of `b`, `c` and `a`.
     pub fn set_key_order(&mut self, order: &[usize]) {
         let starts = &mut self.last_chunk().starts;
         let first = starts.len() - order.len();
@@ -221,7 +221,8 @@ impl History {
     }
 
     /// Returns a [shared](Version::Shared) value of the change of `key` at this revision. The
-    /// caller may replace it by an equal one.
+    /// caller may replace it by an equal one. Returns `None` if there is no such value, or if its
+    /// chunk has another owner, such as a copy of the state.
     pub fn value_mut(&mut self, revision: u64, key: &[u8], side: Side) -> Option<&mut Value> {
         let chunk = self.chunks_from(revision).next()?;
         let last = chunk.last();
@@ -316,7 +317,7 @@ impl History {
         reaching.filter(|chunk| chunk.first <= revision).into_iter().chain(older)
     }
 
-    /// Adds a chunk that was read from a snapshot. Returns false if it is invalid.
+    /// Adds a chunk from a snapshot of the store at `revision`. Returns false if it is invalid.
     pub(super) fn push(&mut self, mut chunk: Chunk, revision: u64) -> bool {
         let after = self.newest.as_ref().map_or(0, |last| last.last());
         let is_valid = chunk.is_valid() && chunk.first > after && chunk.last() <= revision;

@@ -52,7 +52,7 @@ impl Chunk {
 }
 
 impl History {
-    /// Records the origin of the newest revision, if it has changes.
+    /// Records the origin of the newest revision. The caller must have recorded its changes.
     pub fn record_origin(&mut self, revision: u64, unix_millis: u64, author: Author<&str>) {
         let Some(newest) = &self.newest else { return };
         if newest.origins.last().is_some_and(|last| last.unix_millis == unix_millis && last.has_author(author)) {

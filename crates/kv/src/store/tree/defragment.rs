@@ -52,6 +52,7 @@ fn defragment_entries<V: Relocate>(entries: &mut Entries<V>, pass: &mut Defragme
 }
 
 fn defragment_children<V: Relocate, S>(children: &mut Children<V, S>, pass: &mut Defragmentation) -> ControlFlow<()> {
+    // A separator is the lower bound of its child, so a key between two belongs to the earlier one.
     let first = find(children, &pass.key).unwrap_or_else(|next| next.saturating_sub(1));
     for (separator, child) in &mut children[first..] {
         defragment_node(child, pass)?;

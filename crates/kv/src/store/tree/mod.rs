@@ -252,6 +252,7 @@ impl<V, S: Summary<V>> Tree<V, S> {
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, touch: impl Fn(&V)) {
         let mut cursors = Vec::with_capacity(PREFETCHED_KEYS);
         keys.for_each(|key| cursors.push((key, &self.root)));
+        // All leaves are equally deep, so all cursors reach them in the same round.
         while let Some((_, Node { slots: Slots::Inner(_), .. })) = cursors.first() {
             for (key, node) in &mut cursors {
                 if let Slots::Inner(inner) = &node.slots {
@@ -278,7 +279,10 @@ impl<V: Clone, S: Summary<V>> Tree<V, S> {
     /// Inserts a key, which must not be present.
     pub fn insert(&mut self, key: Key, value: V) {
         let summary = S::of(&value);
-        if let Some(upper) = self.root.insert((key, value), summary, true) {
+        // No key comes after the root.
+        let is_last = true;
+        if let Some(upper) = self.root.insert((key, value), summary, is_last) {
+            // The root has split, so the tree grows by one level.
             let lower = (Key::from(&[][..]), std::mem::take(&mut self.root));
             self.root = Node::inner([lower, upper].into_iter().collect());
         }

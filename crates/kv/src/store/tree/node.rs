@@ -34,7 +34,8 @@ pub enum Slots<V, S> {
 pub type Entries<V> = ArrayVec<(Key, V), LEAF_SLOTS>;
 
 /// Each child with its separator: a lower bound for its keys that is above all keys in earlier
-/// children. The first separator is empty.
+/// children. The first separator equals the node's own separator in its parent, and is empty in the
+/// root.
 pub type Children<V, S> = ArrayVec<(Key, Node<V, S>), INNER_SLOTS>;
 
 impl<V, S: Summary<V>> Default for Node<V, S> {
@@ -133,6 +134,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
                 let leaf = Arc::make_mut(leaf);
                 let appends = is_last && is_after(leaf, key);
                 let i = if appends { leaf.len() } else { find(leaf, key).expect_err("a key is added once") };
+                // Here and below, `?` returns early on success: the node did not have to split.
                 let upper = insert_or_split(leaf, i, entry, is_last)?;
                 let len = upper.len();
                 let summary = self.summary_of(&upper);
@@ -191,6 +193,7 @@ impl<V: Clone, S: Summary<V>> Node<V, S> {
             }
             Slots::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
+                // The range may start before this node, and `child` needs a key within it.
                 let first = child(inner, start.max(&inner[0].0));
                 let end = first + 1 + inner[first + 1..].partition_point(|(separator, _)| is_in_range(separator));
                 for (_, node) in &mut inner[first..end] {
