@@ -306,7 +306,8 @@ pub struct CommitReceiver<A> {
 }
 
 impl<A> CommitReceiver<A> {
-    /// Waits for commits and appends them to `batch`. Returns false if the node has ended.
+    /// Waits for commits and appends them to `batch`, which must be empty. Returns false if the
+    /// node has ended.
     ///
     /// The commits of the last call count as applied from now on.
     pub async fn receive(&mut self, batch: &mut Vec<Commit<A>>) -> bool {

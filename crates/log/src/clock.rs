@@ -187,6 +187,7 @@ impl Clock {
             reading.time.unix_millis = target;
             reading.floor.unix_millis = 0;
         } else if current.saturating_sub(target) > ERROR_MILLIS_MIN {
+            // Slew. The floor hides this step back from readers.
             reading.floor.unix_millis = reading.floor.unix_millis.max(current);
             reading.time.unix_millis -= 1;
         } else if target.saturating_sub(current) > ERROR_MILLIS_MIN {

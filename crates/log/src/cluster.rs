@@ -411,7 +411,8 @@ pub fn parse_cluster_ids(text: &str) -> Option<Vec<ClusterId>> {
     Some(ids)
 }
 
-/// Explains why two members cannot reach each other, if only one of them is on loopback.
+/// Explains why two members cannot reach each other, if one has only loopback URLs and the other
+/// has none. Returns `None` otherwise.
 pub fn separation(one: &Member, other: &Member) -> Option<String> {
     let is_local = |member: &Member| member.urls.iter().all(PeerUrl::is_loopback);
     let is_remote = |member: &Member| !member.urls.iter().any(PeerUrl::is_loopback);

@@ -2,6 +2,9 @@
 //!
 //! A member with an empty directory collects these reports before it bootstraps or joins a cluster.
 //! A running member uses them to find peers that have moved.
+//!
+//! A *directory ID* is a random number that identifies a data directory. The *boot* number
+//! increases with each start on that directory.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +92,7 @@ impl ClusterView {
         self.evicted.iter().rfind(|evicted| evicted.member.is_at(urls))
     }
 
-    /// Returns the directory ID of the reporting member.
+    /// Returns the directory ID of the reporting member, or 0 if the view lacks it.
     pub fn directory_id(&self) -> u64 {
         self.directories.get(&self.id).copied().unwrap_or(0)
     }

@@ -80,6 +80,7 @@ pub struct Metrics {
 impl Metrics {
     /// Creates and registers the metrics.
     pub fn new(to: &mut Registry) -> Self {
+        // The buckets double from 50 µs to 1.6 s.
         let wal_fsync_seconds = Histogram::new(exponential_buckets(0.000_05, 2.0, 16));
         to.register_with_unit("wal_fsync", "Duration of a log fsync", Unit::Seconds, wal_fsync_seconds.clone());
         Metrics {
@@ -124,6 +125,7 @@ impl Metrics {
 
     /// Returns a peer's entry in `peer_round_trips`, and adds it if it is missing.
     pub fn round_trips_to(&self, peer: u64) -> Histogram {
+        // The buckets double from 100 µs to 3.3 s.
         let new = || Histogram::new(exponential_buckets(0.000_1, 2.0, 16));
         self.peer_round_trips.lock().entry(peer).or_insert_with(new).clone()
     }

@@ -252,6 +252,8 @@ pub struct Queues {
 }
 
 /// The write-ahead log on disk.
+///
+/// Appends go to the *active* segment. The *spare* is a preallocated file for the next one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct WalStatus {
     /// The number of segment files.

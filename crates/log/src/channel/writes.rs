@@ -8,7 +8,8 @@
 //! one write        stamp, RequestId                                        command
 //! several writes   stamp, for each: RequestId, length of command, u32 LE   all commands, joined
 //!
-//! stamp            clock and Unix time in milliseconds, u64 LE each; 1 after a transfer, u8
+//! stamp            clock and Unix time in milliseconds, u64 LE each;
+//!                  u8: 1 if the term began with a leadership transfer, otherwise 0
 //! ```
 //!
 //! `context` and `data` are the two byte fields of a raft entry. The [`Stamp`] is the leader's
@@ -109,6 +110,7 @@ impl Writes {
 
     /// Returns the number of writes in an entry with this context. An empty entry counts as 1.
     pub fn count_in(context: &[u8]) -> usize {
+        // A single write has no length field, so the division gives 0 for it, too.
         (context.len().saturating_sub(STAMP_BYTES) / HEADER_BYTES).max(1)
     }
 
@@ -125,6 +127,7 @@ impl Writes {
         &self.context
     }
 
+    /// Returns the context after the stamp: one request ID, or several with a length after each.
     fn request_ids(&self) -> &[u8] {
         self.context.get(STAMP_BYTES..).unwrap_or_default()
     }

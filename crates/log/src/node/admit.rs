@@ -153,6 +153,8 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
     if message.term == status.term && core.is_leader() {
         return reject("two leaders");
     }
+    // The data travels outside the raft message. The upper bound for the index leaves room for
+    // later entries without an overflow.
     if !message.get_snapshot().data.is_empty()
         || metadata.index <= BOOTSTRAP.index
         || metadata.index > u64::MAX / 2

@@ -44,8 +44,9 @@ const APPLIED_MAX: usize = 256;
 /// Ticks before a follower retries a change that the leader accepted but has not committed.
 const RETRY_TICKS: u64 = 10;
 
-/// Liveness check timeout. The forwarding member must receive a rejection before it retries, or the
-/// outcome of its request would be unknown.
+/// Timeout of the *liveness check*, which tests that a quorum would be alive after a change. The
+/// forwarding member must receive a rejection before it retries, or the outcome of its request
+/// would be unknown.
 const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
 
 /// Election timeouts for which a silent learner delays the replacement of a voter. A new learner
@@ -372,7 +373,7 @@ impl Changes {
         self.in_flight = None;
     }
 
-    /// Responds to the clients that requested this member's removal.
+    /// Responds to the clients that requested this member's removal, and drops all other changes.
     pub fn on_own_removal(&mut self) {
         for Waiting { logged, requester, .. } in self.waiting.drain(..) {
             if logged.change == Change::Remove(self.id) {
@@ -467,6 +468,8 @@ impl Changes {
         }
 
         let ConfState { voters, learners, .. } = core.conf_state();
+        // Only a learner that will soon vote delays the replacement. That excludes one that waits
+        // for an operator (is *held*), has too little memory, is silent, or is stuck.
         let is_catching_up = |id: &&u64| {
             !members.is_held(**id)
                 && members.check_memory(**id).is_ok()

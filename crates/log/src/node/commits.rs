@@ -124,7 +124,8 @@ impl<A> Commits<A> {
     }
 }
 
-/// Converts a committed entry for the service, and applies notices to `members`.
+/// Converts a committed entry for the service. A *notice*, an entry that the leader writes without
+/// a client request, is applied to `members`.
 ///
 /// Fails on an unknown entry. Skipping it would make this member diverge from a newer version.
 pub fn commit<A>(
@@ -135,6 +136,7 @@ pub fn commit<A>(
     let Entry { index, term, .. } = entry;
     match entry.get_entry_type() {
         EntryType::EntryNormal => {}
+        // The core applies membership changes.
         EntryType::EntryConfChangeV2 => return Ok(Commit::Skip { index, term }),
         EntryType::EntryConfChange => return Err(Stopped::NewerEntry { index }),
     }

@@ -62,13 +62,14 @@ pub struct Core {
     /// The commit index sent with the last entries or by [`Core::send_commit`]. Other raft messages
     /// may have carried a newer one.
     sent_commit: u64,
-    /// For each follower being probed, the index of the last unacknowledged append with entries.
+    /// For each follower being probed, the index that precedes the entries of its last
+    /// unacknowledged append. A leader *probes* a follower to find out where their logs match.
     unacked_probes: BTreeMap<u64, u64>,
     /// The last read-index request of each follower, until this leader has committed in its term.
     early_reads: BTreeMap<u64, Message>,
-    /// The last notice that this node has proposed.
+    /// The last *notice* that this node has proposed: an entry that no client has requested.
     last_notice: LogPosition,
-    /// The followers that have helped to confirm a read since the last call of [`Core::read_index`].
+    /// The followers that have helped to confirm a read since the last [`Core::read_index`].
     read_quorum: BTreeSet<u64>,
     /// Whether the hard state changed since the last write. If only the commit index changed, it
     /// goes into the next write: a crash may lose it.
@@ -132,6 +133,7 @@ pub struct CoreStatus {
 impl Core {
     pub fn new(start: Start) -> Self {
         let Start { id, base, applied, mut hard_state, entries, election_ticks, seed, message_bytes_max } = start;
+        // The stored hard state may be older than the applied entry, which is committed.
         hard_state.term = hard_state.term.max(applied.term);
         hard_state.commit = hard_state.commit.max(applied.index);
 

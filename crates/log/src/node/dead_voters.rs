@@ -55,6 +55,7 @@ impl DeadVoters {
         if !core.is_leader() {
             return;
         }
+        // The cluster has no size until all members are upgraded.
         let Some(size) = members.size() else { return };
 
         let voters = &core.conf_state().voters;

@@ -13,7 +13,8 @@ use crate::cluster::{Member, PeerUrl, URLS_MAX, separation};
 pub enum Decision {
     /// The change is already in effect. Holds the member ID.
     AlreadyApplied(u64),
-    /// The leader must first transfer leadership, to the given member or to any.
+    /// The leader transfers leadership. With `Some`, that is the requested change. With `None`, the
+    /// change removes the leader, so any other voter must take over and propose it.
     LeadershipTransfer(Option<u64>),
     Propose(ConfChangeV2),
 }
@@ -35,7 +36,8 @@ impl Members {
     }
 
     fn validate_removal(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
-        // Raft has nothing to remove, but the entry keeps the machine from rejoining.
+        // An *evicted* member was removed automatically, and its machine may rejoin. Raft has
+        // nothing to remove, but the entry keeps the machine from rejoining.
         if self.evicted(id).is_some() {
             return Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, id)));
         }
@@ -106,6 +108,7 @@ impl Members {
         }
         self.check_reachable(member)?;
 
+        // A join needs an entry even for a listed member, to record its data directory.
         if self.get(id) == Some(member) && !matches!(logged.change, Change::Join(_)) {
             return Ok(Decision::AlreadyApplied(id));
         }
@@ -170,6 +173,7 @@ impl Members {
                 if let Some(other) = at_address.iter().find(|other| other.urls != old.urls) {
                     return Err(Conflict::AddressInUse { url: other.urls[0].clone(), id: other.id }.into());
                 }
+                // If the old member waited for an operator to promote it, so does the new one.
                 stays_learner |= self.is_held(old.id);
                 self.unused_id(join_request.id)
             }

@@ -3,6 +3,9 @@
 //! The node numbers each append and queues it for the WAL thread, which reports the highest number
 //! that is durable. Before the node passes entries to raft, it reserves log space for them, because
 //! raft cannot take an entry back if the disk turns out to be full.
+//!
+//! Two reserves of `reserve_bytes` each stay free. The first is for terms and votes. The second is
+//! for the commands that free space once the disk is full.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -163,6 +166,7 @@ impl DurableLog {
     /// store. Such writes could not commit, and would block a later deletion behind them.
     pub fn note_full_followers(&mut self, voters: &[u64], is_full_follower: impl Fn(u64) -> bool) {
         let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
+        // If at least half of the voters are full, the rest are not a majority.
         let needs_full_followers = !members.is_empty() && 2 * members.len() >= voters.len();
         if needs_full_followers && !self.needs_full_followers {
             error!(?members, "the disks of these members are full: only writes that free space are accepted");
@@ -179,6 +183,8 @@ impl DurableLog {
         self.staged_bytes = 0;
     }
 
+    /// Queues an append under a new number. Raft's write numbers cannot serve, because some appends
+    /// do not come from raft.
     pub fn append(&mut self, append: Append, then: OnDurable) {
         self.last_number += 1;
         self.latency.on_append(self.last_number);
@@ -225,7 +231,8 @@ impl DurableLog {
         self.writer.queued_bytes()
     }
 
-    /// Returns the number of the write in progress, or 0. Queued writes do not count.
+    /// Returns the number of the disk write in progress, or 0. Queued writes do not count. The WAL
+    /// thread counts these writes itself, so this is not the number of an append.
     pub fn current_write(&self) -> u64 {
         self.writer.current_write()
     }

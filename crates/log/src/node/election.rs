@@ -91,9 +91,9 @@ impl Election {
 
     /// Campaigns at startup, as soon as a quorum is connected and has no leader.
     ///
-    /// Only the connected voter with the lowest ID does so. If a member with a lower ID may still
-    /// connect, the voter waits for the next call with `at_tick`. Randomized timeouts remain the
-    /// fallback, also if that voter campaigns late.
+    /// Only the connected voter with the lowest ID does so. If a voter with a lower ID may still
+    /// connect, this member waits for a call with `at_tick`, which the next tick makes.
+    /// Randomized timeouts remain the fallback, also if this member lets others campaign first.
     pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, table: &PeerTable, at_tick: bool) {
         if !self.is_starting || !members.may_vote() || core.campaigns_late() {
             return;
@@ -124,6 +124,7 @@ impl Election {
     /// Timeouts stay randomized to avoid split votes.
     fn speed_up_election(&mut self, core: &mut Core) {
         core.end_lease();
+        // The first election starts within one timeout now, and a second within two more.
         self.fast_ticks = 3 * self.timeout_ticks;
     }
 

@@ -35,7 +35,8 @@ impl<A: Send + 'static> Node<A> {
         Some(LogSummary { applied, applied_hash, last, last_term: self.core.term_at(last)?, last_hash })
     }
 
-    /// Returns the response to the handshake of a removed peer.
+    /// Returns the response to the handshake of a removed peer. It is always a rejection, and only
+    /// `Evicted` tells the peer to rejoin.
     pub(super) fn check_removed(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
         if self.members.evicted(peer).is_none() {
             return Err(PeerRejection::Removed);

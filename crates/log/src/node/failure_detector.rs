@@ -29,7 +29,8 @@ pub struct FailureDetector {
     timeout_ticks: u64,
     /// The early timeout: 40 % of the election timeout, subject to both minimums.
     suspect_ticks: u64,
-    /// A longer gap between two messages suspends the early timeout. The default is 150 ms.
+    /// A longer gap between two messages suspends the early timeout. It is one heartbeat interval
+    /// (a tick) plus an eighth of the early timeout: 100 ms + 50 ms by default.
     gap_max: Duration,
     /// The last known leader. It is kept during a campaign, so that a late message from that
     /// leader still suspends the early timeout.

@@ -35,7 +35,7 @@ pub struct HungDisk {
 /// The write in progress.
 #[derive(Default)]
 struct Write {
-    /// 0 if the disk is idle.
+    /// The WAL thread's number for this write, or 0 if the disk is idle.
     number: u64,
     began: u64,
     /// The shortest time in which others committed an entry that this disk does not have yet.
@@ -94,6 +94,7 @@ impl HungDisk {
         self.metrics.wal_disk_hung.set(write.hangs.into());
 
         // Client writes are rejected, so only a no-op entry can show whether the other disks work.
+        // If the log has an entry that is not durable here, that entry already serves the purpose.
         if write.hangs && core.is_leader() && core.log_is_durable() {
             // The next tick retries on failure.
             core.propose_notice(&Notice::Probe).ok();
@@ -108,7 +109,8 @@ impl HungDisk {
             let took = now - self.timed_since;
             self.write.others_took = Some(self.write.others_took.map_or(took, |least| least.min(took)));
         }
-        // Time the next entry once this one is committed. If it does not exist yet, restart the clock.
+        // Time the next entry once this one is committed. If it does not exist yet, restart the
+        // clock.
         if index <= commit || last < index {
             self.timed_index = last + 1;
             self.timed_since = now;

@@ -2,6 +2,7 @@
 //!
 //! The event loop in `mod.rs` runs an iteration after each batch of events. The *effects* are what
 //! raft asks for: disk writes, messages, and committed entries for the service, which applies them.
+//! To *publish* an entry is to pass it to the service.
 
 use std::sync::atomic::Ordering;
 
@@ -38,7 +39,8 @@ impl<A: Send + 'static> Node<A> {
     fn propose(&mut self) {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
-        self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, false);
+        let at_tick = false;
+        self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, at_tick);
         // The next steps forward requests to the leader.
         self.note_leadership();
         self.note_full_followers();
@@ -177,6 +179,8 @@ impl<A: Send + 'static> Node<A> {
         let has_responses = !reads.is_empty();
         let released = self.reads.release(reads, self.commits.published());
         if !released.is_empty() {
+            // A leader has responded, so it has compared this member's log. Stale reads wait for
+            // that after a restart.
             self.integrity.checks.is_unconfirmed.store(false, Ordering::Relaxed);
         }
         self.commits.release_reads(released);

@@ -5,8 +5,8 @@
 //! leadership for its health. A leader forgets its own crash, so each voter keeps a record. A
 //! graceful shutdown is no failure, because it begins with a transfer.
 //!
-//! A leader that takes part in the election of its successor has not failed either. It is running and
-//! reachable, so the network has probably failed for all members at once.
+//! A leader that takes part in the election of its successor has not failed either. It is running
+//! and reachable, so the network has probably failed for all members at once.
 //!
 //! A voter that misses the transfer's vote request blames the leader wrongly. That only delays a
 //! transfer for priority.

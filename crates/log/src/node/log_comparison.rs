@@ -39,6 +39,7 @@ pub fn compare_logs(core: &Core, entry: PeerEntry, must_match_through: u64) -> L
     match core.log_hash(entry.index) {
         Some(own_hash) if own_hash == entry.log_hash => LogComparison::Equal,
         Some(_) if must_match || has_same_term() => LogComparison::Contradictory,
+        // This log should have the entry, but ends before it.
         None if must_match && entry.index > core.last_index() => LogComparison::Contradictory,
         Some(_) | None => LogComparison::Inconclusive,
     }

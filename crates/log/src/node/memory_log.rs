@@ -4,8 +4,8 @@
 //! them too, or will have them soon.
 //!
 //! Each entry is stored with the *log hash* up to its index, by which members compare their logs.
-//! Old entries leave in two steps: they are *dropped* from raft's view at once, and *freed* in small
-//! batches afterwards.
+//! Old entries leave in two steps: they are *dropped* from raft's view at once, and *freed* in
+//! small batches afterwards.
 
 use std::collections::VecDeque;
 
@@ -138,7 +138,8 @@ impl MemoryLog {
         self.dropped -= freed;
     }
 
-    /// Resets the log to a received snapshot.
+    /// Resets the log to a received snapshot. Raft's metadata has no log hash, so the hashes are
+    /// wrong until `set_hash` is called.
     pub fn restore(&mut self, snapshot: &SnapshotMetadata) {
         self.start = LogPosition { term: snapshot.term, index: snapshot.index };
         self.dropped = self.entries.len();
@@ -257,6 +258,7 @@ impl Storage for MemoryLog {
 /// the entries, so the hashes before a snapshot follow from the snapshot's hash by subtraction.
 pub fn extend_hash(previous: u64, entry: &Entry) -> u64 {
     let identity = if entry.context.is_empty() { &entry.data } else { &entry.context };
+    // The seed combines the term, in its upper 24 bits, with the index.
     previous.wrapping_add(xxh3_64_with_seed(identity, entry.term.rotate_left(40) ^ entry.index))
 }
 

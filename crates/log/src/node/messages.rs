@@ -4,6 +4,9 @@
 //! A *packet* is a raft message with a header, which carries the sender's health, hashes and time.
 //! An incoming packet passes three steps, each of which may drop it. `on_packet` compares the
 //! hashes, `on_message` validates the message, and `step_if_able` gives it to the core.
+//!
+//! A *directory ID* is the random number that identifies a data directory. A directory is *fresh*
+//! if it has never participated in a cluster.
 
 use std::sync::atomic::Ordering;
 
@@ -88,6 +91,7 @@ impl<A: Send + 'static> Node<A> {
             Event::SnapshotSent { peer, delivered } => {
                 self.snapshotter.sender.on_sent(peer, delivered, &mut self.core, self.now);
             }
+            // The snapshot was a copy of this member's state, so that state may be corrupt.
             Event::SnapshotRejected => self.integrity.verifier.expedite(),
             Event::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
             Event::Call { body, reply } => self.on_call(&body, reply),
@@ -98,8 +102,8 @@ impl<A: Send + 'static> Node<A> {
                     self.connect_members();
                 }
             }
-            // A peer already has a cluster. This member stops, to decide again how to start, only if
-            // its own log is still unused.
+            // A peer already has a cluster. This member stops, to decide again how to start, only
+            // if its own log is still unused.
             Event::Preempted { by } if self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none() => {
                 return Err(Stopped::Preempted { by });
             }
@@ -181,7 +185,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Handles a peer that knows this member under a different directory ID.
     fn on_unknown_directory(&mut self, peer: u64) -> Result<(), Stopped> {
-        // The peer and this member belong to the same cluster, so this member's directory was wiped.
+        // A member that has participated or knows its cluster ID belongs to the peer's cluster, so
+        // its directory was wiped or swapped. Otherwise the peer may be from an older cluster.
         if !self.members.vote_guard.is_fresh() || self.members.cluster_id().is_some() {
             return Err(Stopped::OtherDirectory { peer, is_new: self.members.vote_guard.is_fresh() });
         }
@@ -201,8 +206,9 @@ impl<A: Send + 'static> Node<A> {
 
     /// Treats a part of the leader's message as a heartbeat.
     ///
-    /// On a slow link, heartbeats queue behind a large message for longer than the election timeout.
-    /// The follower must not campaign then, and it must respond, or the leader would lose its quorum.
+    /// On a slow link, heartbeats queue behind a large message for longer than the election
+    /// timeout. The follower must not campaign then, and it must respond, or the leader would lose
+    /// its quorum.
     fn on_partial_message(&mut self, peer: u64) -> Result<(), Stopped> {
         let status = self.core.status();
         if peer != status.leader {
@@ -259,8 +265,8 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Passes a valid message to the core, unless this member may not vote yet, or lacks the disk or
-    /// the memory for what the message asks.
+    /// Passes a valid message to the core, unless this member may not vote yet, or lacks the disk
+    /// or the memory for what the message asks.
     #[inline]
     fn step_if_able(&mut self, message: Message) {
         match message.get_msg_type() {
@@ -380,6 +386,7 @@ impl<A: Send + 'static> Node<A> {
         match serde_json::from_slice(body) {
             Ok(Call::Change(change)) => {
                 let leads = self.core.is_leader() && self.stop_by.is_none();
+                // The deadline has one extra tick, because the current tick has partly passed.
                 self.changes.accept_forwarded(change, reply, leads, self.now + self.request_ticks + 1);
             }
             Ok(Call::Lags) => channel::respond(reply, to_json(&self.lags())),

@@ -183,7 +183,7 @@ pub struct NodeIo<A> {
     pub metrics: Arc<Metrics>,
 }
 
-/// The node's task.
+/// The node's task. `A` is the result of a write, which the service defines.
 pub struct Node<A> {
     settings: Settings,
     /// Ticks since startup.
@@ -225,6 +225,7 @@ impl<A: Send + 'static> Node<A> {
     /// Creates a node that continues where `replay` left off.
     pub fn new(settings: Settings, replay: Replay, io: NodeIo<A>) -> Self {
         let integrity = Integrity::new(&settings, &io);
+        // After a restart, stale reads first wait for a leader to compare this member's log.
         io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
         let metrics = io.metrics;
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
@@ -318,6 +319,7 @@ impl<A: Send + 'static> Node<A> {
         // Skip missed ticks after a pause. Otherwise the node would start an election before it
         // reads the queued heartbeats.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        // An interval's first tick completes at once.
         ticks.tick().await;
         let mut fast_ticks = tokio::time::interval(self.settings.tick / FAST_TICKS_PER_TICK);
         fast_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -341,6 +343,7 @@ impl<A: Send + 'static> Node<A> {
                 Some(done) = self.proposals.forwards.join_next() => self.proposals.on_forwarded(done, self.now),
                 Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
+                // These timers only wake the loop. The next iteration does the work.
                 () = self.proposals.group_commit.due() => {}
                 () = self.commits.notifier.due() => {}
                 () = self.reads.due() => {}

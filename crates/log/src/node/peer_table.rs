@@ -2,6 +2,16 @@
 //!
 //! The table decides nothing. Elections, leadership transfers, membership changes and snapshots
 //! each apply their own policy to it.
+//!
+//! Four terms describe a member:
+//!
+//! - *Up*, or *live*: its last message is at most an election timeout old, and its connection has
+//!   not failed since.
+//! - *Down*: not up. A failed connection makes a member down at once.
+//! - *Silent*: it has sent no message for a whole tick or more. The connection does not matter, and
+//!   a briefly silent member can still be up.
+//! - *Stalled*: it is up and lacks committed entries, but its log does not advance, and it is not
+//!   receiving a snapshot. Only the leader sees this.
 
 use std::collections::BTreeMap;
 
@@ -33,14 +43,15 @@ pub struct Peer {
     pub append_response_at: u64,
     /// The number of the newest liveness check to which it has responded.
     pub last_check: u64,
-    /// Whether it had watchers when it last responded to an append.
+    /// Whether it had *watchers*, clients that wait for changes of its state, when it last
+    /// responded to an append.
     has_watchers: bool,
     /// When its last message arrived, unless the connection has failed since.
     heard_at: Option<u64>,
     /// The first whole tick without a message, under the current leader.
     silent_since: Option<u64>,
     /// The last tick at which it was up, or else its first tick under the current leader.
-    down_since: Option<u64>,
+    last_up_at: Option<u64>,
     stall: Option<Stall>,
 }
 
@@ -85,7 +96,8 @@ impl PeerTable {
         self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_up(*id, now))
     }
 
-    /// Whether a member is up and could serve as leader immediately.
+    /// Whether a member could serve as leader immediately: it is up, and has no large backlog of
+    /// entries to apply.
     pub fn may_lead(&self, id: u64, now: u64) -> bool {
         self.is_up(id, now) && !self.get(id).health.is_congested
     }
@@ -106,7 +118,7 @@ impl PeerTable {
         if self.is_up(id, now) {
             return 0;
         }
-        self.get(id).down_since.map_or(0, |since| now - since)
+        self.get(id).last_up_at.map_or(0, |tick| now - tick)
     }
 
     /// Returns for how long a live member that lacks entries has accepted none from this leader.
@@ -123,8 +135,8 @@ impl PeerTable {
             let is_up = self.is_up(id, now);
             let peer = self.row(id);
             peer.silent_since.get_or_insert(now);
-            if is_up || peer.down_since.is_none() {
-                peer.down_since = Some(now);
+            if is_up || peer.last_up_at.is_none() {
+                peer.last_up_at = Some(now);
             }
 
             let should_advance = is_up && !core.is_sending_snapshot(id);
@@ -143,7 +155,7 @@ impl PeerTable {
     pub fn leader_changed(&mut self) {
         for peer in self.rows.values_mut() {
             peer.silent_since = None;
-            peer.down_since = None;
+            peer.last_up_at = None;
         }
     }
 

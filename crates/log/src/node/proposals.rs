@@ -45,7 +45,8 @@ pub struct Proposals<A> {
     pub forwards: JoinSet<Forwarded>,
     /// Maximum batch size, unless the first command is larger.
     batch_bytes_max: usize,
-    /// The leader's disk hangs. Writes wait for another leader.
+    /// Whether the leader's last response reported a hung disk. Writes that time out are then
+    /// rejected with that reason.
     leader_hangs: bool,
     /// After a failed attempt, nothing is proposed before this tick.
     not_before: u64,
@@ -82,7 +83,8 @@ impl<A> Proposals<A> {
         if !self.may_propose(leader, now) {
             return;
         }
-        // More than one batch is full: waiting would gain nothing.
+        // Group commit waits for half of the pending writes. If that half exceeds a batch, waiting
+        // would gain nothing.
         let is_large = self.pending.bytes() > 2 * self.batch_bytes_max;
         if !is_large && !self.group_commit.is_due(self.pending.waiting(), self.pending.len()) {
             return;
@@ -117,6 +119,7 @@ impl<A> Proposals<A> {
 
         // In reverse, because writes are requeued at the front.
         for (proposed, rejection) in rejected.iter().rev() {
+            // On the leader itself, `NoLeader` means that it is not ready yet, so the write waits.
             if *rejection == Rejection::NoLeader {
                 self.pending.not_proposed(std::slice::from_ref(proposed));
             } else {

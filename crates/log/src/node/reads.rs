@@ -26,7 +26,8 @@ use crate::channel::{self, ReadReply, Rejection, RequestId};
 const READS_MAX: usize = 65_536;
 
 /// How long new reads wait for the response to an open request.
-/// A simulated round trip takes at least 2 ms, so only a longer wait leads to thrifty requests there.
+/// A simulated round trip takes at least 2 ms, so only a longer wait leads to thrifty requests
+/// there.
 const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
 
 /// The pending reads, in arrival order. Deadlines and `now` are in ticks.
@@ -90,6 +91,8 @@ impl Reads {
     pub fn request_index(&mut self, core: &mut Core, now: u64) {
         let Some(newest) = self.waiting.back() else { return };
         let has_new_reads = newest.request > self.last_request;
+        // Stop waiting for the open request at its due time if another request would help: one that
+        // asks all followers, or one that covers the new reads.
         if let Some(sent) = &mut self.sent
             && sent.is_open
             && (sent.is_thrifty || has_new_reads)

@@ -41,10 +41,11 @@ pub struct Replay {
     snapshot_bytes: u64,
     /// Index of the last entry compacted on disk.
     log_base: u64,
-    /// The log tail, which follows `base`.
+    /// The log tail, which follows `kept_base`.
     kept: VecDeque<Entry>,
     kept_bytes: u64,
-    base: LogPosition,
+    /// The position of the last entry that is not kept in memory.
+    kept_base: LogPosition,
     /// The position of the last applied entry.
     applied: LogPosition,
     /// The hash of the log through that entry.
@@ -62,6 +63,7 @@ impl Replay {
         let base = compacted.unwrap_or(BOOTSTRAP);
         let fresh = hard_state.term == 0 && entries.is_empty() && base == BOOTSTRAP;
         let mut hard_state = hard_state.clone();
+        // A snapshot covers only committed entries, and the stored commit index may be older.
         hard_state.commit = hard_state.commit.max(meta.index);
         // This core never ticks or sends, so its timing and its limits do not matter.
         let raft = Core::new(Start {
@@ -85,7 +87,7 @@ impl Replay {
             log_base: base.index,
             kept: VecDeque::new(),
             kept_bytes: 0,
-            base,
+            kept_base: base,
             applied: meta.position(),
             applied_hash: meta.log_hash,
             log: Growth::default(),
@@ -144,10 +146,10 @@ impl Replay {
         self.kept.push_back(entry);
         while let Some(oldest) = self.kept.front()
             && oldest.index <= self.hard_state.commit
-            && self.kept_bytes > self.policy.memory_bytes()
+            && self.kept_bytes > self.policy.tail_bytes()
         {
             self.kept_bytes -= entry_memory_bytes(oldest);
-            self.base = LogPosition { term: oldest.term, index: oldest.index };
+            self.kept_base = LogPosition { term: oldest.term, index: oldest.index };
             self.kept.pop_front();
         }
     }
@@ -196,7 +198,7 @@ impl Replay {
         applied.set_conf_state(self.raft.conf_state().clone());
         let mut core = Core::new(Start {
             id: self.id,
-            base: self.base,
+            base: self.kept_base,
             applied,
             hard_state: self.hard_state,
             entries: self.kept.into(),
@@ -434,7 +436,7 @@ mod tests {
             let kept = replay.kept.len() as u64;
             prop_assert_eq!(replay.kept_bytes, replay.kept.iter().map(entry_memory_bytes).sum::<u64>());
             prop_assert!(replay.kept_bytes <= memory || kept <= last - commit, "{} bytes kept", replay.kept_bytes);
-            let dropped = entries.iter().find(|entry| entry.index == replay.base.index && entry.index > base);
+            let dropped = entries.iter().find(|entry| entry.index == replay.kept_base.index && entry.index > base);
             let is_full = dropped.is_none_or(|entry| replay.kept_bytes + entry_memory_bytes(entry) > memory);
             prop_assert!(is_full, "followers may need more than {} bytes", replay.kept_bytes);
             let settings = Settings {
@@ -451,7 +453,7 @@ mod tests {
                 verify_interval: std::time::Duration::from_secs(1800),
                 message_bytes_max: 1 << 20,
             };
-            let start = replay.base;
+            let start = replay.kept_base;
             let Replayed { mut core, applied, origin, .. } = replay.finish(&settings);
             prop_assert_eq!((applied, core.compacted_to()), (commit, start));
             prop_assert_eq!(core.log_hash(commit), Some(log_hash));

@@ -5,9 +5,17 @@
 //! 1. A snapshot is due after a number of writes, log bytes or seconds ([`Policy`]). A large state
 //!    waits until the log has grown by four times its size, to limit write amplification. It waits
 //!    less if replaying that log at startup would take too long.
-//! 2. Memory holds the log tail: [`Policy::memory_bytes`], or more while a live member needs it.
+//! 2. Memory holds the log tail: [`Policy::tail_bytes`], or more while a live member needs it.
 //! 3. The disk holds what a restart needs, which is everything after the newest snapshot, and what
 //!    memory holds.
+//!
+//! The in-memory log has three size limits. Above each one, it drops more of its applied entries:
+//!
+//! | limit | default | entries dropped above it |
+//! |---|---|---|
+//! | `Policy::tail_bytes` | 8 MiB | those that all live followers have |
+//! | `SLOW_BYTES_MAX` | 256 MiB | those that the newest snapshot covers |
+//! | `Policy::memory_bytes_max` | 1 GiB | any |
 
 use std::time::Duration;
 
@@ -41,11 +49,12 @@ const FREE_BYTES_MIN: u64 = 256 << 20;
 /// previous one. This leaves a quorum running at full speed.
 const STAGGER_STEPS: u64 = 8;
 
-/// Maximum size of the in-memory log while no member is lagging.
-const MEMORY_BYTES_MAX: u64 = 64 << 20;
+/// The upper bound of `Policy::tail_bytes`.
+const TAIL_BYTES_MAX: u64 = 64 << 20;
 
-/// Maximum size of the in-memory log for lagging members. A member further behind gets a snapshot.
-const SLOW_BYTES_MAX: u64 = 256 << 20;
+/// The size above which the in-memory log drops the entries that a snapshot covers, even if a slow
+/// member needs them. That member then gets a snapshot.
+pub const SLOW_BYTES_MAX: u64 = 256 << 20;
 
 /// Maximum size of the writes in flight, however much memory the log has. More would only add
 /// latency.
@@ -72,8 +81,8 @@ pub struct Policy {
     pub files: usize,
     /// Limit for the log entries in memory, at least 8 MiB. The default is 1 GiB.
     ///
-    /// A follower that needs more gets a snapshot. Writes are rejected while this much, or 64 MiB,
-    /// is waiting to be applied.
+    /// A follower that needs more gets a snapshot. Writes are rejected while more than this limit
+    /// or 64 MiB, whichever is lower, is waiting to be applied.
     pub memory_bytes_max: u64,
 }
 
@@ -89,9 +98,10 @@ impl Policy {
         self.memory_bytes_max.min(IN_FLIGHT_BYTES_MAX)
     }
 
-    /// Returns the bytes of log kept in memory for members that are briefly offline.
-    pub(crate) fn memory_bytes(&self) -> u64 {
-        (self.log_bytes / 8).min(MEMORY_BYTES_MAX).min(self.memory_bytes_max)
+    /// Returns the bytes of log kept in memory for members that are briefly offline: an eighth of
+    /// the growth that makes a snapshot due, within the limits.
+    pub(crate) fn tail_bytes(&self) -> u64 {
+        (self.log_bytes / 8).min(TAIL_BYTES_MAX).min(self.memory_bytes_max)
     }
 
     /// Returns the peak size of the log entries and the snapshots on a disk that is short of space.
@@ -100,16 +110,11 @@ impl Policy {
     /// snapshot, those in memory before it, the old snapshots and the new one.
     pub(crate) fn disk_bytes_max(&self, state_bytes: u64) -> u64 {
         // The last member to take a staggered snapshot waits for up to twice the size of the state.
-        self.log_bytes.max(2 * state_bytes) + self.memory_bytes() + (self.files as u64 + 1) * state_bytes
-    }
-
-    /// Returns the bytes of log kept in memory for a slow member before it needs a snapshot.
-    pub(crate) fn slow_bytes_max(&self) -> u64 {
-        self.memory_bytes().max(SLOW_BYTES_MAX)
+        self.log_bytes.max(2 * state_bytes) + self.tail_bytes() + (self.files as u64 + 1) * state_bytes
     }
 }
 
-/// Log growth since startup.
+/// An amount of log growth. Totals count from the snapshot that was loaded at startup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Growth {
     pub writes: u64,
@@ -171,7 +176,8 @@ impl Retention {
     /// Whether the log has grown enough for a snapshot of a large state.
     fn has_grown_enough(&self, new: Growth, members_before: u64) -> bool {
         count_reached("snapshot: a large state waits for the log to grow");
-        // Each member with a lower ID makes the growth count for less. See `STAGGER_STEPS`.
+        // Each member with a lower ID makes the growth count for less. With two of them, it counts
+        // for 8/10, so this member needs 10/8 as much.
         let steps = STAGGER_STEPS + members_before.min(STAGGER_STEPS);
         let staggered = |amount: u64| amount * STAGGER_STEPS / steps;
         let new = Growth { writes: staggered(new.writes), bytes: staggered(new.bytes) };
@@ -284,9 +290,9 @@ mod tests {
 
     #[test]
     fn memory_holds_an_eighth_of_the_log_limit() {
-        for (log_mib, memory_mib, most_mib) in [(64, 8, 256), (512, 64, 256), (4096, 64, 256)] {
+        for (log_mib, memory_mib) in [(64, 8), (512, 64), (4096, 64)] {
             let policy = Policy { log_bytes: log_mib * MIB, ..Policy::default() };
-            assert_eq!((policy.memory_bytes(), policy.slow_bytes_max()), (memory_mib * MIB, most_mib * MIB));
+            assert_eq!(policy.tail_bytes(), memory_mib * MIB);
         }
     }
 }

@@ -39,7 +39,7 @@ impl Rules {
         if wal.is_full_for(|| (self.space)(command)) { Err(Rejection::DiskFull) } else { Ok(()) }
     }
 
-    /// Whether an entry may free space in the state.
+    /// Whether an entry may free space: it has a command that does not grow the state.
     pub fn may_free_space(&self, entry: &Entry) -> bool {
         let writes = Writes::read(entry.context.clone(), entry.data.clone());
         writes.is_some_and(|writes| writes.iter().any(|(_, command)| (self.space)(command) != Space::Takes))

@@ -10,9 +10,9 @@
 //! minute, the next time for two, and so on up to an hour.
 //!
 //! A *preferred* member has a higher priority than the leader. A transfer for priority is optional,
-//! so it must do no harm. It goes only to a member that reaches every voter that the leader reaches,
-//! and that has not failed as the leader in the last ten minutes. A transfer for health has neither
-//! condition.
+//! so it must do no harm. It goes only to a member that reaches every voter that the leader
+//! reaches, and that has not failed as the leader in the last ten minutes. A transfer for health
+//! has neither condition.
 //!
 //! An operator's transfer overrules the priorities for one term, while that leader is healthy.
 
@@ -41,9 +41,11 @@ const SLOW_MILLIS_MIN: u32 = 50;
 /// election pauses writes for several fsyncs, and may never end if one exceeds its timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
-/// Election timeouts for which a healthy or slow leader must be outranked.
+/// Election timeouts for which a healthy or slow leader must be outranked before it transfers
+/// leadership.
 const STABLE_TIMEOUTS: u64 = 5;
-/// The same for a leader with priority 0. It only needs to hear from all voters that are up.
+/// The shorter wait before a leader with priority 0 transfers to a preferred member. It only needs
+/// to hear from all voters that are up.
 const PROMPT_TIMEOUTS: u64 = 1;
 
 /// The pause between transfers, in election timeouts. It doubles each time, because writes wait
@@ -238,7 +240,8 @@ impl Succession {
         }
     }
 
-    /// Returns the voters that have a higher priority than this leader, and are at least as healthy.
+    /// Returns the voters that have a higher priority than this leader, and are at least as
+    /// healthy.
     fn preferred(&self, core: &Core, table: &PeerTable, now: u64) -> Vec<u64> {
         let own = Rank::of(core.status().id, core, table, now);
         if own.condition.is_urgent() || self.chosen_term == Some(core.status().term) {
@@ -369,6 +372,8 @@ impl Rank {
     fn of(member: u64, core: &Core, table: &PeerTable, now: u64) -> Rank {
         let health = table.get(member).health;
         let median_millis = health.disk_latency.map_or(0, |latency| latency.median_millis);
+        // Another disk is much faster if even its slowest appends take less than this. A median of
+        // 300 ms gives 60 ms (a fifth), and a median of 60 ms gives 10 ms (50 ms less).
         let fast_millis = (median_millis / SLOW_FACTOR).min(median_millis.saturating_sub(SLOW_MILLIS_MIN));
         let latencies = table.live_voters(core, now).into_iter().filter_map(|id| table.get(id).health.disk_latency);
         let much_faster = latencies.filter(|latency| latency.slowest_millis < fast_millis).count();

@@ -90,6 +90,7 @@ impl<S: StateMachine> Applier<S> {
     pub fn new(state: S) -> Self {
         let (changed, changes) = watch::channel(());
         let clock = Arc::<Clock>::default();
+        // The term of the last entry is unknown here. 0 counts as that of a former leader.
         clock.on_applied(0, state.last_entry_time());
         let state = RwLock::new(state);
         let is_joining = AtomicBool::new(false);
@@ -206,6 +207,7 @@ impl<S: StateMachine> Applier<S> {
     /// state until then.
     fn apply_slow(&self, SlowCommit { mut copy, commit }: SlowCommit<S>) -> Result<(), ApplyStopped> {
         let mut responses = Vec::new();
+        // This is already the copy, so the closure never asks for another one.
         self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses, |_, _, _| None)?;
         let old = std::mem::replace(&mut *self.view.state_mut(), copy);
         self.notify(responses);
@@ -214,7 +216,8 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Applies a commit, unless `copy_for` finds that it is slow.
+    /// Applies a commit, unless `copy_for` finds that it is slow and returns a copy of the state.
+    /// The commit is then returned unapplied, with that copy.
     fn apply_one(
         &self,
         state: &mut S,
@@ -223,6 +226,7 @@ impl<S: StateMachine> Applier<S> {
         responses: &mut Vec<Response<S::Output>>,
         copy_for: fn(&S, &Entry<'_>, &[S::Command<'_>]) -> Option<S>,
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
+        // The state machine also sees the position of an entry without commands.
         let mut skip =
             |index, term| apply_entry(state, &Entry { index, term, writes: &Writes::none() }, Vec::new(), drop);
         let applied = commit.index();

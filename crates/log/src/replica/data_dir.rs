@@ -162,6 +162,7 @@ impl DataDir {
                 self.disk.sync_dir(&self.path)?;
                 Ok(identity)
             }
+            // The bootstrap hash and the member ID are not known yet, so both are 0.
             _ => Identity::create(self.disk.as_ref(), &self.path, 0, 0, seen),
         }
     }
@@ -243,6 +244,7 @@ impl DataDir {
         if let Stopped::CorruptState { detail } = stopped {
             let DataDir { disk, path, .. } = self.clone();
             match blocking::run(move || set_reloaded(disk.as_ref(), &path)).await {
+                // This is the first such fault.
                 Ok(true) => {}
                 Ok(false) => self.mark(Mark::Corrupt, format!("a restart has not repaired the member: {detail}")).await,
                 Err(cause) => error!(%cause, "cannot record this restart, so the next fault will cause another one"),
@@ -293,6 +295,7 @@ impl DataDir {
                 former.directory_id = Some(identity.directory_id);
                 former.cluster_id = identity.cluster_id;
             }
+            // An error that calls for a mark, such as corruption, is expected in these files.
             Err(error) if error.mark().is_none() => return Err(error),
             Ok(None) | Err(_) => {}
         }
@@ -340,7 +343,8 @@ impl DataDir {
         let DataDir { disk, path: data_dir, .. } = self;
         let (mut recovered, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
         let mut corruption: Vec<wal::Error> = corruption.into_iter().collect();
-        // The state is the same for every member, so it can be read without the identity.
+        // The state is the same for every member, so it can be read without the identity. Any
+        // member ID will do.
         let identity = Identity::salvage(disk.as_ref(), data_dir).unwrap_or_else(|error| {
             corruption.push(error);
             None

@@ -1,7 +1,8 @@
 //! A handle for the clients of a member: writes, reads, membership changes.
 //!
 //! Most methods send a [`Request`] to the node, the task that runs raft, and wait for its reply. A
-//! read accesses the state directly, and needs the node only for its barrier.
+//! read accesses the state directly, and needs the node only for its *barrier*: the wait until this
+//! member has applied every acknowledged write.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -142,6 +143,7 @@ impl<S: StateMachine> Handle<S> {
             // The barrier waits for contact with a leader, which compares the logs. Without a
             // leader, the read goes ahead. The box keeps the future of the common case small.
             let waited = Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await;
+            // An overloaded node has rejected the barrier without waiting for a leader.
             if let Ok(Err(Rejection::Busy)) = waited {
                 return Err(Rejection::Busy);
             }

@@ -62,6 +62,7 @@ impl LockedDir {
     pub fn open(path: &Path) -> Result<Self, StartError> {
         let dir = locked_dir(path)?;
         check_is_whole(path)?;
+        // An identity with member ID 0 is provisional: its process has not joined a cluster yet.
         for source in [path.to_owned(), path.join(SET_ASIDE)] {
             let has_files =
                 |name| dir.disk.list(&source.join(name)).map(|files| !files.is_empty()).map_err(wal::Error::from);
@@ -116,6 +117,7 @@ impl LockedDir {
         NewCluster { data_dir: &new, ..new_cluster_in(&self.dir) }.recover(&self.identity, salvaged)?;
         Mark::UnfinishedRecovery.set(disk.as_ref(), path, "").map_err(wal::Error::from)?;
         let old = swap(&self.dir)?;
+        // Files that were already set aside have stayed where they were.
         Ok(if self.source == *path { old } else { self.source.clone() })
     }
 }

@@ -72,6 +72,7 @@ impl SeenRequests {
             let member = read_u64()?;
             let boot = read_u64()?;
             let highest = read_u64()?;
+            // The window has one bit per write, in words of 64 bits.
             let bits = (0..WINDOW_SIZE.get() / 64).map(|_| read_u64()).collect::<io::Result<Vec<u64>>>()?;
             let window = Window::from_parts(highest, bits);
             let window = window.ok_or_else(|| io::Error::other("the list of applied requests is corrupt"))?;

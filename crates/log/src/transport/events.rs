@@ -2,6 +2,10 @@
 //!
 //! The *node* is the task that runs raft. The startup monitor uses the same channel for the results
 //! of *discovery*, in which it asks other processes which cluster they belong to.
+//!
+//! A *stream* is an endless HTTP response with raft messages, so their receiver opens it. This
+//! member requests the *inbound* stream of a peer's messages, and the peer requests the *outbound*
+//! one.
 
 use std::collections::BTreeSet;
 use std::future;
@@ -55,7 +59,8 @@ pub enum Event {
     Describe { reply: oneshot::Sender<ClusterView> },
     /// Discovery found a peer at this URL.
     Located { peer: u64, url: PeerUrl },
-    /// Discovery found that this node's address belongs to the cluster of the member at `by`.
+    /// This member has bootstrapped alone, but discovery found that its address belongs to the
+    /// cluster of the member at `by`.
     Displaced { by: PeerUrl },
     /// Discovery found that the member at `by` already has a cluster, while this one bootstraps.
     Preempted { by: PeerUrl },
@@ -65,15 +70,17 @@ pub enum Event {
     PeerVoters { voters: Vec<u64> },
     /// A member asks to join or to move. The transport has verified that it listens at its URL.
     Join { change: Change, reply: ChangeReply },
-    /// A peer process presents its directory ID and profile for the first time.
+    /// A peer process introduces itself for the first time. `process` has its *directory ID*, the
+    /// random number that identifies its data directory, and its *profile*, such as its name and
+    /// client URLs.
     ///
-    /// The transport accepts the peer once the node has recorded the directory ID and returned
-    /// `Ok`. Otherwise, it asks again when the peer reconnects.
+    /// The transport accepts the peer once the node has returned `Ok`. Otherwise, it asks again
+    /// when the peer reconnects.
     CheckPeer { peer: u64, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
-    /// The peer accepted this member, and the inbound stream is open. `leader` is the peer's
-    /// current leader, or 0 for none.
+    /// The inbound stream is open: the peer has accepted this member's request for it. `leader` is
+    /// the peer's current leader, or 0 for none.
     Accepted { peer: u64, leader: u64 },
-    /// The peer opened a stream of this member's messages.
+    /// The outbound stream is open: this member has accepted the peer's request for it.
     StreamOpened { peer: u64 },
     /// Messages to the peer were lost, or a stream broke.
     ///
@@ -90,8 +97,11 @@ pub enum Event {
     Rejected { peer: u64, rejection: PeerRejection },
 }
 
-/// The node's response to [`Event::CheckPeer`]. A peer may connect if its directory ID is on
-/// record, or if this follower may not have learned of the new member yet.
+/// The node's response to [`Event::CheckPeer`].
+///
+/// The node records the first directory ID of each member durably, and rejects any other. If the
+/// node does not lead, it also accepts a peer that its log does not list yet: the node may have
+/// missed the join, and need that peer's entries to catch up.
 pub type PeerCheck = Result<(), PeerRejection>;
 
 /// Sends events to the node.

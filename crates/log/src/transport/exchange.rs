@@ -178,6 +178,8 @@ async fn check_responder(shared: &Shared, peer: &Peer, headers: &HeaderMap) -> R
 pub async fn trusted_rejection<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
     let rejection = PeerRejection::from_headers(response.headers())?;
     let is_trusted = if rejection == PeerRejection::Replaced {
+        // After a disaster recovery, the responder has another cluster ID, so `verify_response`
+        // would fail. It must name this member's cluster ID instead.
         shared.identity.is_replaced_by(response.headers())
     } else if rejection.is_from_peer() {
         verify_response(shared, peer, response).await.is_ok()

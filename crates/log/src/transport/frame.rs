@@ -100,6 +100,7 @@ pub fn encode(buffer: &mut BytesMut, boot: u64, sequence: u64, Packet { header, 
     buffer.put_u64(length as u64);
     buffer.put_u64(boot);
     buffer.put_u64(sequence);
+    // A placeholder for the checksum.
     buffer.put_u32(0);
 
     let body = buffer.len();

@@ -347,6 +347,7 @@ fn format_urls(urls: &[PeerUrl]) -> HeaderValue {
     HeaderValue::try_from(Vec::from_iter(urls.iter().map(PeerUrl::canonical)).join("+")).expect("a peer URL is ASCII")
 }
 
+/// Returns the sender's peer URLs, or `None` if they are missing, invalid or too many.
 pub fn urls(headers: &HeaderMap) -> Option<Vec<PeerUrl>> {
     let text = headers.get(URLS)?.to_str().ok()?;
     let mut urls = Vec::new();

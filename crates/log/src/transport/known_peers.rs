@@ -24,7 +24,7 @@ struct Known {
     /// The accepted process of each peer, by member ID.
     processes: BTreeMap<u64, Incarnation>,
     /// Counts the calls to [`KnownPeers::forget`].
-    forgotten: u64,
+    forget_count: u64,
 }
 
 impl KnownPeers {
@@ -43,7 +43,7 @@ impl KnownPeers {
         }
 
         let process = sender.process()?;
-        let forgotten = self.known.lock().forgotten;
+        let forget_count = self.known.lock().forget_count;
         let check = events.ask(|reply| Event::CheckPeer { peer, process, log: sender.log, reply }).await;
         match check {
             Some(Ok(())) => {}
@@ -52,7 +52,7 @@ impl KnownPeers {
         }
 
         let mut known = self.known.lock();
-        if known.forgotten != forgotten {
+        if known.forget_count != forget_count {
             // A peer was removed meanwhile. If it was this one, the result is stale.
             return Err(RequestError::Busy);
         }
@@ -69,6 +69,6 @@ impl KnownPeers {
     pub fn forget(&self, peer: u64) {
         let mut known = self.known.lock();
         known.processes.remove(&peer);
-        known.forgotten += 1;
+        known.forget_count += 1;
     }
 }

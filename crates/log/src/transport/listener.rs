@@ -121,6 +121,7 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
     }
 }
 
+/// Handles one request. Cancelling `connection` closes the connection on which it has arrived.
 async fn respond(
     supervisor: &Arc<Supervisor>,
     connection: CancellationToken,
@@ -165,6 +166,8 @@ async fn route(
             check_host_and_version(request.headers())?;
             return join(shared, request.into_body()).await;
         }
+        // Record the sender before any check, so that discovery also learns of a member that is
+        // rejected below.
         STREAM => shared.inbound_peers.record(request.headers()),
         _ => {}
     }
@@ -189,6 +192,7 @@ async fn route(
     }
 }
 
+/// Returns the endless response from which the peer reads this member's raft messages.
 async fn open_stream(shared: &Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Response<ResponseBody> {
     peer.wake();
     let id = peer.id;

@@ -180,7 +180,7 @@ pub trait Peers: Send {
 
     /// Sets the leader that this member reports to its peers, 0 for none.
     ///
-    /// Unless it is this member, queued appends may be dropped.
+    /// If this member is not that leader, its queued appends may be dropped.
     fn set_leader(&self, leader: u64);
 
     /// Sets the summary of the log that this member sends in its handshakes.
@@ -216,7 +216,7 @@ pub trait Peers: Send {
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 
-/// The leader's response to a forwarded request.
+/// A peer's response to forwarded writes or to a call.
 pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
 
 impl Peers for Transport {

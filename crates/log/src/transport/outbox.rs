@@ -86,6 +86,7 @@ impl Outbox {
         }
 
         let Some(stream) = &mut queues.stream else { return dropped };
+        // An idle stream is not stalled, so the timeout starts with the first queued message.
         if was_empty {
             stream.last_progress = Instant::now();
         } else if stream.last_progress.elapsed() > IO_TIMEOUT {
@@ -142,6 +143,7 @@ impl Outbox {
             return Taken::Nothing;
         }
 
+        // This is the first message's number. Each `pop` advances the counter.
         let sequence = queues.sequence + 1;
         let mut messages = Vec::with_capacity(queues.len().min(64));
         let mut bytes = 0;

@@ -50,9 +50,10 @@ pub struct Peer {
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
     pub reverse_slot: ReverseSlot,
-    /// One permit for each request that is forwarded to this peer.
+    /// Limits the batches of forwarded writes in flight to this peer.
     pub forwarding: Semaphore,
-    /// Limits the calls in flight, which must not delay forwarded writes.
+    /// Limits the *calls* in flight: other requests to the peer's node, such as membership changes.
+    /// They have their own permits, so that they do not delay forwarded writes.
     pub calling: Semaphore,
     pub snapshots: Transfers,
     // These counters are looked up once, because they change with every message.
@@ -79,6 +80,7 @@ struct Address {
     preferred: usize,
     /// Whether the log lists the peer as a member. If not, the URLs are those that it advertised.
     is_listed: bool,
+    /// After a failed connection attempt, requests open no connection until this time.
     no_connect_before: Option<Instant>,
     /// The route of the peer's stream, while it is open.
     route: Option<Route>,
@@ -167,6 +169,7 @@ impl Peer {
                 connections: stop.child_token(),
             }),
             stop,
+            // No directory has the ID 0, so the first handshake replaces this incarnation.
             received: Mutex::new(ReceivedFrames::new(Incarnation { directory_id: 0, boot: 0 })),
             cluster_id: Mutex::default(),
             health: Mutex::default(),

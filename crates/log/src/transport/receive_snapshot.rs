@@ -106,9 +106,11 @@ async fn read_frame(body: &mut Incoming) -> Result<(Frame, Bytes), RequestError>
     Err(RequestError::TooLarge)
 }
 
-/// Reads the file and sends it to the writing thread, in blocks.
+/// Reads the file and sends it to the writing thread. `rest` is the start of the file, which has
+/// arrived together with the frame.
 ///
-/// Body chunks can be as small as a few bytes.
+/// Body chunks can be as small as a few bytes, so they are collected into blocks. Returns `Ok`
+/// early if the thread has exited.
 async fn read_file(
     rest: Bytes,
     mut body: Incoming,

@@ -58,6 +58,8 @@ pub enum PeerRejection {
     Evicted,
     /// The sender was evicted, and must keep its files.
     #[error("the sender was evicted, and its log contradicts the cluster's")]
+    /// The sender was evicted, and its log contradicts the cluster's. It must keep its files, which
+    /// may hold the only copy of acknowledged writes.
     Diverged,
 }
 

@@ -29,7 +29,7 @@ use super::peer::Peer;
 use super::shared::Shared;
 
 /// An unused connection is replaced at this interval, before a NAT gateway forgets it.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -61,7 +61,7 @@ async fn supply_one(shared: &Shared, peer: &Peer, address: SocketAddr) -> Result
 
     // Wait for the peer's first request, unless it has arrived together with the response.
     if buffered.is_empty() {
-        let received = timeout(IDLE_MAX, connection.read_ahead()).await??;
+        let received = timeout(IDLE_TIMEOUT, connection.read_ahead()).await??;
         if received.is_empty() {
             return Err("the peer closed it".into());
         }

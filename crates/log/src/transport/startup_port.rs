@@ -66,6 +66,7 @@ impl StartupPort {
 
 /// Answers one connection as a member that is loading its data, and records the peer.
 pub async fn record_inbound_peer(connection: Connection, inbound_peers: InboundPeers) {
+    // No data directory is open. The ID 0 matches none.
     let (_, report) = watch::channel(Report::Loading { directory_id: 0, boot: 0 });
     Reporter { report, inbound_peers }.serve(connection, CancellationToken::new()).await;
 }

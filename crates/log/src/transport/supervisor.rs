@@ -63,7 +63,8 @@ impl Supervisor {
             match peers.get(&id) {
                 Some(peer) => peer.set_listed_urls(urls),
                 None => {
-                    let peer = self.start(id, urls, true);
+                    let is_listed = true;
+                    let peer = self.start(id, urls, is_listed);
                     peers.insert(id, peer);
                 }
             }
@@ -99,7 +100,8 @@ impl Supervisor {
             return Err(RequestError::Busy);
         }
         tracing::info!(peer = id, "a member connected that this member's log does not list yet");
-        let peer = self.start(id, urls, false);
+        let is_listed = false;
+        let peer = self.start(id, urls, is_listed);
         peer.check_incarnation(incarnation)?;
         peer.record_cluster_id(cluster_id);
         peers.insert(id, peer.clone());
@@ -131,11 +133,13 @@ impl Supervisor {
             self.remove_from(&mut peers, peer.id);
             if peer.is_listed() {
                 let urls = peer.urls().into_iter().map(|(_, url)| url).collect();
-                peers.insert(peer.id, self.start(peer.id, urls, true));
+                let is_listed = true;
+                peers.insert(peer.id, self.start(peer.id, urls, is_listed));
             }
         }
     }
 
+    /// Creates a peer and starts its two tasks. The caller adds it to `peers`.
     fn start(self: &Arc<Self>, id: u64, urls: Vec<PeerUrl>, is_listed: bool) -> Arc<Peer> {
         let shared = &self.shared;
         let tasks = &shared.tasks;

@@ -17,6 +17,7 @@ pub const READ_BYTES: Threshold = Threshold { normal: if cfg!(test) { 8 } else {
 pub struct FrameReader {
     file: Box<dyn DiskFile>,
     size_bytes: u64,
+    /// The segment's seed for the checksums of frame headers.
     salt: u64,
     /// Offset after the last valid frame.
     tail: u64,
@@ -46,8 +47,8 @@ impl FrameReader {
         Ok(frame)
     }
 
-    /// Returns the length of the frame at the tail if its header is intact, or 0. After the last
-    /// valid frame, this is a torn write.
+    /// Returns the length of a torn write, a frame that a crash has left incomplete. Returns 0 if
+    /// there is no intact frame header at the tail. Call it after `next` has returned `None`.
     pub fn torn_bytes(&self) -> u64 {
         read_frame_header(self.buffered(), self.salt).map_or(0, |header| header.frame_bytes() as u64)
     }

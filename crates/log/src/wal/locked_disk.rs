@@ -80,6 +80,7 @@ impl LockedDisk {
 
     /// Whether a directory may be a volume of its own, and must therefore be held.
     fn may_be_volume(&self, path: &Path) -> bool {
+        // The empty name stands for the data directory itself.
         ["", LOG_DIR, SNAPSHOT_DIR].iter().any(|name| path == self.data_dir.join(name))
     }
 

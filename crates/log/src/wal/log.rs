@@ -4,6 +4,9 @@
 //! A *frame* is one checksummed write, and a *segment* is a file of frames. The log writes to the
 //! *active* segment; the earlier ones are *closed*. The *spare* is a preallocated file that becomes
 //! the next segment. The *boot number* increases with each start of the member.
+//!
+//! A new segment begins as a *draft*, under a temporary name. To *publish* it is to sync its first
+//! frame and give it its final name, so that recovery never finds a half-created segment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -76,7 +79,7 @@ impl Checkpoint {
     }
 }
 
-/// Statistics that the log thread publishes for the node and the scrubber. See `WalStatus`.
+/// Statistics that the log thread shares with the node and the scrubber. See `WalStatus`.
 #[derive(Debug, Default)]
 pub(super) struct Stats {
     pub(super) segments: AtomicU64,
@@ -131,6 +134,7 @@ impl Wal {
             disk.sync_dir(data_dir)?;
         }
         let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
+        // The frames of a log have sequence numbers from 1.
         let mut active =
             Segment::draft(disk.as_ref(), &options.dir, spare.take()?, options.segment_bytes, FIRST_ID, 1)?;
 
@@ -141,7 +145,9 @@ impl Wal {
         active.write(&mut frame)?;
         active.publish(disk.as_ref(), &options.dir)?;
 
-        let replay = Replay { initial_members: Some(initial_members.to_vec()), boot: now_micros, ..Replay::new(true) };
+        let from_start = true;
+        let replay =
+            Replay { initial_members: Some(initial_members.to_vec()), boot: now_micros, ..Replay::new(from_start) };
         let checkpoint = Checkpoint { hard_state: None, ..Checkpoint::of(&replay) };
         let recovered = Recovered::new(replay, disk.clone(), &options.dir, FIRST_ID..=FIRST_ID);
         let wal = Wal::new(disk, options, metrics, VecDeque::new(), active, spare, checkpoint);
@@ -176,6 +182,7 @@ impl Wal {
         found.active.sync()?;
 
         let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
+        // The boot number is the time, but it must increase even if the clock was set back.
         found.replay.boot = now_micros.max(found.replay.boot.saturating_add(1));
         let checkpoint = Checkpoint::of(&found.replay);
         let first = found.closed.front().map_or(found.active.header.id, |oldest| oldest.id);
@@ -251,8 +258,9 @@ impl Wal {
     /// Begins a new segment, so that the next compaction can remove all existing ones. The node
     /// repairs a corrupt segment this way.
     ///
-    /// On a full disk, the log stays in the active segment. The spare stays unused,
-    /// because the node may already count on its space.
+    /// This always creates a new file, because the node may already count on the spare's space. If
+    /// creating it fails, on a full disk or for any other reason, the log stays in the active
+    /// segment, and the failure is only logged.
     pub fn retire_segments(&mut self) -> Result<(), Error> {
         self.run_or_stop(|wal| {
             wal.first_trusted = wal.active.header.id + 1;
@@ -286,6 +294,7 @@ impl Wal {
         if self.stopped {
             return Err(Error::Stopped);
         }
+        // The flag stays set if `change` fails or panics.
         self.stopped = true;
         change(self)?;
         self.stopped = false;
@@ -381,7 +390,7 @@ impl Wal {
     fn free_segments(&mut self, index: u64) -> Result<(), Error> {
         while self.closed.front().is_some_and(|oldest| oldest.last_index <= index) {
             let oldest = self.closed.pop_front().expect("the loop condition checked it");
-            // Publish the new extent first, or the scrubber would report the file as missing.
+            // Update the extent first, or the scrubber would report the file as missing.
             self.update_stats();
             let path = segment::path(&self.options.dir, oldest.id);
             if oldest.id < self.first_trusted {
@@ -406,6 +415,7 @@ impl Wal {
     /// Ensures that the frame has space for a record. A full frame is flushed, and a new one
     /// begins.
     fn reserve(&mut self, record_bytes: usize) -> Result<(), Error> {
+        // The frame must also fit into an empty segment, and leave space for its padding.
         let max = FRAME_BYTES_MAX.min(self.options.segment_bytes - HEADER_BYTES) - record::FRAME_ALIGN as u64;
         if (self.frame.len() + record_bytes) as u64 > max {
             self.flush()?;
@@ -420,6 +430,7 @@ impl Wal {
     /// Writes and syncs the frame, in the active segment or as the first frame of the next one.
     fn flush(&mut self) -> Result<(), Error> {
         if self.frame.len() == record::FRAME_HEADER_BYTES {
+            // The frame has no records.
             return Ok(());
         }
         let fits = self.frame.len().next_multiple_of(record::FRAME_ALIGN) as u64 <= self.active.available_bytes();
@@ -431,7 +442,8 @@ impl Wal {
         self.write_frame(Some(full))
     }
 
-    /// Writes and syncs the frame. If it begins a segment, `full` is the previous one.
+    /// Writes and syncs the frame. After `rotate`, pass the previous segment as `full`: this then
+    /// publishes the draft, and closes that segment.
     fn write_frame(&mut self, full: Option<Segment>) -> Result<(), Error> {
         self.active.write(&mut self.frame)?;
         let started = Instant::now();
@@ -456,8 +468,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Switches to a new segment and returns the full one. The caller writes the first frame and
-    /// publishes the new segment.
+    /// Makes a draft the active segment, and returns the previous one. The draft uses `spare`, or a
+    /// new file for `None`. After an error, the active segment is unchanged.
+    ///
+    /// The caller writes the first frame and publishes the draft.
     fn rotate(&mut self, spare: Option<Box<dyn DiskFile>>) -> Result<Segment, Error> {
         let Options { dir, segment_bytes } = &self.options;
         let id = self.active.header.id;

@@ -109,7 +109,8 @@ pub struct Recovered {
     /// The last hard state. Its commit index covers all compacted entries, even if that commit
     /// index was not durable.
     pub hard_state: HardState,
-    /// Contiguous entries. They begin after `compacted`, or at index 2.
+    /// Contiguous entries. They begin after `compacted`, or else at index 2, because index 1 stands
+    /// for the initial state.
     pub entries: Entries,
     /// The random ID of each peer's data directory, by member ID. A new ID reveals a lost disk.
     pub directory_ids: BTreeMap<u64, u64>,
@@ -117,6 +118,7 @@ pub struct Recovered {
     pub compacted: Option<LogPosition>,
     /// The length of the torn write discarded from the end of the log. It was never acknowledged.
     pub cut_bytes: u64,
+    /// The number of segment files.
     pub segments: usize,
 }
 

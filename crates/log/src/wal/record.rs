@@ -104,7 +104,7 @@ pub struct FrameHeader {
 }
 
 impl FrameHeader {
-    /// Returns the length of header and payload.
+    /// Returns the length of header and payload. Unlike `Frame::size_bytes`, it omits the padding.
     pub fn frame_bytes(&self) -> usize {
         FRAME_HEADER_BYTES + self.payload_bytes
     }

@@ -77,6 +77,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     }
 
     let Scanner { replay, closed, .. } = scanner;
+    // The oldest segments are gone, and no compaction record accounts for that.
     if replay.base.is_none() {
         let missing = segment::path(dir, first.saturating_sub(1));
         return Err(corrupt(&missing, 0, "this segment is missing, but the log needs it"));
@@ -95,6 +96,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
 pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> Replay {
     let replay = Replay::new(ids.first() == Some(&FIRST_ID));
     let mut scanner = Scanner { replay, closed: VecDeque::new(), previous: None };
+    // Stop at the first gap: of the IDs 3, 4 and 6, read 3 and 4.
     let consecutive = ids.chunk_by(|id, next| id + 1 == *next).next().unwrap_or_default();
     for id in consecutive {
         let path = segment::path(dir, *id);

@@ -21,7 +21,8 @@ pub struct Replay {
     pub hard_state: HardState,
     pub directory_ids: BTreeMap<u64, u64>,
     pub entries: Terms,
-    /// The entry before the first one in the log.
+    /// The entry before the first one in the log. It is `BOOTSTRAP`, the position of the initial
+    /// state, if the log was never compacted.
     ///
     /// `None` if a compaction removed the oldest segments and its record has not been applied yet.
     pub base: Option<LogPosition>,
@@ -50,10 +51,12 @@ impl Replay {
 
     /// Adds an entry. It replaces an existing entry at its index and all entries after that.
     fn apply_entry(&mut self, index: u64, term: u64) -> Result<(), String> {
+        // The lowest index that this entry may have.
         let first = match (self.base, self.entries.first()) {
             (Some(base), _) => base.index.saturating_add(1),
             (None, Some(first)) if first <= index => first,
-            // The entry replaces all entries so far.
+            // The log's start is still unknown. The entry is the first one, or replaces all entries
+            // so far.
             (None, _) => index,
         };
         let next = first.saturating_add(self.entries.len());
@@ -85,8 +88,8 @@ impl Replay {
             self.base = Some(LogPosition { index, term });
             Ok(())
         } else if self.base.is_none() && ends_at.is_none_or(|end| end == last) {
-            // A later compaction removed the segments with the entries before these. Its record
-            // will say where the log begins.
+            // Only the oldest entries are missing, or all of them. A later compaction may have
+            // removed their segments. Its record then sets `base`; otherwise recovery fails.
             Ok(())
         } else {
             Err(format!("entries between {index} and {last} are missing"))

@@ -114,6 +114,7 @@ impl Scrubber {
     }
 
     fn verify_snapshot(&self, position: LogPosition, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
+        // The log continues the initial state, which has no file.
         if position == BOOTSTRAP {
             return Ok(());
         }
@@ -164,6 +165,7 @@ impl Scrubber {
         let mut file = self.disk.open(path)?;
         let mut throttle = Throttle::default();
         for steps in 1..=file.size()?.div_ceil(CACHE_DROP_STEP_BYTES) {
+            // Each call starts at offset 0, but only its last step is still cached.
             file.drop_from_page_cache(steps * CACHE_DROP_STEP_BYTES);
             throttle.pause();
         }

@@ -2,7 +2,8 @@
 //! the byte map.
 //!
 //! A new segment is preallocated, so that a full disk is detected early. It has a temporary name
-//! until its header and first frame are durable. Then it is renamed to `<id>.wal`.
+//! until its header and first frame are durable. Then it is renamed to `<id>.wal`. Its file may
+//! be the *spare*, which was allocated ahead of time or *recycled* from an obsolete segment.
 
 use std::path::{Path, PathBuf};
 
@@ -28,8 +29,8 @@ const SMALL_FRAME_BYTES: Threshold<u64> = Threshold { normal: 16 << 10, tiny: 20
 const CACHED_BYTES_MAX: Threshold<u64> = Threshold { normal: 4 << 20, tiny: 4 << 10 };
 /// The usual block size of a file system.
 const BLOCK_BYTES: u64 = 4096;
-/// The zero-fill length after a large frame. It starts small because more large frames may follow,
-/// and doubles up to the maximum.
+/// The length of the first zero-fill in a run of small frames. It is short, because large frames
+/// may follow. Each further zero-fill doubles it, up to the maximum.
 const ZERO_AHEAD_BYTES_MIN: u64 = 16 << 10;
 const ZERO_AHEAD_BYTES_MAX: u64 = 1 << 20;
 
@@ -155,6 +156,8 @@ impl Segment {
         let enters_new_block = end > self.tail.next_multiple_of(BLOCK_BYTES);
         let block_end = end.next_multiple_of(BLOCK_BYTES);
         if end > self.written {
+            // The frame reaches space that was never written. Only a small frame zero-fills the
+            // space after it.
             let longer = (2 * self.zero_ahead_bytes).clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX);
             self.zero_ahead_bytes = if is_small { longer } else { 0 };
             self.written = (end + self.zero_ahead_bytes).min(size_bytes);
@@ -204,7 +207,8 @@ pub struct ClosedSegment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader {
     pub id: u64,
-    /// A random seed for the checksums of frame headers.
+    /// A random seed for the checksums of frame headers. A recycled file gets a new one, which
+    /// invalidates its old frames.
     pub salt: u64,
     /// The sequence number of the first frame.
     pub first_sequence: u64,

@@ -136,6 +136,8 @@ impl Snapshots {
     /// A corrupt snapshot is skipped with a warning if an older snapshot or the initial state can
     /// replace it. Otherwise this returns an error, because the log alone does not contain the
     /// whole state.
+    ///
+    /// `None` means that no snapshot is usable or needed, because the log was never compacted.
     pub fn newest(
         &self,
         base: LogPosition,

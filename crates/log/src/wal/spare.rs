@@ -60,6 +60,7 @@ impl Spare {
         disk.remove_if_exists(&draft_path(&dir))?;
         let state = match disk.size(&dir.join(NAME))? {
             Some(size) if size == segment_bytes => SpareState::Ready,
+            // The earlier run used another segment size.
             Some(_) => {
                 disk.remove(&dir.join(NAME))?;
                 SpareState::Absent
@@ -72,7 +73,8 @@ impl Spare {
         Ok(Spare { disk, dir, segment_bytes, state: Mutex::new(state), ready, full, free_bytes, metrics })
     }
 
-    /// Takes the spare, if it is ready, and renames it to the name of an unpublished segment.
+    /// Takes the spare, if it is ready, and renames it to the *draft* name, which a segment has
+    /// until its first frame is durable.
     pub fn take(&self) -> Result<Option<Box<dyn DiskFile>>, Error> {
         let mut state = self.state.lock();
         if *state != SpareState::Ready {
@@ -88,8 +90,8 @@ impl Spare {
         Ok(Some(self.disk.open(&draft)?))
     }
 
-    /// Turns an old segment into the spare, or removes it if there is already one. The caller syncs
-    /// the directory.
+    /// Turns an old segment into the spare, or removes it if a spare is ready or being prepared, or
+    /// if its size is not the configured one. The caller syncs the directory.
     pub fn recycle(&self, old_segment: &Path) -> Result<(), Error> {
         let mut state = self.state.lock();
         if *state == SpareState::Absent && self.disk.size(old_segment)? == Some(self.segment_bytes) {

@@ -113,7 +113,8 @@ impl Writer {
         self.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of the write in progress, or 0 if the log thread is idle.
+    /// Returns the sequence number of the write in progress, or 0 if the log thread is idle. The
+    /// node detects a hung disk by a write that stays in progress.
     pub fn current_write(&self) -> u64 {
         self.current_write.load(Ordering::Relaxed)
     }
@@ -128,7 +129,7 @@ impl Writer {
         let active = self.stats.active_available_bytes.load(Ordering::Relaxed);
         let spare = self.spare.available_bytes();
         // A frame does not span segments, so up to a frame's length may stay unused at the end of
-        // the active segment.
+        // the active segment. Appends that fit into one of the two files alone need no such margin.
         let both = (active + spare).saturating_sub(FRAME_BYTES_MAX);
         let usable = active.max(spare).max(both);
         let fits = self.queued_bytes() + bytes <= usable;

@@ -5,8 +5,8 @@
 //!
 //! So the leader gives each follower a *window*: a limit on the bytes that are sent but not yet
 //! acknowledged. It *pauses* a follower whose window is full, by setting raft's limit to 0 appends.
-//! Raft itself then sends entries only to followers that have been sent all earlier ones. The others
-//! get theirs from [`Core::send_entries`], as far as the window allows.
+//! Raft itself then sends entries only to followers that have been sent all earlier ones. The
+//! others get theirs from [`Core::send_entries`], as far as the window allows.
 //!
 //! A *probe* is an append with which the leader finds out where a follower's log ends.
 

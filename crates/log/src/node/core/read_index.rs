@@ -3,9 +3,9 @@
 //!
 //! Raft confirms it with a round of heartbeats. That round is unnecessary if the leader and the
 //! follower that asks are a quorum, as in a cluster of three. The response carries the leader's
-//! term, and the follower drops it if its own term is higher. So if the follower accepts it, neither
-//! member had voted in a later term when the read began. Every quorum includes one of them, so no
-//! later leader existed. No clock is involved.
+//! term, and the follower drops it if its own term is higher. So if the follower accepts it,
+//! neither member had voted in a later term when the read began. Every quorum includes one of them,
+//! so no later leader existed. No clock is involved.
 
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
@@ -14,10 +14,11 @@ use super::Core;
 use crate::channel::RequestId;
 
 impl Core {
-    /// Asks the leader for its commit index. Returns false if the request cannot be served now.
+    /// Asks the leader for its commit index, which arrives in `Effects::reads` with this `context`.
+    /// Returns false if the request cannot be served now.
     ///
     /// A *thrifty* leader asks only the quorum that has confirmed its previous read (Moraru et al.,
-    /// Egalitarian Paxos). The caller must retry soon if one of them does not respond.
+    /// Egalitarian Paxos). The caller must retry soon if one of those members does not respond.
     pub fn read_index(&mut self, context: RequestId, is_thrifty: bool) -> bool {
         // Raft silently drops the request if there is no leader, or if this leader has not
         // committed an entry in its term yet.

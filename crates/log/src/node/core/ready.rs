@@ -52,8 +52,8 @@ impl Core {
             let committed = ready.take_committed_entries();
             effects.reads.append(&mut ready.take_read_states());
 
-            // A leader's messages rely on its term and vote only. Most others rely on everything
-            // written before.
+            // A leader's messages (`take_messages`) rely on its term and vote only. Most others
+            // (`take_persisted_messages`) rely on everything written before.
             let mut messages = ready.take_messages();
             self.strip_duplicate_probes(&mut messages);
             self.send_after(self.vote_write, messages, &mut effects);

@@ -72,6 +72,7 @@ impl Comparisons {
                 if own_state == state { None } else { Some(FindingKind::State) }
             }
         };
+        // If the peer's entry is beyond this log, the logs differ at the first missing entry.
         self.record(peer, Comparison { index: index.min(status.last + 1), difference }, now);
     }
 
@@ -121,6 +122,8 @@ impl Comparisons {
     pub fn find_peers_at_fault(&mut self, core: &Core) {
         let mut at_fault = BTreeSet::new();
         for difference in self.differences() {
+            // The difference may be at an entry that this member has not applied. Agreement at its
+            // applied index is then enough.
             let index = difference.index.min(self.checks.applied());
             if difference.is_peer_at_fault || self.quorum_agrees_at(index, core) {
                 at_fault.insert(difference.peer);

@@ -59,7 +59,7 @@ impl Findings {
         }
     }
 
-    /// Returns the findings that have been open after a tick.
+    /// Returns the findings that are still open, or were closed after `tick`.
     pub fn open_after(&self, tick: u64) -> Vec<Finding> {
         let records = self.all.values().filter(|record| record.open_until > tick);
         records.map(|record| record.finding.clone()).collect()

@@ -44,7 +44,8 @@ use crate::transport::{Header, Packet, Peers};
 /// Reads wait meanwhile, so this is less than the request timeout.
 const VERDICT_TIMEOUTS: u64 = 3;
 
-/// Election timeouts after a restart from which stale reads no longer wait for a leader.
+/// After a restart, stale reads wait for a leader to compare this member's log. They stop waiting
+/// after this many election timeouts.
 const UNCONFIRMED_TIMEOUTS: u64 = 2;
 
 /// Ticks for which a member that has lost entries waits for the leader to compare their logs.
@@ -63,7 +64,7 @@ pub struct Integrity {
     pub verifier: Verifier,
     pub findings: Findings,
     reports: Reports,
-    /// This member's open findings.
+    /// The checks that fail on this member now.
     faults: Faults,
     /// Whether the members of a quorum agree with each other, and differ from this member.
     is_outvoted: bool,
@@ -138,7 +139,7 @@ impl Integrity {
 
     /// Records a loss. The node then drops all raft messages until the logs are compared.
     ///
-    /// A member that was rolled back alone has a prefix of the leader's log, and may heal. A
+    /// A member that was rolled back alone has a prefix of the leader's log, and may rejoin. A
     /// majority that was rolled back may have acknowledged other writes since, and must keep them.
     pub fn on_loss(&mut self, loss: Loss) {
         self.loss.get_or_insert(loss);
@@ -343,7 +344,8 @@ impl Integrity {
     }
 
     /// Looks for a peer that differs from this member, and with which a sound quorum agrees
-    /// according to `reports`. Returns the difference from that peer.
+    /// according to `reports`. Returns the difference from that peer. A member is *sound* if it has
+    /// no fault, and its disk is neither full nor hung.
     fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<Difference> {
         for report in reports {
             if let Some(difference) = self.comparisons.difference(report.member)

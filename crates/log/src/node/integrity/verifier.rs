@@ -30,6 +30,7 @@ const RELOADED_INTERVALS: u64 = 2;
 
 /// Runs one verification at a time. They are numbered from 1.
 pub struct Verifier {
+    /// Reads and checks the log and snapshot files.
     scrubber: Scrubber,
     tick: Duration,
     interval_ticks: u64,
@@ -104,6 +105,7 @@ impl Verifier {
     /// Accepts the request with this number from a member, unless it is a repetition.
     pub fn request(&mut self, member: u64, number: u64) {
         if self.requests.get(&member).is_none_or(|known| known.number < number) {
+            // A running verification began before the request, so it does not count.
             let served_by = self.completed + self.running.len() as u64 + 1;
             self.requests.insert(member, Request { number, served_by });
             self.expedite();

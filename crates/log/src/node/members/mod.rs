@@ -7,6 +7,10 @@
 //! its name, its settings and the newest *command format* that it can apply. The node learns of a
 //! process twice: at once from the peer's handshake, and later from the log, where the leader
 //! records it. Snapshots hold only what came from the log, because all members must agree on them.
+//!
+//! A *removed* member has left the cluster for any reason. It is also *evicted* if the cluster
+//! removed or replaced it without an operator's removal. Its machine may then rejoin under a new
+//! ID.
 
 mod address_book;
 mod vote_guard;
@@ -42,7 +46,7 @@ pub struct Members {
     voters: BTreeSet<u64>,
     /// Learners that wait until an operator promotes them.
     held: BTreeSet<u64>,
-    /// Learners that were dead voters.
+    /// Former voters that the leader has made learners, because they were silent for too long.
     demoted: BTreeSet<u64>,
     /// Learners that replace a voter which has lost its data. Their settings count like a voter's.
     replacements: BTreeSet<u64>,
@@ -187,7 +191,8 @@ impl Members {
         !self.members.contains_key(&self.id) && !self.is_removed(self.id)
     }
 
-    /// Returns `preferred` if no member has ever had it, or else the lowest such ID.
+    /// Returns an ID that no member has ever had: `preferred` if possible, or else the lowest. A
+    /// `preferred` of 0 means no preference.
     pub fn unused_id(&self, preferred: u64) -> u64 {
         let is_used = |id: u64| self.members.contains_key(&id) || self.removed.contains(&id);
         if preferred != 0 && !is_used(preferred) {

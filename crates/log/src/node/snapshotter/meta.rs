@@ -12,6 +12,8 @@ use crate::node::members::Members;
 use crate::wal::snapshot::Meta;
 
 /// Asks the service for its state at the published index, and adds the metadata of that index.
+///
+/// The *published* index is that of the last committed entry passed to the service.
 pub fn copy_state<A>(
     core: &Core,
     members: &Members,

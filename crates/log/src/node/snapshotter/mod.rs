@@ -46,7 +46,7 @@ use super::core::Core;
 use super::durable_log::DurableLog;
 use super::members::Members;
 use super::peer_table::PeerTable;
-use super::retention::Policy;
+use super::retention::{Policy, SLOW_BYTES_MAX};
 use crate::wal;
 use crate::wal::snapshot::Snapshots;
 
@@ -154,18 +154,19 @@ impl Snapshotter {
         commits.restore(meta.index, meta.cluster_id, data);
     }
 
-    /// Trims the in-memory log. The more an entry is needed, the higher the size at which it goes.
+    /// Trims the in-memory log. Each step drops entries up to an index, but only while the log
+    /// exceeds that step's size limit.
     pub fn shrink_memory(&self, core: &mut Core, members: &Members, table: &PeerTable, published: u64, now: u64) {
         let policy = self.policy();
-        if core.log_memory_bytes() <= policy.memory_bytes() || core.is_restoring() {
+        if core.log_memory_bytes() <= policy.tail_bytes() || core.is_restoring() {
             return;
         }
 
         // First drop the entries that all live followers have.
         let replicated = slowest_follower(core, members, table, now).unwrap_or(published);
-        core.shrink(published.min(replicated), policy.memory_bytes());
+        core.shrink(published.min(replicated), policy.tail_bytes());
         // Then drop the entries up to the newest snapshot. A slow follower gets a snapshot instead.
-        core.shrink(self.taker.retention.index(), policy.slow_bytes_max());
+        core.shrink(self.taker.retention.index(), SLOW_BYTES_MAX);
         // At the limit, drop any applied entry. A slow follower must wait until the writes slow
         // down.
         core.shrink(published, policy.memory_bytes_max);
@@ -178,7 +179,8 @@ impl Snapshotter {
     }
 }
 
-/// Returns the lowest index reached by a member that is up or receiving a snapshot.
+/// Returns the lowest index reached by a member that was recently up or is receiving a snapshot.
+/// Returns `None` unless this member leads.
 ///
 /// The entries after that snapshot must be retained, or the member would need another one.
 fn slowest_follower(core: &Core, members: &Members, table: &PeerTable, now: u64) -> Option<u64> {

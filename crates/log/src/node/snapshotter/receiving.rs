@@ -62,11 +62,13 @@ impl Receiver {
         self.maybe_unused.push(position);
     }
 
-    /// Deletes the snapshots that raft ignored or that were overtaken. `newest_index` is in use.
+    /// Deletes the snapshots that raft ignored or that were overtaken. The snapshot at
+    /// `newest_index` is in use, and stays.
     pub(super) fn drop_unused(&mut self, newest_index: u64, core: &Core, tasks: &mut Tasks) {
         if core.is_restoring() {
             return;
         }
+        // Raft is not restoring, so it has ignored any snapshot that is still held here.
         self.installing = None;
 
         // A task may be opening one of the files, or writing a snapshot at the same position.

@@ -36,6 +36,7 @@ impl Repair {
         let Repair::Pending { last_index } = self else { return false };
         // A new leader may have truncated the log since the repair began.
         let needed = last_index.min(core.last_index());
+        // At the bootstrap index, no entry has been applied, so there is no snapshot to take.
         index > BOOTSTRAP.index && index >= needed
     }
 }

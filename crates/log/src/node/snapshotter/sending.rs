@@ -46,7 +46,7 @@ impl Sender {
     pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: u64) {
         if delivered {
             self.failed.remove(&peer);
-            core.report_snapshot(peer, true);
+            core.report_snapshot(peer, delivered);
             return;
         }
 
@@ -60,6 +60,7 @@ impl Sender {
     pub fn tick(&self, core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
         for (peer, failed) in &self.failed {
             if failed.report_at == now {
+                // `false` reports a failed transfer, which makes raft retry.
                 core.report_snapshot(*peer, false);
             }
         }
@@ -82,7 +83,8 @@ fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTa
             && let Some(reached) = core.reached(id)
         {
             info!(member = id, "the member is not accepting entries: sending a snapshot");
-            // Without the next entry, raft has nothing else to send.
+            // Drop all entries from memory up to the one that the member needs next (a size limit
+            // of 0). Raft can then only send a snapshot.
             core.shrink(reached + 1, 0);
             table.reset_stall(id);
         }

@@ -7,7 +7,7 @@
 //! - A [`Repair`] needs it. This snapshot also replaces all older files.
 //! - The last attempt failed.
 //!
-//! Times are in ticks.
+//! An entry is *published* once the node has passed it to the service. Times are in ticks.
 
 use raftkv_base::rare_paths::count_reached;
 use tracing::{info, warn};
@@ -49,7 +49,7 @@ pub struct Taker {
     pub(super) running: Option<Attempt>,
     /// No attempt starts before this tick.
     not_before: u64,
-    /// The tick at which a failed attempt is retried.
+    /// The tick at which a failed attempt is retried, even if no snapshot is due otherwise.
     pub(super) retry_at: Option<u64>,
     /// Why the last attempt failed.
     error: Option<String>,
@@ -160,7 +160,7 @@ impl Taker {
         self.may_free_space = false;
         self.retry_at = None;
         self.running = Some(Attempt { growth: self.log_growth(core), started_at: now });
-        // The previous snapshot may be the bad file. Then nothing is purged before the write.
+        // The previous snapshot may be the bad file. Index 0 then purges nothing before the write.
         let previous_index = if self.repair.is_pending() { 0 } else { self.retention.index() };
         let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
         tasks.take(copy_state(core, members, commits), previous_index, keep);

@@ -31,9 +31,9 @@ pub enum Finished {
     Copied(Box<Message>, OutgoingSnapshot),
     /// The snapshot that arrived with this message is ready to be installed.
     Opened(Box<Message>, Result<Received, wal::Error>),
-    /// Old snapshots were deleted.
+    /// The oldest snapshots, beyond the number to keep, were deleted.
     Purged(Result<(), wal::Error>),
-    /// Unused snapshots were deleted.
+    /// Snapshots that never came into use were deleted, such as one that raft ignored.
     Removed(Result<(), wal::Error>),
 }
 
@@ -100,6 +100,7 @@ impl Tasks {
     }
 
     /// Prepares `state` for a transfer with raft's snapshot `message`. It writes no file.
+    /// `about_bytes` is an estimate of its size.
     pub fn copy(
         &mut self,
         state: impl Future<Output = (Meta, WriteSnapshot)> + Send + 'static,

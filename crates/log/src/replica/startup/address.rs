@@ -122,6 +122,7 @@ impl Startup {
         let id = match (entry, self.id) {
             (Some(entry), _) => entry.id,
             (None, Some(id)) => id,
+            // A member that starts alone is member 1.
             (None, None) if self.members.is_empty() && self.join.is_none() => 1,
             (None, None) => 0,
         };
@@ -176,6 +177,8 @@ impl Startup {
         };
         let by_id = self.members.iter().find(|entry| entry.id == id);
         let has_explicit_address = self.advertise.is_some() || self.listen.is_some();
+        // Reject the ID if this machine matches another entry, and lacks the address of the ID's
+        // own entry. An explicit address overrides this check.
         if let Some(entry) = by_id
             && let Some(here) = found
             && here != entry
@@ -221,12 +224,14 @@ impl Machine {
 
     /// Whether the URL has this machine's name. Either name may omit its domain.
     fn is_named(&self, url: &PeerUrl) -> bool {
+        // The final dots make only whole labels match: `db1` matches `db1.example`, but not `db10`.
         let own = self.host_name.to_ascii_lowercase() + ".";
         let host = format!("{}.", url.host());
         url.has_name() && (own.starts_with(&host) || host.starts_with(&own))
     }
 
-    /// Returns a URL whose IP address this machine does not have. A name may resolve later.
+    /// Returns a URL whose IP address this machine does not have. URLs with a host name are never
+    /// returned, because the name may resolve to this machine later.
     fn find_nonlocal<'a>(&self, urls: &'a [PeerUrl]) -> Option<&'a PeerUrl> {
         urls.iter().find(|url| {
             !url.has_name()

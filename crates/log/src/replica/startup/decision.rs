@@ -11,11 +11,12 @@
 //!
 //! - The *seeds* are the URLs in the flags: the member list and the join URLs.
 //! - A *survey* has the reports of all reachable peers. A running member reports its *view* of its
-//!   cluster.
+//!   cluster. In a view, leader 0 means none, and a cluster without an ID is still bootstrapping.
 //! - A *former peer*, or *inbound peer*, is a member of an existing cluster that has dialed this
 //!   address.
 //! - A member with a corrupt or outdated directory *heals*: it sets its files aside, and joins
 //!   under a new ID.
+//! - An *evicted* member was removed automatically, not by an operator, and may rejoin.
 //! - `format` is the newest command format that this version can apply.
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
@@ -113,7 +114,8 @@ pub(super) fn wait<T>(what: WaitsFor, message: impl Into<String>) -> Result<T, B
 pub enum Step {
     /// Start as member `id`. Without a cluster ID, this bootstraps a new cluster.
     Create { id: u64, cluster_id: Option<ClusterId>, initial_members: Vec<Member>, members: Vec<Member> },
-    /// Ask the member at this peer URL to add `member`. An ID of 0 asks for a new one.
+    /// Ask the member at this peer URL to add `member`. An ID of 0 asks for a new one. `replaces`
+    /// is the ID under which this machine ran before it lost its data.
     Join { url: PeerUrl, member: Member, replaces: Option<u64> },
 }
 
@@ -154,7 +156,8 @@ impl Startup {
             }
         }
 
-        // If the flags name no other member, only inbound peers can reveal the old cluster.
+        // If the flags name no other member, only inbound peers can reveal the old cluster. Give
+        // them time to dial this address, unless it is loopback.
         if seeds.iter().all(|url| own_urls.contains(url))
             && !survey.has_listened
             && !own_urls.iter().all(PeerUrl::is_loopback)
@@ -425,10 +428,12 @@ impl Startup {
     /// Bootstraps a new cluster, unless any other member may have data.
     fn bootstrap(&self, own: &Member, directory: &EmptyDirectory, survey: &Survey) -> Result<Step, Blocked> {
         let listed = if self.members.is_empty() { vec![own.clone()] } else { self.members.clone() };
+        // Only a member of the list may bootstrap, and only if it was not told to join.
         if self.join.is_some() || listed.iter().all(|entry| entry.id != own.id) {
             let hint = join_hint(survey);
             return wait(OwnCluster, format!("found no cluster to join ({}){hint}", survey.describe(&self.seeds())));
         }
+        // Members cannot reach each other if one has only loopback URLs and another has none.
         for member in &listed {
             if let Some(reason) = listed.iter().find_map(|other| separation(member, other)) {
                 return Err(StartError::Separated(reason).into());
@@ -437,6 +442,7 @@ impl Startup {
         self.check_peers_are_new(own, directory, &listed, survey)?;
 
         let count = listed.len();
+        // A majority is enough if the flags give this member's ID. Otherwise all must be up.
         let needed = if self.id.is_some() { count / 2 + 1 } else { count };
         let is_up = |entry: &&Member| entry.id == own.id || entry.urls.iter().any(|url| survey.is_up(url, &own.urls));
         if listed.iter().filter(is_up).count() < needed {
@@ -445,6 +451,7 @@ impl Startup {
                 format!("a new cluster needs {needed} of its {count} members to be reachable and empty ({found})");
             return wait(InitialMembers, why);
         }
+        // Give former peers time to dial this address. A member on loopback skips that wait.
         if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
             return wait(PeerWithData, "listening for members of an existing cluster before bootstrapping a new one");
         }

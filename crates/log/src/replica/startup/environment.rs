@@ -47,6 +47,9 @@ pub trait Environment: Clone + Send + Sync + 'static {
     fn invite(self, url: PeerUrl, own: ClusterView) -> impl Future<Output = ()> + Send + 'static;
 
     /// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
+    ///
+    /// The outer error means that no valid response has arrived. The inner one is the cluster's
+    /// response.
     fn join(
         &self,
         url: &PeerUrl,

@@ -16,6 +16,8 @@ use crate::replica::options::StartError;
 
 /// Timeout for resolving a host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of ports, from the default one upwards, in which to look for a free loopback port.
+const PORTS_TRIED_MAX: usize = 100;
 
 /// Listens at `addresses`, or else at this member's own URLs.
 ///
@@ -112,7 +114,7 @@ pub async fn routed_url(join: &[PeerUrl]) -> Option<PeerUrl> {
 
     // Members that share a machine need a port each.
     let is_free = |port: &u16| !ip.is_loopback() || std::net::TcpListener::bind((ip, *port)).is_ok();
-    let port = (PeerUrl::default().port()..).take(100).find(is_free)?;
+    let port = (PeerUrl::default().port()..).take(PORTS_TRIED_MAX).find(is_free)?;
     PeerUrl::parse(&format!("http://{}", SocketAddr::new(ip, port))).ok()
 }
 

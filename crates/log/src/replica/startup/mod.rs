@@ -274,8 +274,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         let mut last_own = None;
         loop {
             let own = self.identify(&mut last_own).await?;
-            // The empty directory has no ID yet. A temporary one lets this process recognize
-            // itself.
+            // The empty directory has no ID yet. The boot number stands in for it, so that this
+            // process recognizes its own report in the survey.
             let temporary_id = self.boot;
             let has_seen_cluster = true;
             let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
@@ -310,6 +310,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         let Opener { flags, data_dir, environment, .. } = *self;
         let mut last_own = None;
         // Nothing is written before the port is bound, so that a port conflict leaves no files.
+        // Until then the directory has no ID, for which the zeros stand.
         let loading = Report::Loading { directory_id: 0, boot: 0 };
         let own = self.identify(&mut last_own).await?;
         environment.listen(&own.urls, loading).await?;
@@ -382,8 +383,8 @@ impl<'a, E: Environment> Opener<'a, E> {
 
     /// Returns this member according to the flags, and stores it in `last`.
     ///
-    /// Its entry in the list is looked up each time, because DNS may have been stale. Without a
-    /// list, it keeps the port that it has bound.
+    /// With a member list, each call looks the entry up again, because DNS may have been stale.
+    /// Without one, later calls return `last`, so that the member keeps the port that it has bound.
     async fn identify(&mut self, last: &mut Option<Member>) -> Result<Member, StartError> {
         if self.flags.members.is_empty()
             && let Some(own) = last

@@ -188,6 +188,7 @@ impl Move {
     /// Asks the next peer in turn to commit the URLs. The peer first checks that this member
     /// responds there, so a mistyped URL never gets into the log.
     async fn request(&mut self, environment: &impl Environment, own: &ClusterView, peers: &BTreeMap<u64, PeerUrl>) {
+        // Without peers, `max(1)` avoids a division by zero, and `nth` finds nothing.
         let Some(url) = peers.values().nth(self.attempts % peers.len().max(1)) else { return };
         self.attempts += 1;
         let directory = Some(Directory { directory_id: own.directory_id(), command_format: own.command_format });
@@ -205,6 +206,7 @@ impl Move {
 }
 
 /// Accepts the TLS certificates of the members in this member's log, and in any newer log.
+/// Removes the views from `ahead` that this member has caught up with.
 fn trust_members(environment: &impl Environment, own: &ClusterView, ahead: &mut Vec<ClusterView>) {
     ahead.retain(|view| view.commit > own.commit);
     environment.trust_hosts(&Vec::from_iter(ahead.iter().chain([own]).flat_map(|view| view.members.clone())));
@@ -225,7 +227,8 @@ async fn invite(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<
     }
 }
 
-/// Whether this member is still bootstrapping, and an established cluster will never accept it.
+/// Whether this member is still bootstrapping, and the established cluster of `view` will never
+/// accept it: that cluster knows its ID by another data directory, or has other initial members.
 fn preempts(view: &ClusterView, own: &ClusterView) -> bool {
     let knows_other = view.directories.get(&own.id).is_some_and(|id| own.directories.get(&own.id) != Some(id));
     own.cluster_id.is_none() && view.cluster_id.is_some() && (knows_other || !own.is_same_cluster(view))

@@ -46,6 +46,7 @@ impl Survey {
             }
 
             let Some(done) = requests.join_next().await else { return survey };
+            // This unwraps the task's result, and propagates its panic.
             let (url, response) = blocking::finished(async { done }).await;
             next = match &response {
                 Ok(Report::Member(view)) => {
@@ -108,8 +109,9 @@ impl Survey {
     }
 }
 
-/// Whether another member of this cluster has run at one of these URLs. A member that was only
-/// added, perhaps with a mistyped URL, does not count.
+/// Whether the cluster of `view` lists a member that has run at one of `urls`, other than the
+/// sender of `view`. A known directory ID proves that. A member that was only added, perhaps with a
+/// mistyped URL, has none.
 pub fn has_run_at(view: &ClusterView, urls: &[PeerUrl]) -> bool {
     view.member_at(urls).is_some_and(|member| member.id != view.id && view.directories.contains_key(&member.id))
 }

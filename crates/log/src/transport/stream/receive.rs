@@ -37,7 +37,8 @@ const UNLISTED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Keeps the stream of a peer's messages open.
 ///
-/// Returns if the log does not list the peer and no stream was open for [`UNLISTED_TIMEOUT`].
+/// Returns only to give up on a peer that the log does not list: its stream has been closed for
+/// [`UNLISTED_TIMEOUT`], and it does not read this member's stream either.
 pub async fn keep_open(shared: &Shared, peer: &Peer) {
     let mut reconnect = Reconnect::new();
     let mut last_open = Instant::now();
@@ -187,6 +188,7 @@ pub async fn read_frames(
             // The body still contains what the connection read before it ended.
             _ = &mut connection => continue,
             () = &mut deadline => {
+                // Reads do not reset the timer, so it also fires on a busy stream.
                 if last_read.elapsed() >= IO_TIMEOUT {
                     return format!("the stream was silent for {} s", IO_TIMEOUT.as_secs());
                 }

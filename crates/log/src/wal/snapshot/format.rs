@@ -26,7 +26,8 @@ pub const MAGIC: [u8; 8] = *b"raftkvS\n";
 const VERSION: u32 = 5;
 /// The version of a file whose metadata has no cluster size. Release 0.1 reads only this one.
 const VERSION_WITHOUT_SIZE: u32 = 4;
-/// Magic, version, salt and length of the metadata.
+/// The header before its CRC: magic at offset 0, version u32 at 8, salt u64 at 12, and the length
+/// of the metadata, a u32, at 20.
 const CHECKED_BYTES: usize = 24;
 /// The fields of [`CHECKED_BYTES`], and a CRC of them and of the metadata.
 const HEADER_BYTES: usize = CHECKED_BYTES + 4;
@@ -156,10 +157,10 @@ impl Write for SnapshotWriter<'_> {
             None => {}
         }
 
-        let capacity = BLOCK_HEADER_BYTES + BLOCK_BYTES_MAX.get() - self.block.len();
-        let accepted = bytes.len().min(capacity);
+        let room_bytes = BLOCK_HEADER_BYTES + BLOCK_BYTES_MAX.get() - self.block.len();
+        let accepted = bytes.len().min(room_bytes);
         self.block.extend_from_slice(&bytes[..accepted]);
-        if accepted == capacity
+        if accepted == room_bytes
             && let Err(error) = self.write_block()
         {
             let copy = io::Error::new(error.source.kind(), error.to_string());

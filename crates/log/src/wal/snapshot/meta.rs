@@ -35,7 +35,8 @@ pub struct Meta {
     pub members: Vec<Member>,
     /// The members that bootstrapped the cluster.
     pub initial_members: Vec<Member>,
-    /// The process that each member has announced, by member ID.
+    /// The process that each member has announced in the log, by member ID. It identifies the
+    /// member's data directory, and one start on that directory.
     pub processes: BTreeMap<u64, Process>,
     /// The newest command format in the log.
     pub command_format: u32,

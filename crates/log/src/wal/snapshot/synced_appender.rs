@@ -16,6 +16,7 @@ const SYNC_EVERY_BYTES: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 32 <
 pub trait Destination {
     fn append(&mut self, bytes: &[u8]) -> Result<(), DiskError>;
 
+    /// Returns the number of bytes appended so far.
     fn size_bytes(&self) -> u64;
 }
 
@@ -42,6 +43,7 @@ impl Destination for Outgoing<'_> {
 pub struct SyncedAppender {
     file: Box<dyn DiskFile>,
     len: u64,
+    /// The value of `len` at the last sync.
     synced: u64,
 }
 

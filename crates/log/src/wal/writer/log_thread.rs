@@ -2,6 +2,9 @@
 //!
 //! The node queues [`Work`] through a `Writer`, and receives [`Event`]s. All appends that have
 //! queued up during one sync share the next one.
+//!
+//! The *spare* is the preallocated file that becomes the next segment. Another thread prepares it
+//! on request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,7 +35,7 @@ pub struct LogThread {
     pub free_space: FreeSpace,
     /// Requests a spare segment from the spare thread.
     pub spare_requests: Sender<()>,
-    /// The ID of the active segment at the last request for a spare.
+    /// The ID of the active segment at the last request for a spare, or 0 before the first.
     pub spare_requested_at: u64,
 }
 
@@ -89,6 +92,7 @@ impl LogThread {
                     self.batch.push(append);
                 }
                 Work::Compact { .. } | Work::RetireSegments | Work::Close => return (bytes, Some(work)),
+                // This only wakes the thread: `iterate` checks the space after every batch.
                 Work::CheckSpace => {}
                 Work::NeedSpare => self.request_spare(),
             }
@@ -109,6 +113,8 @@ impl LogThread {
         let queued = self.queued_bytes.fetch_sub(batch_bytes, Ordering::Relaxed) - batch_bytes;
         self.wal.metrics.wal_queued_bytes.set(queued.cast_signed());
         (self.events)(Event::Persisted { number });
+        // A new log requests its spare at once. Later segments wait, because a compaction may turn
+        // an old segment into the spare first.
         if self.wal.active.header.id == FIRST_ID || self.is_quarter_full() {
             self.request_spare();
         }
