@@ -44,7 +44,8 @@ impl Interpreter {
             Some(state) => state,
             None => State::new()?,
         };
-        // A limit can interrupt the library anywhere, so the state is dropped in that case.
+        // A limit can interrupt the library anywhere, so `?` drops the state in that case. The
+        // script's own error is in `result`, and keeps the state.
         let result = state.run(script, keys, arguments, limits, call)?;
         if state.lua.used_memory() > state.idle_bytes + GARBAGE_BYTES_MAX {
             state.lua.gc_collect()?;
@@ -93,6 +94,7 @@ impl State {
             Some(deadline) => lua.set_app_data(Deadline(deadline)),
             None => lua.remove_app_data(),
         };
+        // `cjson.encode` reads this limit. The commands and the reply get their own below.
         lua.set_app_data(OutputLimit(limits.memory_bytes));
 
         let mut commands_budget = OutputLimit(limits.memory_bytes);
@@ -116,7 +118,8 @@ impl State {
         })?;
 
         let mut budget = OutputLimit(limits.memory_bytes);
-        // `run` in `library/redis.lua` defines the statuses. The last two arms are "aborted".
+        // `run` in `library/redis.lua` defines the statuses. The last two arms are "aborted":
+        // either by the error of a Rust function, or by Lua's string "not enough memory".
         match (&*status.as_bytes(), value) {
             (b"returned", value) => Ok(Ok(reply::from_lua(lua, &value, 0, &mut budget)?)),
             (b"failed", Value::String(message)) => {

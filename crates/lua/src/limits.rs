@@ -16,7 +16,7 @@ pub struct ScriptLimits {
 /// Why a script ended without a reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ScriptError {
-    /// An uncaught error of Lua or `redis.call`, starting with its code.
+    /// An uncaught error of Lua or `redis.call`, starting with a Redis error code such as `ERR`.
     #[error("{0}")]
     Error(String),
     #[error("the script exceeded its time limit")]
@@ -35,7 +35,7 @@ impl From<Error> for ScriptError {
     }
 }
 
-/// Why a library function has no result.
+/// Why a library function has no result. `M` is the type of the error message.
 #[derive(Debug, thiserror::Error)]
 pub enum Stop<M> {
     /// An error that the script can catch.
@@ -65,7 +65,11 @@ pub fn check_deadline(lua: &Lua) -> Result<()> {
 /// The bytes that may still be copied out of Lua.
 ///
 /// The limit on Lua's heap does not bound a copy: a table can refer to one large string a million
-/// times. The Lua state stores the value with which each `cjson.encode` starts.
+/// times.
+///
+/// Each limit starts at `ScriptLimits::memory_bytes`. A run has one for all its commands, and one
+/// for its reply. A third is stored in the Lua state and never decreases: each call of
+/// `cjson.encode` spends from its own copy.
 #[derive(Clone, Copy)]
 pub struct OutputLimit(pub usize);
 

@@ -8,6 +8,7 @@ pub fn rounded(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() < 1e14 {
         return number.to_string();
     }
+    // One digit before the point and 13 after it make 14 significant digits.
     let decimal = Decimal::parse(&format!("{number:.13e}"));
     if (-4..14).contains(&decimal.exponent) { decimal.plain() } else { decimal.scientific(2) }
 }
@@ -50,6 +51,7 @@ impl Decimal {
     /// Formats the number without an exponent: `1500`, `1.5` or `0.015`.
     fn plain(&self) -> String {
         let Decimal { sign, digits, exponent } = self;
+        // `whole` counts the digits before the point. `Err` means a negative exponent.
         match usize::try_from(*exponent).map(|exponent| exponent + 1) {
             Ok(whole) if whole >= digits.len() => format!("{sign}{digits:0<whole$}"),
             Ok(whole) => format!("{sign}{}.{}", &digits[..whole], &digits[whole..]),

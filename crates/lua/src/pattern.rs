@@ -18,7 +18,7 @@ const STEPS_PER_CHECK: usize = 10_000;
 /// Finds the first match of `pattern` after `offset` bytes of `subject`.
 ///
 /// Returns its first and last position and its captures, or `nil`, or `false` and a message if the
-/// pattern is malformed.
+/// pattern is malformed. Positions start at 1. With `is_plain`, the pattern is literal text.
 pub fn search(
     lua: &Lua,
     (subject, pattern, offset, is_plain): (LuaString, LuaString, usize, bool),
@@ -136,6 +136,7 @@ impl Matcher<'_> {
                 end += 1;
             }
         }
+        // Take as many bytes as possible, but at most one for `?`. Then give them back one by one.
         while (quantifier != b'?' || end == at) && self.accepts(class, end)? {
             end += 1;
         }
@@ -191,6 +192,7 @@ impl Matcher<'_> {
             level == 0
         });
         self.spend(length.unwrap_or(self.subject.len()))?;
+        // `length` excludes the two delimiters.
         Ok(length.map(|length| at + length + 2))
     }
 

@@ -25,7 +25,7 @@ pub struct Script {
 }
 
 impl Script {
-    /// Compiles `source`, which must be text. An error starts with its code.
+    /// Compiles `source`, which must be text. An error starts with the Redis error code `ERR`.
     pub fn compile(source: &[u8]) -> Result<Script, String> {
         let bytecode = translate(source)
             .and_then(|source| compile(&source))
@@ -56,8 +56,10 @@ pub fn sha1_hex(bytes: &[u8]) -> String {
 }
 
 fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
+    // Error messages need the line numbers.
+    let strip_debug_info = false;
     let bytecode = Lua::new_with(StdLib::NONE, LuaOptions::new()).and_then(|lua| {
-        Ok(lua.load(source).set_name(CHUNK_NAME).set_mode(ChunkMode::Text).into_function()?.dump(false))
+        Ok(lua.load(source).set_name(CHUNK_NAME).set_mode(ChunkMode::Text).into_function()?.dump(strip_debug_info))
     });
     bytecode.map_err(|error| match error {
         Error::SyntaxError { message, .. } => message,
@@ -89,6 +91,7 @@ fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
         }
         match (kind, token) {
             (Token::Number, [b'0', b'x' | b'X', digits @ ..]) if digits.iter().all(u8::is_ascii_hexdigit) => {
+                // A binary exponent makes a hexadecimal literal a float: `0x10p0` is 16.0.
                 output.extend(b"p0");
             }
             (Token::Number, _) if token.iter().all(u8::is_ascii_digit) => output.extend(b".0"),

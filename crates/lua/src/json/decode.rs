@@ -119,9 +119,11 @@ impl Lexer<'_> {
         let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t' | b'\n' | b'\r');
         self.start = self.end + self.text[self.end..].iter().take_while(is_space).count();
         match self.text.get(self.start) {
+            // As in `cjson`, a NUL byte ends the text.
             None | Some(0) => Ok(Token::End),
             Some(byte @ (b'[' | b']' | b'{' | b'}' | b',' | b':')) => {
                 self.end = self.start + 1;
+                // One check for each element of an array or object is enough.
                 if *byte == b',' {
                     check_deadline(self.lua)?;
                 }
@@ -164,6 +166,7 @@ impl Lexer<'_> {
                     return Ok(Token::Scalar(Value::String(self.lua.create_string(whole)?)));
                 }
                 [b'\\', b'u', ..] => match unicode_escape(rest) {
+                    // Each UTF-16 unit was written as the 6 bytes `\uXXXX`.
                     Some(character) => (character, 6 * character.len_utf16()),
                     None => return Ok(Token::Invalid("invalid unicode escape code")),
                 },

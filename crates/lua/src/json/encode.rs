@@ -41,7 +41,7 @@ enum Keys {
 /// A copy of a key. A reference for each key would overflow mlua's stack of references.
 struct Field {
     name: Vec<u8>,
-    /// The key, unless it is a string.
+    /// The original key if it is a number, to look up the value. `name` then has its text.
     number: Option<Value>,
 }
 
@@ -63,6 +63,7 @@ impl Encoder<'_> {
             }
             Value::Table(table) => {
                 let (bracket, keys) = match array_length(self.lua, &table)? {
+                    // This includes the empty table, which becomes `{}`.
                     0 => (b"{", Keys::Object(self.fields(&table)?.into_iter())),
                     length => (b"[", Keys::Array(1..=length)),
                 };

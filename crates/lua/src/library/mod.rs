@@ -31,6 +31,7 @@ pub fn load(lua: &Lua) -> Result<(Table, Function)> {
     let set_metatable = |_: &Lua, (table, metatable): (Table, Option<Table>)| table.set_metatable(metatable);
     host.set("set_metatable", lua.create_function(set_metatable)?)?;
 
+    // With the `=`, Lua shows a name unchanged in its error messages.
     for (name, source) in [
         ("=base", include_str!("base.lua")),
         ("=string", include_str!("string.lua")),
