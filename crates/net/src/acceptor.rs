@@ -41,7 +41,8 @@ impl Acceptor {
     }
 
     /// Returns the connection for the protocol, or `None` if it was closed. `is_exempt` means
-    /// that the operator has turned TLS off for the listening address.
+    /// that the operator has turned TLS off for the listening address. The caller keeps the
+    /// `Counted` until the connection ends.
     pub async fn accept<P: Protocol>(
         &self,
         socket: Socket,

@@ -44,6 +44,7 @@ pub struct Connection {
 pub(crate) type Stream = Either<Socket, Box<Encrypted>>;
 
 impl Connection {
+    /// Wraps a stream that belongs to no served port, and so gets the default linger timeout.
     pub(crate) fn dialed(stream: Stream) -> Self {
         Connection::new(stream, PortLimits::default().linger_timeout)
     }
@@ -86,7 +87,8 @@ impl Connection {
         }
     }
 
-    /// Returns the account of this connection's memory. An eviction cancels the protocol's future.
+    /// Returns the account of this connection's memory. If the server evicts the connection to make
+    /// room for others, that cancels the protocol's future.
     pub fn account(&self) -> &Account {
         &self.socket().account
     }
@@ -101,8 +103,8 @@ impl Connection {
         socket_buffers::reset(&self.socket().stream);
     }
 
-    /// Resets the connection if the peer has left bytes unread. Call it after a timeout. A peer that
-    /// was only idle still sees EOF.
+    /// Resets the connection if the peer has left bytes unread. Call it after a timeout. A peer
+    /// that was only idle still sees EOF.
     pub fn discard_unsent(&self) {
         if self.account().socket_buffers().has_unsent() {
             self.reset();
@@ -164,7 +166,8 @@ impl Connection {
         }
     }
 
-    /// Shuts down the write half, then discards input until EOF or the linger timeout.
+    /// Shuts down the write half, then discards input until EOF or the linger timeout. Closing with
+    /// unread input would reset the connection, and the peer could lose the last response.
     pub async fn linger(&mut self) {
         if let Err(error) = self.shutdown().await {
             debug!(%error, "cannot close a connection");

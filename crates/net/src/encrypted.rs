@@ -1,7 +1,8 @@
 //! A TLS stream over a socket.
 //!
-//! It adds three things to rustls: a limit on the size of a handshake, larger reads, and revocation.
-//! If a reload removes the CA of the remote party's certificate, the open connection fails.
+//! It adds three things to rustls: a limit on the size of a handshake, larger reads, and
+//! revocation. If a reload removes the CA of the remote party's certificate, the open connection
+//! fails.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -33,8 +34,8 @@ const UNSENT_BYTES_MAX: usize = 32 << 10;
 /// The size of a read while much data arrives. rustls alone reads 4 KiB per system call.
 const BULK_READ_BYTES: usize = 32 << 10;
 
-/// Memory for the keys, the certificates and the buffer of one record. The larger buffers exist
-/// only while a large message passes, which has its own charge.
+/// Memory for an established connection: the keys, the certificates and the buffer of one record.
+/// The larger buffers exist only while a large message passes, which has its own charge.
 pub const MEMORY_BYTES: usize = 24 << 10;
 
 /// An established TLS connection.
@@ -155,7 +156,8 @@ impl Encrypted {
 impl AsyncRead for Encrypted {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(match ready!(self.trusted(cx)?.poll_read(cx, buffer)) {
-            // Many clients close without `close_notify`. HTTP and RESP detect truncation themselves.
+            // Many clients close without `close_notify`. HTTP and RESP detect truncation
+            // themselves.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
             read => read.map_err(|error| annotate(error, self.remote)),
         })
@@ -215,6 +217,8 @@ impl AsyncRead for Records {
         }
         if self.ahead.is_empty() {
             ready!(Pin::new(&mut self.socket).poll_read(cx, buffer))?;
+            // A handshake gets no bulk reads, which could read past its limit. Without a limit,
+            // `allowed_bytes` counts down from `usize::MAX`.
             let is_limited = self.allowed_bytes <= HANDSHAKE_BYTES_MAX;
             self.is_busy = buffer.remaining() == 0 && !is_limited;
         } else {

@@ -1,14 +1,14 @@
 //! Tracks the connections of a port, to choose the one to evict at the connection limit.
 //!
-//! As in the memory budget, unauthenticated connections are evicted first, and then those of the user
-//! with the most. This module has its own index, so that an accept during a flood need not sort all
-//! connections.
+//! If more than 1/16 of the connections are unauthenticated, the oldest of those is evicted.
+//! Otherwise, the user with the most connections loses its newest one. This module has its own
+//! index, so that an accept during a flood need not sort all connections.
 
 use std::collections::BTreeMap;
 
 use raftkv_budget::Account;
 
-/// Unauthenticated connections may keep the size of a full port divided by this. New clients would otherwise
+/// Unauthenticated connections may keep 1/16 of a full port. New clients would otherwise
 /// replace each other before they can log in.
 const UNAUTHENTICATED_DIVISOR: usize = 16;
 

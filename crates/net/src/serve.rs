@@ -63,6 +63,7 @@ pub async fn serve<P: Protocol>(
         tasks: JoinSet::new(),
         served: OpenConnections::default(),
     };
+    // False while accepts fail, so that a series of failures is logged only once.
     let mut accepting = true;
     loop {
         open.set(connections.tasks.len() as i64);
@@ -114,6 +115,7 @@ struct Connections<P> {
     acceptor: Arc<Acceptor>,
     limits: PortLimits,
     shutdown: CancellationToken,
+    /// The tasks of served and of rejected connections.
     /// Each task returns the ID of its connection's account.
     tasks: JoinSet<u64>,
     /// The connections that are being served, as opposed to rejected.
@@ -132,6 +134,7 @@ impl<P: Protocol> Connections<P> {
         if is_served {
             self.served.insert(account.clone());
         } else if self.tasks.len() >= self.limits.connections_max + REJECTIONS_MAX {
+            // Dropping the stream closes it without a response.
             return;
         }
 
@@ -178,7 +181,8 @@ impl<P: Protocol> Connections<P> {
     }
 }
 
-/// Returns a connection from whichever listener has one, and whether the listener is exempt from TLS.
+/// Returns a connection from whichever listener has one, and whether the listener is exempt from
+/// TLS.
 async fn accept(listeners: &[Listener]) -> io::Result<(TcpStream, bool)> {
     poll_fn(|cx| {
         for listener in listeners {

@@ -25,7 +25,8 @@ const UNSENT_BYTES_MAX: u32 = 256 << 10;
 /// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
 const COALESCED_BYTES_MAX: usize = 1 << 10;
 
-/// A socket reports its writes to the budget in steps of this size, to limit contention on the shared counter.
+/// A socket reports its writes to the budget in steps of this size, to limit contention on the
+/// shared counter.
 const REPORTED_BYTES_MIN: usize = 8 << 10;
 
 /// A socket whose writes time out if the peer stops reading.
@@ -37,6 +38,7 @@ pub struct Socket {
     pub account: Account,
     /// The timer of the write timeout. It exists only while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
+    /// Written bytes that the budget does not know of yet. They may still occupy the send buffer.
     unreported_bytes: usize,
 }
 

@@ -1,4 +1,5 @@
-//! The TLS settings of a member: its current credentials, and whether it tolerates plain connections.
+//! The TLS settings of a member: its current credentials, and whether it tolerates plain
+//! connections.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -114,7 +115,8 @@ impl Tls {
         let is_tls = stream.peek(&mut first).await.is_ok() && first == [TLS_FIRST_BYTE];
         let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT, Budget::unlimited().open());
         let stream = if is_tls {
-            Secured(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), false).await?)
+            let prefers_http1 = false;
+            Secured(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), prefers_http1).await?)
         } else {
             Plain(socket)
         };
