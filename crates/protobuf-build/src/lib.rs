@@ -1,7 +1,7 @@
 //! Generates the messages of raft-proto without protoc.
 //!
-//! The build script of raft-proto calls TiKV's crate `protobuf-build`, which runs protoc. That crate
-//! bundles protoc for a few hosts only, and rejects its current versions. A `[patch]` in the
+//! The build script of raft-proto calls TiKV's crate `protobuf-build`, which runs protoc. That
+//! crate bundles protoc for a few hosts only, and rejects its current versions. A `[patch]` in the
 //! workspace's manifest puts this crate in its place. It has the five methods that the build script
 //! calls, and runs the same code generator behind a parser in pure Rust.
 
@@ -42,7 +42,8 @@ impl Builder {
         self
     }
 
-    /// Writes a module for each `.proto` file to `$OUT_DIR/protos/`, and a `mod.rs` that lists them.
+    /// Writes a module for each `.proto` file to `$OUT_DIR/protos/`, and a `mod.rs` that lists
+    /// them.
     ///
     /// # Panics
     ///
@@ -69,8 +70,8 @@ impl Builder {
     }
 }
 
-/// Makes an unknown enum value a parse error, as TiKV's crate does. Otherwise a message of an unknown
-/// type would be read as the default type, `MsgHup`, and an unknown entry as a normal one.
+/// Makes an unknown enum value a parse error, as TiKV's crate does. Otherwise a message of an
+/// unknown type would be read as the default type, `MsgHup`, and an unknown entry as a normal one.
 fn reject_unknown_enums(code: &str) -> String {
     let mut strict = String::new();
     for line in code.lines() {
