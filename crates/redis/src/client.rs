@@ -39,9 +39,10 @@ pub struct Client {
     pub protocol: Protocol,
     pub name: Bytes,
     pub database: Database,
-    /// The commands since `MULTI`.
+    /// The commands since `MULTI`, or `None` outside a transaction.
     pub queue: Option<Queue>,
     pub watched: Watched,
+    /// Whether to close the connection: after `QUIT`, or a command rejected for lack of a leader.
     pub has_quit: bool,
     pub sentinel: Arc<Sentinel>,
     /// Whether the first command after the login was `SENTINEL`, or `None` before that command.
@@ -159,6 +160,7 @@ impl Queue {
 
     /// Queues a valid command, and returns its reply.
     pub fn add(&mut self, database: Database, arguments: &[Bytes]) -> Result<Frame, Frame> {
+        // As in Redis, later commands still get `QUEUED`. `EXEC` will fail, so they are not stored.
         if self.is_aborted {
             return Ok(Frame::Simple("QUEUED"));
         }

@@ -3,6 +3,9 @@
 //! The reading side repeats three steps: run the complete commands in the buffer, reserve memory
 //! for the next command, and receive its bytes. Replies go through the [`Outbox`], from which the
 //! writing side sends them.
+//!
+//! The connection's *charge* is the memory that it holds in the budget of all clients. `resize`
+//! changes it at once, while `grow` and `reserve` may wait for memory, or fail.
 
 use std::io;
 use std::pin::pin;
@@ -36,7 +39,7 @@ const CONNECTION_BYTES: usize = 14 << 10;
 const FREE_ARGUMENTS: usize = 8;
 
 /// The length of a pipeline while memory is short.
-const COMMANDS_MIN: usize = 64;
+const LOW_MEMORY_COMMANDS_MAX: usize = 64;
 
 /// How long a client may pause inside a command. Between commands, there is no limit.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -82,7 +85,7 @@ async fn run(
     let mut read_bytes = READ_BYTES;
     loop {
         // 1. Run the commands that are complete.
-        let commands_max = if has_ample_memory(&account) { Pipeline::OPERATIONS_MAX } else { COMMANDS_MIN };
+        let commands_max = if has_ample_memory(&account) { Pipeline::OPERATIONS_MAX } else { LOW_MEMORY_COMMANDS_MAX };
         let (commands, rest) = take_commands(&mut parser, &mut buffer, commands_max);
         if !commands.is_empty() {
             let received_bytes = charge.bytes();
@@ -112,6 +115,7 @@ async fn run(
         }
         // A command is in memory twice: as it arrived, and encoded for the log.
         let held_bytes = CONNECTION_BYTES + read_bytes + 2 * needed_bytes.max(buffer.len()) + client.memory_bytes();
+        // `needed_bytes > buffer.len()` means that step 3 will wait for the client.
         if held_bytes < charge.bytes() && needed_bytes > buffer.len() {
             // Shrink the buffer, or an idle connection would keep the memory of its largest
             // command.
@@ -126,6 +130,7 @@ async fn run(
             buffer.reserve(read_bytes.max(needed_bytes - buffer.len()));
             let free_bytes = buffer.capacity() - buffer.len();
             let read_timeout = if buffer.is_empty() { Duration::MAX } else { READ_TIMEOUT };
+            // Inside a command, the client must keep up a minimum transfer rate.
             charge.set_in_transfer(!buffer.is_empty());
             let is_subscribed = !client.subscriptions.is_empty();
             let revoked = async { port.api.session(&client.caller).until_revoked().await };
@@ -183,7 +188,7 @@ fn last_reply(reply: &Frame) -> Replies {
 }
 
 /// Takes complete commands from the buffer, up to `commands_max`. Returns how many bytes the buffer
-/// must have before the next one can be complete.
+/// must have before the next one can be complete, or 0 if it stopped at `commands_max`.
 fn take_commands(
     parser: &mut Parser,
     buffer: &mut BytesMut,

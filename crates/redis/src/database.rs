@@ -64,7 +64,7 @@ impl Database {
         self.number = None;
     }
 
-    /// Returns to database 0.
+    /// Returns database 0, with the same `allows_flush`.
     pub fn reset(self) -> Self {
         Database::new(self.allows_flush)
     }
@@ -136,6 +136,7 @@ impl Prefix {
                 Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. } => *key = Cow::Owned(self.key(key)),
                 Op::Delete { keys, .. } => self.add_to_range(keys),
                 Op::Get(query) => self.add_to_range(&mut query.keys),
+                // These refer to other blocks, and have no keys of their own.
                 Op::Txn(_) | Op::Step(_) => {}
             }
         }

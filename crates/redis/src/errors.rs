@@ -27,6 +27,7 @@ pub fn outcome(reply: &Frame) -> Outcome {
 
 /// Returns the reply for an error. Its code tells the client whether a retry is safe.
 pub fn error_reply(error: PipelineError) -> Frame {
+    // Any other error means that the pipeline did not run the command, so a retry is safe.
     let PipelineError::Failed(error) = error else { return ErrorCode::TryAgain.reply(error.to_string()) };
     let code = match error {
         // Libraries recognize these errors by the text that Redis has for them.

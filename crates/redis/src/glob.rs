@@ -15,12 +15,14 @@ const STEPS_PER_BYTE_MAX: usize = 64;
 /// A shorter key gets as many steps as one of this length.
 const KEY_BYTES_MIN: usize = 16;
 
-/// Matching more bytes of keys than this may take milliseconds, so it is offloaded.
+/// Matching more bytes of keys than this may take milliseconds, so it is offloaded: it must not
+/// hold up other async tasks.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
 /// Long matches run one at a time, so that they leave CPUs for other clients. Each waiting one
 /// blocks a thread.
 static LONG_MATCH: Mutex<()> = Mutex::new(());
+/// Bounds the long matches that run or wait. Any more get `TRYAGAIN`.
 static WAITING_MATCHES: Semaphore = Semaphore::const_new(64);
 
 /// Returns the bytes with which all matching keys begin.
@@ -108,6 +110,7 @@ fn match_element(pattern: &[u8], byte: u8) -> (bool, usize) {
             };
             let mut at = 0;
             let mut found = false;
+            // A `]` in the first position is a member, and does not end the set.
             while at < rest.len() && (rest[at] != b']' || at == 0) {
                 let (is_member, len) = match &rest[at..] {
                     [b'\\', escaped, ..] => (*escaped == byte, 2),
@@ -120,7 +123,8 @@ fn match_element(pattern: &[u8], byte: u8) -> (bool, usize) {
                 found |= is_member;
                 at += len;
             }
-            // A set without an end reaches to the end of the pattern.
+            // The length covers `[`, any `^`, the members and `]`. A set without an end reaches to
+            // the end of the pattern.
             let len = 1 + usize::from(is_negated) + at.min(rest.len()) + 1;
             (found != is_negated, len.min(pattern.len()))
         }

@@ -42,6 +42,7 @@ impl Outbox {
     pub async fn send(&self, replies: Replies) -> io::Result<()> {
         let bytes = replies.len() + OVERHEAD_BYTES;
         let _charge = self.account.charge_unsent(bytes);
+        // Replies above the limit take all permits. Asking for more would wait forever.
         let _permit = self.reserve(bytes.min(CLIENT_BYTES_MAX)).await;
         self.queue.send(Unread { replies, _permit, _charge }).map_err(|_| io::ErrorKind::BrokenPipe)?;
 

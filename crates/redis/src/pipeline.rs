@@ -57,6 +57,8 @@ pub async fn run(port: &RedisPort, client: &mut Client, outbox: &Outbox, command
             last_yield: Instant::now(),
         };
         let count = runner.run_all(rest).await?;
+        // A write with an unknown outcome may still be applied. Closing the connection keeps later
+        // commands from overtaking it.
         if runner.pipeline.has_unknown_outcome() || runner.client.has_quit {
             return Ok(false);
         }
@@ -137,6 +139,8 @@ impl<'a> Runner<'a> {
             if is_public {
                 break;
             }
+            // After an `EXEC` with a `SELECT`, the database of the next command depends on the
+            // result.
             if self.pending.len() >= Pipeline::OPERATIONS_MAX || self.exec_database.is_some() {
                 self.drain().await?;
             }
@@ -155,7 +159,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Adds a command to the transaction. `EXEC` checks the permissions again.
-    async fn enqueue(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
+    async fn add_to_transaction(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
         let queue = self.client.queue.as_mut().expect("the caller has found it");
         let database = queue.selected.unwrap_or(self.client.database);
         if command.has(Flag::Selects) {
@@ -181,7 +185,7 @@ impl<'a> Runner<'a> {
                 Err(ErrorCode::Unsupported.reply("scripts are disabled by --redis-scripts false"))
             }
             Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
-                self.enqueue(command, arguments).await
+                self.add_to_transaction(command, arguments).await
             }
             Ok(command) => match command.run {
                 Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Script(_) => {
@@ -360,6 +364,9 @@ impl<'a> Runner<'a> {
     }
 
     /// Applies the `SELECT` in a transaction, given the reply of its `EXEC`.
+    ///
+    /// An array means success. After an error, the client may still assume the new database, so it
+    /// must select one again. A nil reply, for a changed watched key, keeps the old database.
     fn select_after_exec(&mut self, database: Database, reply: &Frame) {
         if matches!(reply, Frame::Array(_)) {
             self.client.database = database;

@@ -61,6 +61,7 @@ impl Parser {
             };
             let Input::Command(arguments) = &input else { return Ok(input) };
             *self = Parser::default();
+            // An empty line or an empty array is skipped.
             if !arguments.is_empty() {
                 return Ok(input);
             }
@@ -145,6 +146,7 @@ fn header(buffer: &[u8], at: usize, type_byte: u8) -> Result<Option<(usize, usiz
             Ok(Some((number.map_err(|_| BadInput::Malformed("invalid length"))?, at + 1 + digits + 2)))
         }
         Some(_) => Err(BadInput::Malformed("invalid length")),
+        // The buffer ends inside the line, which is valid so far.
         None if digits <= DIGITS_MAX && rest[digits..].iter().all(|byte| *byte == b'\r') => Ok(None),
         None => Err(BadInput::Malformed("invalid length")),
     }
@@ -317,8 +319,8 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// Values are shared from this size on, and other bytes are split into chunks of about this
-    /// size.
+    /// A value that would fill `last` to this size ends that chunk. The value then becomes a chunk
+    /// of its own, without a copy.
     const CHUNK_BYTES: usize = 64 << 10;
 
     pub fn len(&self) -> usize {

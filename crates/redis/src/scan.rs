@@ -35,9 +35,10 @@ impl Cursors {
         Cursors(Mutex::new(Cache::new(budget)))
     }
 
-    /// Creates a cursor. It is random, so that it differs from the cursors before a restart.
+    /// Creates the cursor that follows `previous`, and forgets the one before `previous`. A cursor
+    /// is random, so that it differs from the cursors before a restart.
     fn keep(&self, account: &Account, last: &[u8], previous: u64) -> u64 {
-        // JavaScript clients have 53-bit integers.
+        // JavaScript clients have 53-bit integers. Cursor 0 means the start or the end of a scan.
         let number = (getrandom::u64().expect("the system has random numbers") >> 11).max(1);
         let mut positions = self.0.lock();
         if let Some(done) = positions.get(&previous).map(|position| position.previous) {
@@ -72,7 +73,8 @@ pub fn scan<'a>(cursors: &'a Cursors, database: Database, arguments: &[Bytes]) -
     }))
 }
 
-/// `RANDOMKEY`. The member must have passed a read barrier.
+/// `RANDOMKEY`. The member must have passed a read barrier, so that the stale read here sees every
+/// acknowledged write.
 pub async fn random_key(kv: &Session<'_>, database: Database) -> Result<Frame, Error> {
     let prefix = match database.prefix() {
         Ok(prefix) => prefix,

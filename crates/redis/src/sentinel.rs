@@ -30,6 +30,7 @@ const NAMES_MAX: usize = 32;
 /// The address of a Redis port. An IPv6 host has no brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
+    /// The ID of the member.
     pub id: u64,
     pub host: String,
     pub port: u16,
@@ -54,7 +55,8 @@ pub struct Sentinel {
     own: Endpoint,
     /// The last known master. It stays during an election.
     master: watch::Sender<Option<Endpoint>>,
-    /// By user, so that no user sees or replaces the names of another.
+    /// The master names that clients have asked for, most recent first. They are kept by user, so
+    /// that no user sees or replaces the names of another.
     names: Mutex<BTreeMap<String, VecDeque<Bytes>>>,
 }
 
@@ -79,6 +81,7 @@ impl Sentinel {
 
     /// Returns the master, and notifies the subscribers if it has changed.
     pub fn update_master(&self, node: &NodeStatus) -> Option<Endpoint> {
+        // 0 means that no leader is known.
         if node.leader != 0 {
             let new = Some(self.choose_master(node));
             self.master.send_if_modified(|master| {

@@ -51,7 +51,7 @@ impl<'a> Step<'a> {
         Step { block: Block { then: ops, ..Block::default() }, reply: Box::new(reply) }
     }
 
-    /// Does nothing unless the key exists.
+    /// Does nothing unless the key exists. A missing key has version 0.
     pub fn if_exists(self, key: &'a [u8]) -> Self {
         self.when(key, Relation::Greater, Operand::Version(0))
     }
@@ -77,7 +77,8 @@ pub fn names(keys: KeyRange<'_>) -> Query<'_> {
     Query { keys_only: true, ..Query::new(keys) }
 }
 
-/// Returns a put. Without a `value`, the key keeps its value. `prev` returns the previous one.
+/// Returns a put. Without a `value`, the key keeps its value. With `prev`, the result includes the
+/// previous value.
 pub fn put<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: LeaseOption, prev: bool) -> Op<'a> {
     Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }
 }

@@ -19,7 +19,7 @@ use super::script::{Call, Context};
 use super::step::{ReplyContext, ToReply, found, names};
 
 /// Remembers the revisions of keys. `EXEC` does nothing if one has changed. The member must have
-/// passed a read barrier.
+/// passed a read barrier, so that the stale read here sees every acknowledged write.
 pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Result<Frame, Error> {
     if client.queue.is_some() {
         return Ok(Frame::error("WATCH inside MULTI is not allowed"));
@@ -51,6 +51,7 @@ impl Transaction {
         if self.queue.is_aborted {
             return Some(ErrorCode::ExecAbort.reply("Transaction discarded because of previous errors."));
         }
+        // A failed `WATCH` gets the same reply as a watched key that has changed.
         if self.watched.has_failed {
             return Some(Frame::NilArray);
         }
@@ -77,6 +78,7 @@ impl Transaction {
 
     /// Returns the blocks that run all commands at one revision, and the commands' reply functions.
     pub fn steps(&self) -> Result<(Vec<Block<'_>>, Vec<ToReply<'_>>), Frame> {
+        // `Op::Step(n)` runs `blocks[n]`.
         // The first block runs the others. Each sees the effects of the earlier ones.
         let then = (1..=self.queue.commands.len() as u32).map(Op::Step).collect();
         let mut blocks = vec![Block { then, ..self.watch_block() }];

@@ -2,6 +2,9 @@
 //!
 //! Each member acts as a Redis Sentinel, and normally names the raft leader as the master. This
 //! module also restricts the commands of a subscribed connection, and of a member without a leader.
+//!
+//! `client.period.is_available` says whether the member has a leader. The connection closes when
+//! that changes.
 
 use bytes::Bytes;
 use raftkv_api::Api;
@@ -30,7 +33,8 @@ pub fn restrict(client: &mut Client, command: &'static Command) -> Result<&'stat
         client.has_quit = true;
         return Err(ErrorCode::TryAgain.reply("not applied: this member has no leader; use another member"));
     }
-    // In RESP2, a client could not tell other replies from messages.
+    // In RESP2, a client with subscriptions could not tell other replies from messages, so only
+    // such a client is restricted further.
     if client.subscriptions.is_empty() || client.protocol == Protocol::Resp3 || command.has(Flag::Subscriber) {
         return Ok(command);
     }

@@ -4,6 +4,9 @@
 //! that builds the reply. `arguments[0]` is the command's name, and the command table has already
 //! checked the number of arguments. The store implements a TTL as a lease, so a key has a TTL if
 //! its lease is not 0.
+//!
+//! The last argument of `put` and `delete` says whether to return the previous value. A `put` of
+//! `None` keeps the value, and `names` reads keys without their values.
 
 use bytes::Bytes;
 use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, Timestamp, TxnResult};
@@ -59,12 +62,15 @@ pub fn persist(arguments: &[Bytes]) -> Parsed<'_> {
     Ok(step.when(key, Relation::Greater, Operand::Lease(0)))
 }
 
+/// `TTL` and `PTTL`. `unit_millis` is the unit of the reply: 1000 or 1.
 pub fn ttl(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
     // The minimum is 1 ms. An overdue key exists until its expiry is committed, and clients would
     // read 0 as "no TTL".
     expiry(arguments, unit_millis, |deadline, now| deadline.saturating_sub(now.clock_millis).max(1))
 }
 
+/// `EXPIRETIME` and `PEXPIRETIME`. A deadline is on the cluster's monotonic clock, `clock_millis`,
+/// so this converts it to Unix time.
 pub fn expire_time(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
     expiry(arguments, unit_millis, |deadline, now| {
         deadline.saturating_add(now.unix_millis).saturating_sub(now.clock_millis)

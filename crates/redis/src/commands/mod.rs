@@ -43,7 +43,7 @@ pub struct Command {
 pub enum Flag {
     /// Needs no login. All other commands do, and the store checks their keys.
     Public,
-    /// Runs immediately after `MULTI`.
+    /// Is not queued between `MULTI` and `EXEC`, but runs at once.
     Unqueued,
     /// Works on a member without a leader. Some clients try the next Sentinel after a reply without
     /// an address, but not after an error, so their handshake must work.
@@ -67,6 +67,7 @@ pub enum Flag {
 pub enum Optimistic {
     Eval,
     EvalSha,
+    /// The command `SCRIPT`, which manages the script cache.
     Script,
     ExpireIf(TimeUnit),
     IncrByFloat,
@@ -79,7 +80,7 @@ pub enum Optimistic {
 pub enum Run {
     /// As a step of a transaction. The steps in a pipeline share a log entry.
     Keys(Parse),
-    /// Like `Keys`, or like `Optimistic` with the option `GT` or `LT`.
+    /// Like `Optimistic` if the command has the option `GT` or `LT`, and otherwise like `Keys`.
     Expire(TimeUnit),
     Optimistic(Optimistic),
     /// Like `Optimistic`, but needs `--redis-scripts`, and a script cannot call it.
@@ -162,7 +163,8 @@ const fn eval(name: &'static str, kind: Optimistic, writes: bool, summary: &'sta
     Command { writes, operation: Operation::Txn, ..other(name, -3, Run::Script(kind), summary) }
 }
 
-/// Sorted by name.
+/// All commands, sorted by name for binary search. The number after a name counts the arguments,
+/// including the name: 3 means exactly three, and -3 at least three.
 pub const COMMANDS: &[Command] = &[
     write("APPEND", 3, KeySpec::FIRST, strings::append, "Appends to a value"),
     other("AUTH", -2, Run::Standalone(Standalone::Auth), "Logs in")
@@ -366,6 +368,7 @@ impl Command {
     pub fn step<'a>(&self, arguments: &'a [Bytes], database: Database) -> Parsed<'a> {
         let in_database = |parsed: Parsed<'a>| {
             let step = parsed.map_err(|error| self.add_name_to_error(error))?;
+            // `reset` returns database 0, which contains the keys of all other databases.
             let database = if self.has(FlushesAll) { database.reset() } else { database };
             if self.has(FlushesAll) || self.has(FlushesDatabase) {
                 database.check_flush()?;

@@ -3,6 +3,9 @@
 //! Each function translates a command into a [`Step`]: its operations on the store, and a closure
 //! that builds the reply. `arguments[0]` is the command's name, and the command table has already
 //! checked the number of arguments.
+//!
+//! The last argument of `put` and `delete` says whether to return the previous value. A `put` of
+//! `None` keeps the value. The store implements a TTL as a lease.
 
 use bytes::Bytes;
 use raftkv_kv::{LeaseOption, Op, OpResult, TxnResult};
@@ -49,6 +52,7 @@ pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
         Step::new(vec![write], |result| if result.succeeded { Frame::OK } else { Frame::Nil })
     };
     if returns_previous && must_exist.is_some() {
+        // `GET` returns the value even if `NX` or `XX` prevents the write.
         step.block.or_else.push(read(key));
     }
     Ok(match must_exist {
@@ -135,6 +139,7 @@ pub fn getrange(arguments: &[Bytes]) -> Parsed<'_> {
     Ok(Step::new(vec![read(&arguments[1])], move |result| {
         let whole = found(result).next().flatten().map(|found| found.value).unwrap_or_default();
         let len = whole.len() as i64;
+        // Check this first: below, both ends of a reversed range could be clamped to byte 0.
         if start < 0 && end < start {
             return Frame::Bulk(Bytes::new());
         }

@@ -71,6 +71,7 @@ fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Frame> {
 
 /// `EXPIRE key time [XX] GT | LT`, and its variants. A key without a TTL counts as living forever.
 pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeUnit) -> Result<Frame, Frame> {
+    // `plain` is the command without its options. These always include `GT` or `LT`.
     let (plain, options) = arguments.split_at(3);
     let known = ["NX", "XX", "GT", "LT"];
     if let Some(unknown) = options.iter().find(|option| !known.iter().any(|word| is(option, word))) {
@@ -90,7 +91,8 @@ pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeU
         Some(old) => new < old,
         None => lt && !xx,
     };
-    if applies { context.dispatch(plain, true) } else { Ok(Frame::Integer(0)) }
+    let may_write = true;
+    if applies { context.dispatch(plain, may_write) } else { Ok(Frame::Integer(0)) }
 }
 
 /// Returns the remaining TTL of a key, or `None` if it has none or is missing.

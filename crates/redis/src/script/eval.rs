@@ -46,6 +46,7 @@ pub fn eval(
         Err(ScriptError::TimeLimit) => "time",
         Err(ScriptError::MemoryLimit) => "memory",
     };
+    // The client sees this error only if the script already had the highest limits.
     context.txn.ask_for_higher_limits();
     Err(ErrorCode::NotApplied.reply(format!("the script exceeded its {limit} limit")))
 }

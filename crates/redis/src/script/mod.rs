@@ -1,7 +1,8 @@
 //! Commands that read keys and then decide what to write: scripts, `RENAME` and a few others.
 //!
 //! They call other commands on a [`TxnContext`], which the service commits as one optimistic
-//! transaction.
+//! transaction: the code runs on a copy of the state, and its writes commit if the keys that it has
+//! read are unchanged. Otherwise there is a *conflict*, and the code runs again.
 
 mod builtins;
 mod cache;
@@ -72,7 +73,8 @@ pub fn may_join<'c>(
     true
 }
 
-/// Runs the calls from `first` on, in order. Returns the replies of at least one of them.
+/// Runs the calls from `first` on, in order. It may stop early, but returns at least one reply. The
+/// caller then calls it again for the rest.
 pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Arc<[Call]>, first: usize) -> Vec<Frame> {
     let scripts = scripts.clone();
     let calls = calls.clone();
