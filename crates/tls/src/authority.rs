@@ -116,6 +116,7 @@ impl Authority {
 
     fn params(&self) -> CertificateParams {
         let mut params = params(&format!("{} {}", self.name, self.fingerprint()));
+        // A path length of 0 forbids intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params

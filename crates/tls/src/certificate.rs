@@ -72,7 +72,8 @@ pub fn roots(authorities: &Certificates) -> Result<RootCertStore, rustls::Error>
     Ok(roots)
 }
 
-/// Returns a verifier for client certificates from these CAs.
+/// Returns a verifier for client certificates from these CAs, of which there must be at least one.
+/// Unless `is_required`, it also accepts a client without a certificate.
 pub fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider());
     let builder = if is_required { builder } else { builder.allow_unauthenticated() };

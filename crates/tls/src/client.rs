@@ -79,6 +79,7 @@ impl ServerCertVerifier for ServerVerifier {
         })
     }
 
+    // The remaining methods forward to `self.0`.
     delegate_signatures!(0);
 }
 

@@ -70,6 +70,7 @@ struct ForClients {
     http: Arc<ServerConfig>,
     redis: Arc<ServerConfig>,
     requires_certificate: bool,
+    /// Verifies the certificate chain of a client.
     chain: Arc<dyn ClientCertVerifier>,
 }
 
@@ -77,6 +78,7 @@ struct ForClients {
 struct ForPeers {
     accept: Arc<ServerConfig>,
     dial: Arc<ClientConfig>,
+    /// Verifies the certificate chain of a peer, but not its host names.
     chain: Arc<dyn ClientCertVerifier>,
 }
 
@@ -102,7 +104,8 @@ impl MemberCredentials {
         Ok(())
     }
 
-    /// Adds mutual TLS between members.
+    /// Adds mutual TLS between members. A peer's certificate must name one of `names`, or the same
+    /// hosts as `own`. `None` skips that check, for CAs that sign only for members.
     pub(crate) fn serve_peers(
         &mut self,
         own: Arc<CertifiedKey>,
@@ -155,7 +158,7 @@ impl MemberCredentials {
         }
     }
 
-    /// Returns the configuration for connecting to another member, at either of its HTTP ports.
+    /// Returns the configuration for connecting to another member, at its peer or client port.
     pub fn dial(&self) -> Option<Arc<ClientConfig>> {
         self.peers.as_ref().map(|peers| peers.dial.clone())
     }

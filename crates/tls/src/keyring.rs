@@ -1,4 +1,5 @@
-//! Keeps a member's secrets and certificates current, and builds its [`MemberCredentials`] from them.
+//! Keeps a member's secrets and certificates current, and builds its [`MemberCredentials`] from
+//! them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -96,6 +97,7 @@ pub struct Reload {
 impl Keyring {
     /// Reads all sources. Peer certificates from files must name one of `peer_names`.
     pub fn load(sources: Sources, peer_names: Arc<PeerNames>) -> Result<Self, Error> {
+        // Only regular files are reloaded later. A pipe or the environment is read once.
         let secrets = |source: SecretSource| {
             let is_regular = matches!(&source, SecretSource::File(path) if path.is_file());
             Loaded::new(is_regular, move || source.read())

@@ -1,4 +1,5 @@
-//! Decides whether a certificate belongs to a member. Both ends of a connection apply the same rule.
+//! Decides whether a certificate belongs to a member. Both ends of a connection apply the same
+//! rule.
 //!
 //! The peer CA that is derived from a secret signs only for members, so its signature is enough. An
 //! operator's CA may also sign for clients. Its certificates must therefore name a member's host.
@@ -146,7 +147,8 @@ impl PeerVerifier {
         names: Option<Arc<PeerNames>>,
         own_hosts: Vec<String>,
     ) -> Result<Self, crate::Error> {
-        Ok(PeerVerifier { chain: verifier(authorities, true)?, roots: roots(authorities)?, names, own_hosts })
+        let is_required = true;
+        Ok(PeerVerifier { chain: verifier(authorities, is_required)?, roots: roots(authorities)?, names, own_hosts })
     }
 
     /// A member is both a client and a server, so its certificate must allow both usages.
@@ -183,7 +185,8 @@ impl ClientCertVerifier for PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(certificate, intermediates, now, false).map(|()| ClientCertVerified::assertion())
+        let is_dialing = false;
+        self.verify(certificate, intermediates, now, is_dialing).map(|()| ClientCertVerified::assertion())
     }
 
     delegate_signatures!(chain);
@@ -198,7 +201,8 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify(certificate, intermediates, now, true).map(|()| ServerCertVerified::assertion())
+        let is_dialing = true;
+        self.verify(certificate, intermediates, now, is_dialing).map(|()| ServerCertVerified::assertion())
     }
 
     delegate_signatures!(chain);
