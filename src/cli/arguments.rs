@@ -26,18 +26,19 @@ pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     if args == ["version"] {
         args[0] = "--version".into();
     }
-    let flags = client_flags(&args);
-    let has_command = args.get(flags).is_some_and(|arg| !arg.as_encoded_bytes().starts_with(b"-"));
+    let command_index = client_flags(&args);
+    let has_command = args.get(command_index).is_some_and(|arg| !arg.as_encoded_bytes().starts_with(b"-"));
     let is_top_level_flag = args.first().is_some_and(|arg| TOP_LEVEL_FLAGS.iter().any(|flag| arg == flag));
     if has_command {
-        let command = args.remove(flags);
+        let command = args.remove(command_index);
         args.insert(0, command);
     } else if !is_top_level_flag {
         args.insert(0, DEFAULT_COMMAND.into());
     }
 
     let is_put = args[0] == "put" || args[0] == "set";
-    // A `--` before the value makes it literal. The value is the last argument.
+    // A `--` before the value makes it literal, so `@v` does not name a file. The value is the last
+    // argument.
     let before_value = &args[..args.len() - 1];
     if is_put && before_value.contains(&"--".into()) {
         args.insert(1, "--literal".into());

@@ -195,6 +195,7 @@ fn table(columns: &[&str]) -> Table {
     table
 }
 
+/// Returns a table row. A field whose bytes are not UTF-8 is found under `NAME_base64`.
 fn cells(json: &Value, columns: &[&str]) -> Vec<String> {
     let field = |path: &&str| match json.get(format!("{path}_base64")) {
         Some(encoded) => format!("base64:{}", cell(encoded)),

@@ -35,6 +35,8 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
     pub fn client(&self, endpoints: &str) -> Result<Client> {
         let secrets = read_secrets(self.secret_file.as_deref(), &Self::variable("secret"))?;
         let has_credentials = self.user.is_some() || variable(&Self::variable("token"))?.is_some();
+        // A password or a token that leaves this machine turns TLS on. An explicit `http://`
+        // overrides that, with the warning below.
         let needs_tls = has_credentials && !is_loopback(endpoints);
         let settings = ClientSettings { secrets, ca: self.ca.clone(), identity: self.identity()? };
         let has_tls_flags = settings.secrets.is_some() || settings.ca.is_some() || settings.identity.is_some();

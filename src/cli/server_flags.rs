@@ -16,7 +16,8 @@ use super::client::DEFAULT_ENDPOINT;
 /// The flags with which users try to select a server. `--host` comes from other databases.
 const ADDRESS_FLAGS: [&str; 6] = ["port", "host", "listen", "advertise-client", "cluster", "data-dir"];
 
-/// Replaces clap's tips if an address flag has caused the error. `args` are normalized.
+/// Replaces clap's tips if an address flag has caused the error. `args` are normalized, so
+/// `args[1]` is the command.
 pub fn suggest_endpoints(mut error: clap::Error, definition: &Command, args: &[OsString]) -> clap::Error {
     let Some(ContextValue::String(unexpected)) = error.get(ContextKind::InvalidArg) else { return error };
     if error.kind() != ErrorKind::UnknownArgument {
@@ -80,7 +81,7 @@ fn endpoints(words: &[&str]) -> Option<Vec<String>> {
     if value("port").is_some() { Some(vec![format!("{default_host}:{port}")]) } else { None }
 }
 
-/// Returns the value of a flag, which is empty if it is missing. Returns `None` without the flag.
+/// Returns the value of a flag: `None` if the flag is absent, and `""` if it has no value.
 fn flag_value<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
     let flag = format!("--{name}");
     let position = words.iter().rposition(|word| word.split('=').next() == Some(&flag))?;

@@ -65,6 +65,8 @@ fn to_text(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>
     }
     let kind = Kind::of(flag);
     let text = match (value, kind.list_separator) {
+        // An empty array unsets a flag. If the flag protects data or restricts access, the next arm
+        // yields an empty text instead, which `sources` rejects.
         (DeValue::Array(items), Some(_)) if items.is_empty() && !kind.is_protective => return Ok(None),
         (DeValue::Array(items), Some(separator)) => {
             let items: Option<Vec<_>> = items.iter().map(|item| item.get_ref().as_str()).collect();

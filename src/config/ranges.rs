@@ -26,6 +26,7 @@ pub const TICK: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::
 /// With fewer than three ticks, one delayed heartbeat would start an election.
 pub const ELECTION_TICKS: RangeInclusive<usize> = 3..=1000;
 pub const REQUEST_TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
+/// The range of `--max-value-bytes`. Like all constants here, it is named after its flag.
 pub const MAX_VALUE_BYTES: RangeInclusive<u64> = 1..=VALUE_BYTES_MAX;
 pub const MAX_TXN_OPS: RangeInclusive<usize> = 1..=TXN_OPS_MAX;
 pub const CLIENT_MEMORY_BYTES: RangeInclusive<u64> = 16 << 20..=1 << 40;

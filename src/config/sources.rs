@@ -145,7 +145,8 @@ impl<'a> Sources<'a> {
         Ok(())
     }
 
-    /// Returns the source that decides a flag, and its value. Fails if a protective flag is empty.
+    /// Returns the source that decides a flag, and its value. Fails if a *protective* flag is
+    /// empty: one that protects data or restricts access, such as `--secret-file`.
     fn find(&self, flag: &Arg, name: &str) -> Result<(Source, Option<&OsStr>), String> {
         let is_typed = self.command_line.value_source(flag.get_id().as_str()) == Some(ValueSource::CommandLine);
         let (source, value) = if is_typed {
@@ -218,6 +219,7 @@ fn is_service_link(variable: &str, value: &OsStr) -> bool {
 /// flag that the operator never passed.
 fn name_source(mut error: clap::Error, settings: &[Setting]) -> clap::Error {
     if let Some(ContextValue::String(arg)) = error.get(ContextKind::InvalidArg)
+        // clap describes a flag as `--tick <TIME>` or `--allow-plain[=<BOOL>]`.
         && let Some(name) = arg.trim_start_matches('-').split([' ', '[']).next()
         && let Some(setting) = settings.iter().find(|setting| setting.name == name)
         && matches!(setting.source, Source::Variable(_) | Source::File(_))

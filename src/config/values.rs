@@ -157,6 +157,7 @@ pub fn host_port(text: &str) -> Result<String, String> {
     let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("missing port"))?;
     // Accept the same hosts as in a peer URL, and all interfaces.
     if !["0.0.0.0", "[::]"].contains(&host) {
+        // Port 1 is a placeholder. The real port may be 0, which a peer URL rejects.
         PeerUrl::parse(&format!("http://{host}:1")).map_err(|_| invalid("invalid host"))?;
     }
     digits::<u16>(port).ok_or_else(|| invalid("invalid port"))?;

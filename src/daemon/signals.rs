@@ -45,6 +45,7 @@ pub async fn stop_then_exit(mut signals: Signals, stop: CancellationToken) {
     let signal = signals.next().await;
     warn!("received a second signal: exiting immediately");
     logging::finish("");
+    // This is the exit code that a shell reports for a process killed by the signal.
     process::exit(128 + signal);
 }
 

@@ -1,4 +1,7 @@
 //! Loads the secret and the certificates, and keeps them current while the server runs.
+//!
+//! A *derived* certificate is one that the member issues to itself from the cluster secret. It is
+//! renewed daily. To *publish* credentials is to pass them to the ports of this member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -27,6 +27,8 @@ pub enum Error {
     Usage(String),
     #[error(transparent)]
     Tls(#[from] raftkv_tls::Error),
+    /// Reading or writing the file `secured` failed. It records which TLS protections the member
+    /// has had.
     #[error("cannot use {}: {source}", path.display())]
     Secured { path: PathBuf, source: io::Error },
     #[error(transparent)]

@@ -37,6 +37,7 @@ fn has_database(member: &Path) -> bool {
     member.join("snap/db").is_file()
 }
 
+/// Returns whether `dir` has an entry `name`, or is a directory that cannot be checked for it.
 fn may_contain(dir: &Path, name: &str) -> bool {
     match dir.join(name).try_exists() {
         Ok(exists) => exists,

@@ -52,6 +52,8 @@ impl<'a> StartingPorts<'a> {
     }
 
     /// Waits for a step of the start. `doing` describes it in the log if it makes the start slow.
+    ///
+    /// Fails only if the ports cannot be bound or served. The step's own result is in `T`.
     pub async fn during<T>(&mut self, doing: &str, step: impl Future<Output = T>) -> Result<T, Error> {
         let mut step = pin!(step);
         if self.rejecting.is_none() {

@@ -97,6 +97,7 @@ pub fn warn_about_exposure(
     if !is_plain_local {
         warn!("--listen-plain lets anyone on its network connect without TLS or a certificate");
     }
+    // Only authentication protects a port that other machines can use without a certificate.
     if !is_plain_local || (!is_client_local && !config.requires_certificate()) {
         tokio::spawn(warn_while_open(service.clone()));
     }

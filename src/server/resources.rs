@@ -18,6 +18,7 @@ pub fn worker_threads() -> usize {
 /// next segment.
 pub fn connections_max(ports: usize) -> usize {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    // Under a low limit, such as 256, the reserve would leave nothing. Clients then get a quarter.
     let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
     let wanted = raftkv_net::PortLimits::default().connections_max;
     let allowed = wanted.min(usize::try_from(clients).unwrap_or(usize::MAX) / ports);

@@ -75,6 +75,8 @@ impl Setup {
         let _warning_task = self.meter.clone().map(memory::warn_during_start);
         // The log keeps the runtime on which it was opened for raft and the peer connections.
         let opening = self.raft_runtime.spawn(Prepared::new(options, self.metrics.log.clone()));
+        // `during` awaits a step, and rejects clients if the start is slow. The first `?` is for
+        // the ports, and the second for the step.
         let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;
         ports.during("writing to the data directory", protections.record(&mut log)).await??;
         let ports = ports.finish(log.own_urls()).await?;
@@ -96,6 +98,7 @@ impl Setup {
         let data_dir = options.data_dir.clone();
         let checking = blocking::run(move || etcd_directory::check(&data_dir, has_store));
         let permit = ports.during(reading, checking).await??;
+        // A member that has seen a cluster never bootstraps one. Here, that cluster was etcd's.
         options.startup.has_seen_cluster = permit == Permit::JoinOnly;
 
         // A first start binds before it writes anything, so that a port conflict leaves no files.

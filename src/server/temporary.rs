@@ -66,6 +66,7 @@ pub fn bind_peer_port(options: &mut Options) -> Result<(), Error> {
     let address = match startup.listen.as_deref() {
         None => "127.0.0.1:0".to_owned(),
         Some([address]) => address.clone(),
+        // The log binds several addresses itself.
         Some(_) => return Ok(()),
     };
     // A wildcard or a host name does not tell how peers reach this member.

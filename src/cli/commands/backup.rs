@@ -125,6 +125,7 @@ impl Backup {
         let (bucket, key) = Bucket::resolve(url).await?;
         let target = Target::Bucket(bucket.clone());
         warn_of_plaintext(&target, recipients).await;
+        // Without a key, the URL is a prefix, and the backup gets a generated name.
         let Some(key) = key else {
             let (file, header, name) = download_named(client, &target, None, recipients).await?;
             put(&bucket, &name, &file).await?;
@@ -190,7 +191,8 @@ async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
 
 /// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
 ///
-/// To rename the file to its destination later, pass the destination's `directory`.
+/// To rename the file to its destination later, pass the destination's `directory`. `None` uses the
+/// system's temporary directory.
 pub(super) async fn download(
     client: &Client,
     directory: Option<&Path>,
@@ -250,7 +252,8 @@ fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
         Err(restore::Error::CorruptBackup { .. }) if !starts_like_backup(file) => {
             Some("is not a backup, or is encrypted".to_owned())
         }
-        // Nothing can be restored from a backup without a valid header.
+        // The new backup supersedes one of this cluster that is not newer. Nothing can be restored
+        // from a backup without a valid header.
         Ok(_) | Err(restore::Error::CorruptBackup { .. }) => None,
         Err(error) => Some(format!("cannot be checked ({error})")),
     }

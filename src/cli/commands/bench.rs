@@ -264,6 +264,7 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
         Ok(signals.next().await)
     };
     thread::spawn(|| match block_on(listen) {
+        // Shells report a process that a signal has killed with this exit code.
         Ok(signal) => process::exit(128 + signal),
         Err(error) => warn(format_args!("a signal will leave the keys of the load behind: {error}")),
     });

@@ -37,8 +37,10 @@ impl Request for Compact {
 
 /// Compacts the history, and returns the revision of the moment.
 async fn compact(client: &Client, moment: &MomentArg) -> Result<u64, Error> {
-    // Any read returns the revision of the moment.
-    let page = client.list(&Range::Key(vec![0]), true, Some(&moment.text), 1, None).await?;
+    // Any read returns the revision of the moment, so the key is arbitrary.
+    let keys_only = true;
+    let limit = 1;
+    let page = client.list(&Range::Key(vec![0]), keys_only, Some(&moment.text), limit, None).await?;
     client.compact(page.revision).await?;
     Ok(page.revision)
 }

@@ -31,6 +31,7 @@ pub struct Del {
 impl Request for Del {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let deleted = match self.key.clone() {
+            // clap accepts a missing key only with `--all`.
             None => client.delete_all().await?,
             Some(key) if key.is_empty() => {
                 return Err(CommandError::usage("KEY is empty; to delete every key, use --all"));
@@ -45,7 +46,8 @@ impl Request for Del {
             }
         };
         if deleted == 0 {
-            keys::warn_no_match(self.key.unwrap_or_default().as_bytes(), false);
+            let suggests_prefix = false;
+            keys::warn_no_match(self.key.unwrap_or_default().as_bytes(), suggests_prefix);
         }
         out.result(&json!({ "deleted": deleted }), &deleted.to_string())
     }

@@ -59,6 +59,7 @@ impl Request for Export {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let ranges = self.keys.ranges()?;
         match self.format {
+            // The default means that none of the flags for etcd is set.
             Format::Json if self.etcd == EtcdExport::default() => self.print_keys(client, ranges, out).await,
             Format::Json => {
                 Err(CommandError::usage("--file, --keep-revision and the password flags need --format etcd"))

@@ -30,6 +30,7 @@ pub struct Get {
 }
 
 impl Request for Get {
+    // A closed pipe is no error. `reject_truncated` is unrelated: it checks the `--from` file.
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {

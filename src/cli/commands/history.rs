@@ -99,6 +99,7 @@ async fn print_history(
         let page = page.map_err(CommandError::suggest_backups)?;
         page.changes.iter().try_for_each(|change| print(out, change))?;
         out.flush()?;
+        // This is the last page. If `cursor` is `None`, it is also the first.
         if page.cursor.is_none() {
             if page.changes.is_empty() && cursor.is_none() {
                 let is_prefix = matches!(range, Range::Key(key) if keys::is_prefix(client, key).await);

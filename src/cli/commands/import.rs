@@ -115,6 +115,8 @@ impl Request for Import {
             reconcile.confirm(&plan)?;
         }
         if let Some(revision) = raised {
+            // The history spans `plan.oldest_revision` to `plan.revision`. Ask only if it has any
+            // change, and begins before the new revision.
             let discards_history = plan.oldest_revision < revision.min(plan.revision);
             if discards_history {
                 self.options.confirmation.ask("discarding the history of all keys")?;

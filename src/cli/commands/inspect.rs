@@ -90,6 +90,8 @@ impl Inspect {
                 .push(format!("encrypted files without a checksum: {unverified_files}; add --identity to verify them"));
         }
 
+        // `is_corrupt` makes the command fail. So encrypted files set it, too, if `--keys` asks for
+        // keys that cannot be decrypted.
         let without_state = |line: String, is_corrupt| Findings { lines: vec![line], state: None, is_corrupt };
         let newest = match newest.map(|newest| replay(&newest?)) {
             Some(Ok(findings)) => findings,

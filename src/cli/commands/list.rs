@@ -89,6 +89,7 @@ impl Request for List {
             if left == 0 || page.cursor.is_none() {
                 break;
             }
+            // The cursor keeps the revision of the first page, so `at` is not repeated.
             page = client.list(&range, self.keys_only, None, PAGE_KEYS.get(), page.cursor.as_deref()).await?;
         }
         progress.finish_and_clear();

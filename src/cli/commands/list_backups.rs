@@ -49,6 +49,7 @@ async fn list(location: &Location, out: &mut Printer) -> Result<()> {
     let mut has_backups = false;
     for cluster_id in target.clusters().await? {
         let scan = Scan::all(&target, cluster_id);
+        // As a filter, `Some` keeps every file.
         let all = scan.list(Some).await?;
         let timelines = BTreeSet::from_iter(all.backups.iter().map(|backup| backup.name.timeline));
         has_backups |= !timelines.is_empty();

@@ -91,6 +91,7 @@ impl Request for Lock {
         let acquired = tokio::select! {
             biased;
             error = &mut lost => Err(Error::NotApplied(format!("the lease was lost while waiting for the lock: {error}")).into()),
+            // As in a shell, the exit code for a signal is 128 plus its number.
             signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
             lock = timeout(wait_max, self.acquire(client, lease)) => lock.unwrap_or_else(|_| {
                 Err(Error::Condition(format!("the cluster did not grant the lock {:?} in time", self.name)).into())
@@ -193,6 +194,8 @@ impl Lock {
 
         let mut lost = pin!(lost);
         let mut exited = pin!(group.wait());
+        // If renewals fail, `lost` completes with a quarter of the TTL left. The command gets half
+        // of that to exit, so it is killed before the lease expires.
         let grace = self.ttl / 8;
         let code = loop {
             tokio::select! {
@@ -203,6 +206,7 @@ impl Lock {
                         exited.await.ok();
                         group.wait_empty(grace).await;
                     };
+                    // After this wait, the return drops `group`, which sends SIGKILL.
                     timeout(grace, ended).await.ok();
                     return Err(CommandError::LockLost(error));
                 }

@@ -84,6 +84,7 @@ impl Request for Group<Command> {
 /// endpoints.
 async fn join_url(peer_url: &str, client: &Client) -> String {
     let is_loopback = |url: &str| PeerUrl::parse(url).is_ok_and(|url| url.is_loopback());
+    // A member on loopback shares the cluster's machine, so it gets the first endpoint.
     let members = if is_loopback(peer_url) { Vec::new() } else { client.members_stale().await.unwrap_or_default() };
     let mut urls = members.into_iter().flat_map(|member| member.client_urls);
     let first = &client.endpoints()[0];
@@ -101,6 +102,7 @@ async fn list(client: &Client, out: &mut Printer) -> Result<()> {
         members => members?,
     };
     let has_secrets = members.iter().any(|member| !member.secrets.is_empty());
+    // The last column, `secrets`, has only the fingerprints of the cluster secrets.
     let columns = if has_secrets { COLUMNS } else { &COLUMNS[..COLUMNS.len() - 1] };
     for member in members {
         let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind, leader_priority: _ } = &member;

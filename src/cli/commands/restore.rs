@@ -117,6 +117,7 @@ impl Restore {
         let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
         let source = source.map_err(CommandError::failed)?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
+        // A *listed* source was chosen from a directory or a prefix of raftkv's own backups.
         let is_etcd_snapshot = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
         let summary = if is_etcd_snapshot {
             self.restore_etcd(&source, own)?
@@ -183,6 +184,7 @@ impl Restore {
             return Ok(());
         }
         let name = database.display();
+        // Only the revision matters, so the filter selects no key.
         match etcd_snapshot::read(&database, |_| false) {
             Ok((newest, _)) if newest > revision => {
                 let problem = format!("the snapshot has revision {revision}, but {name} has {newest}");

@@ -181,7 +181,11 @@ fn report_set_aside(statuses: &[Value]) {
 }
 
 /// Prints the shared settings to stderr, with the members that hold them back.
+///
+/// A *shared setting*, such as the quota, has one value for the cluster, which follows from the
+/// flags of all voters.
 fn report_settings(status: &Value, problems: &mut Vec<String>) {
+    // What a leader postpones while it lacks a voter's settings. This ends two messages below.
     const SUSPENDED: &str = "expires no backup, lowers no history limit, and demotes no dead voter";
     // Version 0.1 has no shared settings.
     let Some(json) = status.get("settings") else { return };

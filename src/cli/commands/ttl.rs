@@ -30,8 +30,9 @@ impl Request for Ttl {
 impl Ttl {
     /// Returns the key's lease and its time left, or 0 and `None` if the key does not expire.
     async fn read_lease(&self, client: &Client) -> Result<(u64, Option<Duration>)> {
+        let keys_only = true;
         loop {
-            let page = client.list(&Range::Key(self.key.clone().into()), true, None, 1, None).await?;
+            let page = client.list(&Range::Key(self.key.clone().into()), keys_only, None, 1, None).await?;
             let entry = page.kvs.first().ok_or_else(|| CommandError::no_key(&self.key))?;
             if entry.lease == 0 {
                 return Ok((0, None));

@@ -232,6 +232,8 @@ fn read_file(path: &str, notices: &mut Vec<Notice>) -> Result<Values, String> {
 }
 
 /// Returns the prefixes that turn the keys of a section into the names of flags.
+///
+/// For example, `cert-file` in `peer-transport-security` is `--peer-cert-file`.
 fn section_prefixes(key: &str) -> Option<&'static [&'static str]> {
     match key {
         "client-transport-security" => Some(&["", "client-cert-"]),

@@ -54,7 +54,9 @@ impl Membership {
                 let names = join(members.keys(), ", ");
                 return Err(format!("--name is {name:?}, but --initial-cluster has only {names}; correct one of them"));
             }
+            // From here on, `--initial-cluster` is unset or stale.
             _ if !advertised.is_empty() => advertised,
+            // The member may not listen at the default URL, so it keeps the URLs in its log.
             _ if values.get("listen-peer-urls").is_some() && has_store() => Vec::new(),
             _ => vec![Url::localhost(PEER_PORT)],
         };

@@ -144,7 +144,7 @@ pub fn normalize(typed: &[OsString]) -> Option<Vec<OsString>> {
 }
 
 /// Points to this command if `raftkv serve` has failed on one of etcd's flags. `args` are
-/// normalized.
+/// normalized, so `args[1]` is the command.
 pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error {
     if args[1] == DEFAULT_COMMAND
         && error.kind() == ErrorKind::UnknownArgument

@@ -188,6 +188,7 @@ pub enum Action {
 /// The values of an unsupported setting that are accepted, because raftkv already behaves that way.
 #[derive(Clone, Copy)]
 pub enum Condition {
+    /// No value is accepted: the setting must be absent.
     Unset,
     Is(&'static str),
     AtLeast(u64),

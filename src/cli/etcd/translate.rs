@@ -66,6 +66,7 @@ impl Translation<'_> {
         let own_dir = variables.get(&OsString::from(variable_for("data-dir"))).filter(|path| !path.is_empty());
         let data_dir = match (self.values.text("data-dir"), own_dir) {
             (Some(path), _) => PathBuf::from(path),
+            // If etcd's default directory exists, it may hold data, and overrides the variable.
             (None, Some(path)) if !default_dir.exists() => PathBuf::from(path),
             (None, _) => default_dir,
         };
@@ -226,6 +227,8 @@ impl Translation<'_> {
     }
 
     /// Lowers a limit to raftkv's maximum, because installers raise these far beyond their needs.
+    ///
+    /// `name` is etcd's setting, and `flag` is raftkv's.
     fn limit(&mut self, name: &str, flag: &str, range: RangeInclusive<u64>) -> Result<(), String> {
         let Some(number) = self.values.number(name)? else { return Ok(()) };
         let max = *range.end();

@@ -85,6 +85,7 @@ impl Difference<'_> {
 
     /// Returns how much the condition and the operation add to a transaction.
     pub fn size_bytes(&self) -> usize {
+        // Both the condition and the operation contain the key.
         2 * self.key().len() + self.wanted.map_or(0, |wanted| wanted.value.len())
     }
 
@@ -124,6 +125,8 @@ impl Difference<'_> {
         fields["value_base64"] = BASE64_STANDARD.encode(&wanted.value).into();
         match lease {
             Some(lease) => fields["lease"] = lease.into(),
+            // The source's lease cannot be copied. If it has one, the key keeps the lease that it
+            // has in the cluster. Otherwise the put removes that lease.
             None => fields["keep_ttl"] = (wanted.lease != 0).into(),
         }
         json!({ "put": fields })

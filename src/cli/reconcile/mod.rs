@@ -4,6 +4,9 @@
 //! It compares both sides, writes only the differences, and then compares again. Each write has the
 //! condition that its key is unchanged since the comparison, so it never overwrites a value that
 //! the user has not seen.
+//!
+//! A source is *complete* for a range if it provably has all keys of that range. A backup is, but a
+//! filtered export is not. Keys are deleted only where the source is complete.
 
 mod difference;
 mod report;
@@ -246,6 +249,7 @@ impl<'a> Reconcile<'a> {
                 batches.push_front(first);
                 continue;
             }
+            // A batch that was not written is skipped here. `verify` reports its keys.
             progress.inc(batch.len() as u64);
         }
         Ok(counts)
@@ -388,6 +392,7 @@ fn find<'p, 's>(sorted: &'p [Difference<'s>], key: &[u8]) -> Option<&'p Differen
     Some(&sorted[position])
 }
 
+/// Fails with `advice` unless the number of `differing` keys is 0.
 fn check_equal(differing: usize, advice: &str) -> Result<()> {
     if differing == 0 {
         return Ok(());

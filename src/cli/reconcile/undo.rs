@@ -101,6 +101,8 @@ impl<'r> Plan<'r> {
         options: &UndoOptions,
         value_bytes_max: usize,
     ) -> Result<Self> {
+        // `found` is the key as the revision left it, not as it is now. So the write's condition
+        // fails if the key has another version by then.
         let inverse =
             |changed: &'r ChangedKey| Difference { wanted: changed.before.as_ref(), found: changed.after.clone() };
         let differences = Vec::from_iter(revision.keys.values().map(inverse));
@@ -129,6 +131,8 @@ impl<'r> Plan<'r> {
             } else if has_changed_again(changed) {
                 Some(CHANGED_AGAIN)
             } else if revision.has_gap && changed.after.is_none() {
+                // The revision deleted this key. A client may have created and deleted it again
+                // during the gap, which would leave no trace.
                 Some(UNKNOWN)
             } else if !is_write(&difference) {
                 None

@@ -100,6 +100,8 @@ pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Resul
     let mut contents = Contents::default();
     let mut has_lines = false;
     let mut checksum = Checksum::default();
+    // Starts minus ends. It is negative for a file that jq has reformatted, because only the exact
+    // bytes of `START` count as a start.
     let mut unfinished_exports = 0_i64;
     for (line, number) in input.split(b'\n').zip(1..) {
         let line = line?;

@@ -212,6 +212,8 @@ impl BackupAccess {
         // The file may be a pipe, so its start can be read only once.
         let mut start = Vec::new();
         file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
+        // A backup of raftkv is recognized by its first bytes, or because it is *listed*: chosen
+        // from a directory or a prefix of backups.
         if start == SNAPSHOT_MAGIC || local.is_listed() {
             Ok(Contents::of(&load_backup(&local)?, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
@@ -347,6 +349,7 @@ pub async fn list<E: From<Error>>(
         loop {
             let page = client.list(range, false, at.as_deref(), PAGE_KEYS.get(), cursor.as_deref()).await?;
             revision = page.revision;
+            // All further pages and ranges are read at the revision of the first page.
             at = Some(revision.to_string());
             on_page(page.kvs)?;
             cursor = page.cursor;

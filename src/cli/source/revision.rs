@@ -60,6 +60,7 @@ impl Revision {
             }
         };
         visit_history(client, &range, number - 1, add).await?;
+        // Drop the keys that only later revisions have changed.
         keys.retain(|_, changed| changed.before.is_some() || changed.after.is_some());
         Ok(Revision { number, range, keys, is_from_history: true, has_gap: false, read_until })
     }
@@ -91,6 +92,8 @@ impl Revision {
         if has_deletions && !revision.history_continues(client).await? {
             revision.read_archive(access, url).await?;
         }
+        // Ask again, because the archive may have advanced `read_until`. If changes are still
+        // missing, skip to the cluster's current revision, which any list returns.
         if !revision.history_continues(client).await? {
             revision.has_gap = true;
             revision.read_until = client.list(&revision.range, true, None, 1, None).await?.revision;
@@ -105,6 +108,7 @@ impl Revision {
 
     /// Adds the later changes up to the end of the archive.
     async fn read_archive(&mut self, access: &BackupAccess, url: &OsStr) -> Result<()> {
+        // Without ranges, this returns only the last revision of the backups.
         self.read_until = access.read(url, None, &[]).await?.revision;
         let mut later = Vec::new();
         let add = |change: PastChange| {
@@ -153,6 +157,7 @@ impl Revision {
     fn key_ranges(&self) -> Vec<Range> {
         match (self.keys.keys().next(), self.keys.keys().next_back()) {
             (Some(first), Some(last)) if self.keys.len() > SINGLE_READS_MAX.get() => {
+                // The end is exclusive. Appending a zero byte gives the first key after `last`.
                 vec![Range::Between { start: first.clone(), end: Some([&last[..], &[0]].concat()) }]
             }
             _ => self.keys.keys().cloned().map(Range::Key).collect(),

@@ -44,6 +44,8 @@ fn disable_huge_pages() {
 }
 
 /// Returns the empty pages to the system. In an idle process, the allocator would keep them.
+///
+/// mimalloc calls this *purging*.
 pub(super) async fn release_empty_pages() {
     // SAFETY: any thread may collect at any time, and only free blocks are affected.
     let collect = |purges| unsafe { mi_collect(purges) };

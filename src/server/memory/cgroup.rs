@@ -43,6 +43,7 @@ impl Cgroup {
     /// says.
     fn find(root: &Path, own_cgroups: &str) -> Vec<Cgroup> {
         let mut found = Vec::new();
+        // The two added lines are the roots of v2, which names no controllers, and of v1.
         for line in own_cgroups.lines().chain(["0::/", "1:memory:/"]) {
             let (mount, version, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
                 [_, "", path] => (root.to_owned(), Version::V2, path),

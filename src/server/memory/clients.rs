@@ -1,7 +1,8 @@
 //! Closes client connections while memory is nearly exhausted, if that can free enough of it.
 //!
 //! The measuring thread calls [`enforce`] after each measurement. The *headroom* is the tenth of
-//! the memory limit that should stay free.
+//! the memory limit that should stay free. Memory is *nearly exhausted* if less is free. The
+//! *budget* counts the memory that client connections hold.
 
 use raftkv_base::LogThrottle;
 use raftkv_budget::Budget;

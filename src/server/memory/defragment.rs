@@ -1,8 +1,8 @@
 //! Decides when to defragment the store, and paces the work.
 //!
 //! The *fragmentation ratio* is the measured memory divided by the estimated memory. A pass starts
-//! when it has risen by a quarter. The estimate may also be too low, so while the ratio only stays
-//! high, passes back off exponentially.
+//! when it has risen by a quarter, or by 5% if memory is short. The estimate may also be too low,
+//! so while the ratio only stays high, passes back off exponentially.
 //!
 //! A *pass* moves the store's data into new allocations, so that sparse pages become empty. A
 //! *copy* is a copy-on-write view of the store, held by a snapshot or a long read. A pass cannot
@@ -89,6 +89,7 @@ impl Schedule {
 
     /// Records a ratio, `idle` after the last pass. Returns whether a pass begins now.
     fn record(&mut self, ratio: f64, idle: Duration, effort: Effort) -> bool {
+        // A ratio of 1.0 means no fragmentation. A lower one only shows that the estimate is high.
         self.lowest_ratio = if self.is_incomplete { 1.0 } else { self.lowest_ratio.min(ratio).max(1.0) };
         let has_risen = ratio > self.lowest_ratio * effort.threshold && idle >= effort.interval;
         let is_retry_due = ratio > effort.threshold && idle >= self.retry_delay;

@@ -103,6 +103,8 @@ impl Usage {
         let Some(cgroup) = cgroup else {
             return Usage { limit_bytes, own_bytes: process.resident_bytes + socket_bytes, others_bytes: 0 };
         };
+        // The argument counts only the clients' sockets. From here on, the name covers all sockets
+        // that count as this member's.
         let socket_bytes = cgroup.socket_bytes.clamp(socket_bytes, socket_bytes + UNMEASURED_SOCKET_BYTES_MAX);
         Usage {
             limit_bytes,

@@ -18,10 +18,12 @@ const CLIENT_BYTES_MAX: u64 = 1 << 30;
 /// How much memory each part of the server may use.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Shares {
+    /// The whole limit. The other fields are shares of it.
     pub memory_bytes: u64,
     pub quota_bytes: u64,
     pub history_bytes: u64,
     pub client_bytes: u64,
+    /// For the log entries that stay in memory.
     pub log_bytes: u64,
 }
 
@@ -32,6 +34,9 @@ impl Shares {
     }
 
     /// Divides a memory limit. Flags override single shares.
+    ///
+    /// For example, 1 GiB gives a quota of 320 MiB, 64 MiB of history, 224 MiB for clients, and 80
+    /// MiB for the log.
     pub fn divide(config: &Config, memory_bytes: u64) -> Self {
         let quota_bytes = config.quota_bytes.unwrap_or(safe_quota_bytes(memory_bytes));
         let default_history_bytes = HISTORY_BYTES_DEFAULT.min(quota_bytes / 4);

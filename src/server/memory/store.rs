@@ -24,7 +24,7 @@ const DELETION_RESERVE_DIVISOR: u64 = 8;
 
 /// The overhead that counts against the store is at most 16 MiB plus a quarter of the data.
 /// Defragmentation removes anything above that, unless it belongs to clients.
-const OVERHEAD_BYTES_MAX: u64 = 16 << 20;
+const OVERHEAD_BASE_BYTES: u64 = 16 << 20;
 const OVERHEAD_DIVISOR: u64 = 4;
 
 /// Reports each measurement to the service, until the measurements end.
@@ -69,7 +69,7 @@ fn divide(measurement: &Measurement, data: &DataMemory) -> MemoryStatus {
 fn store_overhead_bytes(measurement: &Measurement, data: &DataMemory, previous_bytes: u64) -> u64 {
     let data_bytes = data.store_bytes + data.history_bytes;
     let measured_bytes = measurement.heap_bytes.saturating_sub(data_bytes + data.log_bytes + measurement.clients_bytes);
-    let bytes = measured_bytes.min(OVERHEAD_BYTES_MAX + data_bytes / OVERHEAD_DIVISOR);
+    let bytes = measured_bytes.min(OVERHEAD_BASE_BYTES + data_bytes / OVERHEAD_DIVISOR);
     if data.has_copies { bytes.min(previous_bytes) } else { bytes }
 }
 
@@ -85,10 +85,13 @@ fn capacity_bytes(limit_bytes: u64, data: &DataMemory, overhead_bytes: u64) -> u
     // The extra memory that a deletion needs per byte of the store. The divisor has a minimum,
     // because the few keys of a small store do not predict the later ones.
     let deletion_share = data.deletion_bytes as f64 / data.store_bytes.max(deletion_reserve_bytes) as f64;
+    // The largest store that fits together with its deletion. For example, with 600 MiB above the
+    // deletion reserve and a share of 0.5, that is 400 MiB.
     let deletable_bytes = room_bytes.saturating_sub(deletion_reserve_bytes) as f64 / (1.0 + deletion_share);
 
     let store_bytes_max = room_bytes.saturating_sub(reserve_bytes).min(deletable_bytes as u64);
-    // The quota counts `size_bytes`, which may grow by as much as `store_bytes` may.
+    // `store_bytes` is the store's memory, and `size_bytes` is what the quota counts. The capacity
+    // is `size_bytes` plus the growth that is left, `store_bytes_max - store_bytes`.
     (data.size_bytes + store_bytes_max).saturating_sub(data.store_bytes)
 }
 

@@ -24,6 +24,7 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 /// Serves a browser's connection through one member. It closes the connection when another member
 /// takes over, so that no request or watch waits for a frozen one.
 pub async fn serve(network: Arc<Network>, socket: TcpStream) {
+    // Prefer a member that is not cut off: `false` sorts first.
     let healthiest = || network.running().min_by_key(|id| network.faults(*id).is_cut_off);
     let Some(id) = healthiest() else { return };
     let service = service_fn(|request| respond(&network, id, request));
@@ -40,7 +41,8 @@ async fn respond(network: &Network, id: usize, request: Request<Incoming>) -> Re
     // The demo collects the positions, because a member sees only its own side of a partition.
     if is_own_page && request.uri().path() == "/v1/positions" {
         let positions = network.positions().await;
-        // The demo has no credentials. With authentication on, it relays the browser's request.
+        // The demo has no credentials. With authentication on, it gets no positions, and relays the
+        // browser's request instead.
         if positions.contains_key(&id) {
             return Ok(Response::new(Either::Left(json!({ "positions": positions }).to_string())));
         }

@@ -27,6 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub type Server = AbortOnDropHandle<()>;
 
 pub struct Network {
+    /// The address of the demo's web console.
     pub console: SocketAddr,
     addresses: Vec<Addresses>,
     faults: watch::Sender<BTreeMap<usize, Faults>>,
@@ -44,7 +45,9 @@ pub struct Addresses {
 #[derive(Clone, Copy, Default)]
 pub struct Faults {
     pub is_down: bool,
+    /// The process exists, but is paused.
     pub is_frozen: bool,
+    /// The proxies block its peer connections. Clients still reach it.
     pub is_cut_off: bool,
 }
 
@@ -101,10 +104,12 @@ impl Network {
         IDS.into_iter().filter(|id| !self.faults(*id).is_down && !self.faults(*id).is_frozen)
     }
 
-    /// Asks each member for its position, on its client port, which no partition affects.
+    /// Returns the field `position` of the status of each running member. It asks on the client
+    /// port, which no partition affects.
     pub async fn positions(&self) -> BTreeMap<usize, Value> {
         let requests = self.running().map(|id| async move {
             let client = Client::new(&self.url(id)).ok()?.timeout(TIMEOUT);
+            // The index 0 selects this client's only endpoint.
             let mut status = client.status(0).await.ok()?;
             status["position"]["is_cut_off"] = self.faults(id).is_cut_off.into();
             Some((id, status["position"].take()))
