@@ -75,7 +75,7 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
         share.bytes += bytes;
         self.bytes += bytes;
         self.budget.cache_bytes.fetch_add(bytes, SeqCst);
-        self.budget.used.fetch_add(bytes, SeqCst);
+        self.budget.charged.fetch_add(bytes, SeqCst);
         self.entries.insert(key, Entry { value, user, number: self.last_number, bytes });
     }
 

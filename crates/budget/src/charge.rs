@@ -320,7 +320,7 @@ impl Charge {
     fn try_grant(&mut self, queue: &Queue, bytes: usize, extends_overdraft: bool) -> Attempt {
         // The lock also keeps two users from taking the same free memory.
         let mut overdrafts = queue.overdrafts.lock();
-        let total = self.account.budget().used.load(SeqCst) + bytes;
+        let total = self.account.budget().charged.load(SeqCst) + bytes;
         if total > self.account.budget().eviction_target() {
             return Attempt::NoMemory;
         }

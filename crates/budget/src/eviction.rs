@@ -12,6 +12,8 @@
 //! - `eviction_target`, 60 MiB: eviction brings the charges down to it.
 //! - `connections_target`: the same 60 MiB minus the caches, which no eviction frees.
 //! - `with_sockets_bytes_max`, 128 MiB: the limit for charges and kernel socket buffers together.
+//! - The thresholds of the queues, 16 MiB for requests and 48 MiB for responses. They cause no
+//!   eviction. Above them, large allocations take turns, and each turn is an *overdraft*.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::Duration;
@@ -67,8 +69,8 @@ impl Budget {
             self.evict_to(self.connections_target(), Account::bytes);
         }
 
-        // Update the backpressure on the users that have lost connections. It ends once the charges
-        // have fallen to half of the limit.
+        // While the charges exceed `pause_bytes`, the server does not read from the users that have
+        // lost a connection (`Account::is_paused`). At half of that, it forgets these users.
         let pause_bytes = used_bytes_max.saturating_add(self.cache_bytes.load(Relaxed)).min(self.bytes_max);
         self.pause_bytes.store(pause_bytes, Relaxed);
         if self.charged_bytes() < pause_bytes / 2 {
@@ -119,7 +121,7 @@ impl Account {
         }
 
         let budget = self.budget();
-        let before = budget.used.fetch_add(bytes, SeqCst);
+        let before = budget.charged.fetch_add(bytes, SeqCst);
         let after = before + bytes;
         if after > budget.bytes_max && budget.excess_steps(after) > budget.excess_steps(before) {
             budget.evict_to(budget.connections_target(), Account::bytes);
@@ -145,8 +147,8 @@ impl Account {
             let fits = |remaining: &Candidates| remaining.bytes() + bytes <= budget.connections_target();
             let mut candidates = Candidates::new(budget, Account::bytes);
             let fitted_before = fits(&candidates);
-            // Evict all slow clients at once, or each would delay the queue by its overdraft. Only
-            // an authenticated client may cause that.
+            // Evict all slow clients at once, or each would block the queue until its overdraft
+            // times out. Only an authenticated client may cause that.
             let evicts_slow = waited >= SLOW_TIME && self.user().is_some();
             candidates.evict_while(|remaining, user, reason| {
                 (evicts_slow && remaining.has_slow())

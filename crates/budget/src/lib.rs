@@ -65,8 +65,8 @@ const SOCKETS_PER_MILLI: u64 = 20;
 pub struct Budget {
     bytes_max: usize,
     /// The sum of all charges, which `charged_bytes` returns. `used_bytes` adds the sockets to it.
-    used: AtomicUsize,
-    /// The part of `used` that is in caches, which no eviction frees.
+    charged: AtomicUsize,
+    /// The part of `charged` that is in caches, which no eviction frees.
     cache_bytes: AtomicUsize,
     /// The memory of all sockets at the last measurement.
     socket_bytes: AtomicUsize,
@@ -75,7 +75,7 @@ pub struct Budget {
     next_measurement_millis: AtomicU64,
     /// The time of the last [`Budget::enforce`]. Requests read it instead of the clock.
     enforced_millis: AtomicU64,
-    /// While `used` is above this, the connections of `evicted_users` are not read. Evicted
+    /// While `charged` is above this, the connections of `evicted_users` are not read. Evicted
     /// connections free their memory only when all their tasks have run, and a flood is faster.
     pause_bytes: AtomicUsize,
     /// The users that have lost a connection. `None` stands for all unauthenticated clients.
@@ -96,7 +96,7 @@ impl Budget {
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Budget {
             bytes_max,
-            used: AtomicUsize::new(0),
+            charged: AtomicUsize::new(0),
             cache_bytes: AtomicUsize::new(0),
             socket_bytes: AtomicUsize::new(0),
             unmeasured_bytes: AtomicUsize::new(0),
@@ -167,7 +167,7 @@ impl Budget {
     }
 
     fn charged_bytes(&self) -> usize {
-        self.used.load(Relaxed)
+        self.charged.load(Relaxed)
     }
 
     /// Returns the number of connections that were evicted so far.
@@ -182,7 +182,7 @@ impl Budget {
 
     /// Subtracts from the total, and wakes the allocations that wait.
     fn release(&self, bytes: usize) {
-        self.used.fetch_sub(bytes, SeqCst);
+        self.charged.fetch_sub(bytes, SeqCst);
         self.requests.wake();
         self.responses.wake();
     }

@@ -70,8 +70,9 @@ fn compile(source: &[u8]) -> Result<Vec<u8>, String> {
 /// Rewrites the tokens that have another meaning in Lua 5.4, and keeps the line numbers.
 ///
 /// - Integer literals become floats, which do not wrap around.
-/// - `a .. b` becomes `a .. true .. b`, which calls the `__concat` of `library/base.lua`. Lua 5.4
-///   itself would format `10 / 2` as `5.0`.
+/// - `a .. b` becomes `a .. true .. b`, because Lua 5.4 would format `10 / 2` as `5.0`. Lua never
+///   calls `__concat` for strings and numbers. The dummy `true` forces the call, and the handler in
+///   `library/base.lua` drops it.
 /// - Unknown escapes in strings lose their backslash.
 fn translate(source: &[u8]) -> Result<Vec<u8>, String> {
     if source.len() > SOURCE_BYTES_MAX {

@@ -1,5 +1,6 @@
 //! The leader's task that periodically reads all retained files to detect corruption. It adds a
 //! [`Marker::Corrupt`] beside each corrupt file, which the next check of the target then reports.
+//! It skips manual backups, which are not part of the schedule's retention.
 //!
 //! The hash of its name assigns each file to one of [`ROUNDS`] rounds. So the reads spread over the
 //! interval, and a new leader needs only the number of the next round.
@@ -109,11 +110,12 @@ fn is_due(file: &ListedFile, round: u64) -> bool {
 
 /// Reads a file, and makes its marker say whether it is corrupt. Returns whether it is intact.
 pub async fn verify_file(leader: &Leader<'_>, target: &Target, file: ListedFile) -> Result<bool, Error> {
-    let no_keys = Identities::default();
-    let mut damage = verify::find_damage(target, file, &no_keys).await?;
+    // Members have no private keys. The checksum covers the encrypted bytes, so it needs none.
+    let no_decryption_keys = Identities::default();
+    let mut damage = verify::find_damage(target, file, &no_decryption_keys).await?;
     if damage != file.damage() {
         // Read the file again, in case the network has corrupted the download.
-        damage = verify::find_damage(target, file, &no_keys).await?;
+        damage = verify::find_damage(target, file, &no_decryption_keys).await?;
     }
     let url = target.url_of(file.name);
     match (file.damage(), damage) {

@@ -55,8 +55,9 @@ struct SentRequest {
     tick: u64,
     /// When the next request may be sent, even if this one has no response yet.
     due: Instant,
-    /// Whether its response is still awaited.
-    is_open: bool,
+    /// Whether the next request waits for this one, at most until the next tick. A late response
+    /// still serves its reads.
+    blocks_next: bool,
     is_thrifty: bool,
 }
 
@@ -94,19 +95,20 @@ impl Reads {
         // Stop waiting for the open request at its due time if another request would help: one that
         // asks all followers, or one that covers the new reads.
         if let Some(sent) = &mut self.sent
-            && sent.is_open
+            && sent.blocks_next
             && (sent.is_thrifty || has_new_reads)
         {
             if sent.due <= Instant::now() {
-                sent.is_open = false;
+                sent.blocks_next = false;
             } else {
                 self.timer.set(sent.due);
             }
         }
 
         let Some(context) = self.next_request(now) else { return };
-        let is_recent = |sent: &SentRequest| sent.tick == now && Instant::now() < sent.due;
-        let is_thrifty = core.is_leader() && self.sent.as_ref().is_some_and(is_recent);
+        // The last request no longer blocks. Before its due time, only its response can cause that.
+        let was_answered_quickly = |sent: &SentRequest| sent.tick == now && Instant::now() < sent.due;
+        let is_thrifty = core.is_leader() && self.sent.as_ref().is_some_and(was_answered_quickly);
         let is_sent = core.read_index(context, is_thrifty);
         if is_sent {
             self.requested(now, is_thrifty);
@@ -137,8 +139,8 @@ impl Reads {
     ///
     /// A request may get lost, so the node retries on the next tick.
     fn next_request(&self, now: u64) -> Option<RequestId> {
-        let is_open = self.sent.as_ref().is_some_and(|sent| sent.is_open && sent.tick == now);
-        if self.waiting.is_empty() || is_open {
+        let is_blocked = self.sent.as_ref().is_some_and(|sent| sent.blocks_next && sent.tick == now);
+        if self.waiting.is_empty() || is_blocked {
             return None;
         }
         Some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
@@ -148,7 +150,7 @@ impl Reads {
     fn requested(&mut self, now: u64, is_thrifty: bool) {
         self.last_request += 1;
         let due = Instant::now() + Duration::from_millis(WAIT_MILLIS_MAX.get());
-        self.sent = Some(SentRequest { tick: now, due, is_open: true, is_thrifty });
+        self.sent = Some(SentRequest { tick: now, due, blocks_next: true, is_thrifty });
         if is_thrifty {
             self.timer.set(due);
         }
@@ -167,7 +169,7 @@ impl Reads {
         if counter == self.last_request
             && let Some(sent) = &mut self.sent
         {
-            sent.is_open = false;
+            sent.blocks_next = false;
         }
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {

@@ -96,8 +96,8 @@ impl Taker {
     }
 
     pub fn status(&self) -> SnapshotStatus {
-        let has_snapshot = self.retention.index() > BOOTSTRAP.index;
-        let index = if has_snapshot { self.retention.index() } else { 0 };
+        let has_snapshot = self.newest.index > BOOTSTRAP.index;
+        let index = if has_snapshot { self.newest.index } else { 0 };
         SnapshotStatus { index, log_from: self.log_base + 1, error: self.error.clone() }
     }
 
@@ -131,8 +131,10 @@ impl Taker {
         tasks: &mut Tasks,
         now: u64,
     ) {
-        // Deletions from before the disk filled up count too.
-        self.may_free_space |= !wal.is_full();
+        // The flag stays set while there is room, so that a disk that fills up gets one attempt.
+        if !wal.is_full() {
+            self.may_free_space = true;
+        }
         // While a received snapshot is being made durable, raft is ahead of what is published.
         if core.is_restoring() || self.running.is_some() || self.not_before > now {
             return;
@@ -160,8 +162,9 @@ impl Taker {
         self.may_free_space = false;
         self.retry_at = None;
         self.running = Some(Attempt { growth: self.log_growth(core), started_at: now });
-        // The previous snapshot may be the bad file. Index 0 then purges nothing before the write.
-        let previous_index = if self.repair.is_pending() { 0 } else { self.retention.index() };
+        // Files older than the previous snapshot are purged before the write, to make room. During a
+        // repair that snapshot may be corrupt, so index 0 keeps all files until the new one is durable.
+        let previous_index = if self.repair.is_pending() { 0 } else { self.newest.index };
         let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
         tasks.take(copy_state(core, members, commits), previous_index, keep);
     }
@@ -171,6 +174,7 @@ impl Taker {
         if wal.is_full() {
             return self.may_free_space;
         }
+        // The members take large snapshots one after another, in the order of their IDs.
         let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
         self.retention.is_due(self.log_growth(core), members_before, now)
     }
@@ -188,7 +192,7 @@ impl Taker {
             self.not_before = now + FULL_TICKS + attempt.pause_ticks(now);
         }
 
-        if core.is_restoring() || position.index < self.retention.index() {
+        if core.is_restoring() || position.index < self.newest.index {
             return false;
         }
         self.retention.on_snapshot(position.index, size_bytes, attempt.growth, now);
