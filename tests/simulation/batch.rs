@@ -31,6 +31,14 @@ pub struct Batch {
 }
 
 impl Batch {
+    /// Runs a seed on a new thread. Thresholds and other settings of a run are thread-local, and a
+    /// run that inherited them from the previous seed could not be reproduced alone.
+    fn run_seed(&self, seed: u64, keep_events: bool) -> RunResult {
+        let Batch { run, fault_millis, .. } = *self;
+        let thread = std::thread::spawn(move || run(seed, fault_millis, keep_events));
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
     /// Returns whether no further seed may start, after `started` seeds of which `failed` failed.
     fn is_over(&self, started: u64, failed: u64) -> bool {
         let is_late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
@@ -53,7 +61,7 @@ pub fn run_batch(batch: &Batch) {
     totals.print(batch, began);
 
     if let Some(&seed) = totals.failed_seeds.first() {
-        let outcome = (batch.run)(seed, batch.fault_millis, true);
+        let outcome = batch.run_seed(seed, true);
         panic!("\n{}", outcome.report(seed, batch.fault_millis));
     }
     if totals.seeds * batch.fault_millis >= batch.required_millis_min {
@@ -62,7 +70,7 @@ pub fn run_batch(batch: &Batch) {
     }
 }
 
-/// Runs seeds on this thread until the batch is over.
+/// Runs one seed after another until the batch is over.
 fn run_seeds(batch: &Batch, next_seed: &AtomicU64, totals: &Mutex<Totals>, began: Instant) {
     loop {
         let seed = next_seed.fetch_add(1, Ordering::Relaxed);
@@ -71,7 +79,7 @@ fn run_seeds(batch: &Batch, next_seed: &AtomicU64, totals: &Mutex<Totals>, began
             return;
         }
 
-        let outcome = (batch.run)(seed, batch.fault_millis, false);
+        let outcome = batch.run_seed(seed, false);
         if batch.print_digests {
             println!("seed {seed} digest {:016x}", outcome.digest);
         }

@@ -81,6 +81,21 @@ fn same_seed_reproduces_all_events() {
     check_reproduction(&[("SIMULATE_SEED", "7"), ("SIMULATE_SECONDS", "10")]);
 }
 
+/// Seed 24 chooses thread-local settings, and seed 25 is an integrity scenario, which does not.
+#[test]
+fn earlier_seed_of_a_batch_changes_no_digest() {
+    let digest = |first_seed: &str, seeds: &str| {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--quiet", "--ignored", "--exact", "--nocapture", "simulate"]);
+        command.env("SIMULATE_FIRST", first_seed).env("SIMULATE_SEEDS", seeds);
+        command.env("SIMULATE_SECONDS", "5").env("SIMULATE_THREADS", "1").env("SIMULATE_DIGESTS", "1");
+        let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
+        let line = output.lines().find(|line| line.starts_with("seed 25 digest"));
+        line.unwrap_or_else(|| panic!("{output}")).to_owned()
+    };
+    assert_eq!(digest("24", "2"), digest("25", "1"));
+}
+
 #[test]
 fn same_startup_seed_reproduces_all_events() {
     check_reproduction(&[("SIMULATE_SEED", "1"), ("SIMULATE_SECONDS", "30"), ("SIMULATE_STARTUP", "1")]);
