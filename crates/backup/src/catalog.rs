@@ -202,7 +202,7 @@ impl<'a> Catalog<'a> {
     }
 
     /// Lists all files, as they are now.
-    pub async fn complete(&mut self) -> Result<(), Error> {
+    pub async fn list_all(&mut self) -> Result<(), Error> {
         self.scan.since = Time(0);
         self.list().await?;
         // The leader may have deleted old files meanwhile. It updates its claim before it does.

@@ -74,7 +74,7 @@ impl Fetch<'_> {
     /// restore the moment.
     pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
         match Source::resolve(location).await? {
-            Source::Target(target) => self.listed_files(&mut self.open_catalog(&target).await?).await,
+            Source::Target(target) => self.fetch_chain(&mut self.open_catalog(&target).await?).await,
             Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
             Source::Object(bucket, key) => {
                 let file = self.download_object(&bucket, &key).await?;
@@ -117,9 +117,9 @@ impl Fetch<'_> {
 
     /// Returns a backup from the target, and the archive files that lead from it to the moment. It
     /// lists older files only if the newer ones do not suffice, and avoids damaged files if it can.
-    async fn listed_files(&self, catalog: &mut Catalog<'_>) -> Result<LocalBackup, Error> {
+    async fn fetch_chain(&self, catalog: &mut Catalog<'_>) -> Result<LocalBackup, Error> {
         loop {
-            match self.try_listed_files(catalog).await {
+            match self.try_fetch_chain(catalog).await {
                 Ok(Some(backup)) => return Ok(backup),
                 Ok(None) if catalog.is_complete() => {
                     let moment = self.until.map_or_else(|| "any moment".to_owned(), moment::describe);
@@ -144,7 +144,7 @@ impl Fetch<'_> {
     }
 
     /// Returns `None` if the files that are listed so far do not cover the moment.
-    async fn try_listed_files(&self, catalog: &Catalog<'_>) -> Result<Option<LocalBackup>, Error> {
+    async fn try_fetch_chain(&self, catalog: &Catalog<'_>) -> Result<Option<LocalBackup>, Error> {
         let plan = match self.until {
             Some(Moment::UnixMillis(millis)) => self.plan_to_time(catalog, millis).await?,
             Some(Moment::Revision(_)) | None => self.plan_to_revision(catalog).await?,

@@ -134,7 +134,7 @@ impl ListedFile {
 
     /// Whether the file is encrypted and has no checksum, so that verifying it takes the private
     /// key.
-    pub fn needs_key(&self) -> bool {
+    pub fn needs_key_to_verify(&self) -> bool {
         self.name.is_encrypted && self.checksum.is_none()
     }
 

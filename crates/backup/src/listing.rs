@@ -9,7 +9,12 @@
 //! ```
 //!
 //! Two files have the same predecessor if two members have uploaded the same changes, or if the
-//! cluster was rolled back. The log index orders such branches, because Unix time may step back.
+//! cluster was *rolled back*: reset to older copies of its disks, such as VM snapshots. The index in
+//! a file's name orders such branches, because Unix time may step back.
+//!
+//! That index is usually the log index, which a rollback repeats. Say that the old branch ends at
+//! 30, and the cluster returns to 11. Its next backup is then named with index 30, and the archive
+//! files 12 and 13 sort after that backup.
 //!
 //! Consecutive archive files are summarized as one [`Segment`]. A file whose predecessor is missing
 //! is an *orphan*.
@@ -119,7 +124,7 @@ impl Listing {
     /// Returns the number of usable files that only their private key can verify.
     pub(super) fn unverifiable_files(&self) -> u64 {
         let segments = self.backups.iter().copied().map(Segment::of).chain(self.archives.iter().copied());
-        segments.filter(|segment| segment.last.needs_key()).map(|segment| segment.files).sum()
+        segments.filter(|segment| segment.last.needs_key_to_verify()).map(|segment| segment.files).sum()
     }
 
     /// Returns an archive file that has a later time than the newest state, and does not lead to
@@ -214,15 +219,14 @@ impl Listing {
         segments
     }
 
-    /// Whether the files have changes that a cluster lacks. That cluster's journal, the queue of
-    /// its unarchived changes, starts at `archived`, its store is at `revision`, and its last
-    /// backup has `backup_index`.
+    /// Whether a copy of this cluster, or this cluster before a rollback, has written changes that
+    /// the leader lacks. The leader's journal of unarchived changes starts at `journal_start`, its
+    /// store is at `revision`, and its last backup has `backup_index`.
     ///
-    /// The cluster itself may have uploaded a file that starts at `archived`. But it uploads a
-    /// successor of that file only after it has released (removed) the file's changes from its
-    /// journal.
-    pub(super) fn is_ahead_of(&self, archived: Hash, revision: u64, backup_index: u64) -> bool {
-        let mut unreleased = self.archives.iter().filter(|segment| segment.previous() == Some(archived));
+    /// The cluster itself may have uploaded one file after `journal_start`. But it advances the
+    /// journal before it uploads the next. So a second file proves that another history wrote it.
+    pub(super) fn is_ahead_of(&self, journal_start: Hash, revision: u64, backup_index: u64) -> bool {
+        let mut unreleased = self.archives.iter().filter(|segment| segment.previous() == Some(journal_start));
         let is_continued = |segment: &Segment| self.chain(&segment.last.name).next().is_some() || segment.files > 1;
         if unreleased.any(is_continued) {
             return true;
@@ -230,7 +234,7 @@ impl Listing {
         // Otherwise, look for a revision that the store has not reached. Only files after the last
         // backup or at the journal's start count, because older ones may be from before a rollback.
         self.names().any(|name| {
-            let is_later = name.index > backup_index || name.previous() == Some(archived);
+            let is_later = name.index > backup_index || name.previous() == Some(journal_start);
             is_later && name.revision > revision
         })
     }
@@ -302,7 +306,9 @@ impl Listing {
         let end_hash = self.chain(&base).last().map_or(base.hash(), |segment| segment.hash());
         // Whether a file comes after the end of the chain.
         let is_later = |name: &Name| {
-            // A rollback leaves files with high indexes, but none above that of the next backup.
+            // If `base` was taken after a rollback, the abandoned files can have higher revisions.
+            // But `next_index` has put `base` at or above them, and they are older. The time is
+            // needed because the new archive files have low indexes, too.
             let is_abandoned = name.index <= base.index && name.time < end.time;
             let has_same_state = end_hash.is_some() && name.hash() == end_hash;
             let continues = end_hash.is_some() && name.previous() == end_hash;

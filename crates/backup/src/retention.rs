@@ -78,17 +78,17 @@ pub struct Retention<'a> {
     listing: &'a Listing,
     timeline: TimelineId,
     /// The usable scheduled backups, from old to new. Some may be from an ancestor of the timeline.
-    backups: Vec<Name>,
+    scheduled: Vec<Name>,
 }
 
 impl<'a> Retention<'a> {
     pub fn new(listing: &'a Listing, timeline: TimelineId) -> Self {
-        Retention { listing, timeline, backups: listing.scheduled_backups().collect() }
+        Retention { listing, timeline, scheduled: listing.scheduled_backups().collect() }
     }
 
     /// Returns the backup of a receipt, if the target has it.
     fn find(&self, receipt: &Receipt) -> Option<Name> {
-        receipt.name().filter(|name| self.backups.contains(name))
+        receipt.name().filter(|name| self.scheduled.contains(name))
     }
 
     /// Returns the first backup to keep, and drops the receipts before it. Returns `None` if the
@@ -111,13 +111,7 @@ impl<'a> Retention<'a> {
     /// If deleting all older files would not make room for the log's peak size, something else is
     /// filling the disk. Then this frees only the space that the log needs urgently.
     pub fn files_to_free(&self, room: &Room, receipts: &[Receipt]) -> Vec<Segment> {
-        // Find the newest backup that is known to be this cluster's. The local directory of a
-        // former leader may only have backups from before all receipts. A backup after the last
-        // receipt may be another cluster's.
-        let Some(last) = receipts.last().and_then(Receipt::name) else { return Vec::new() };
-        let unrecorded = self.backups.iter().copied().rfind(|name| name.index < last.index);
-        let recorded = receipts.iter().rev().find_map(|receipt| self.find(receipt));
-        let Some(newest) = recorded.or(unrecorded) else { return Vec::new() };
+        let Some(newest) = self.newest_own_backup(receipts) else { return Vec::new() };
 
         let mut shortage = room.reserved.saturating_sub(room.free);
         if !self.frees(newest, shortage) {
@@ -126,9 +120,20 @@ impl<'a> Retention<'a> {
         if shortage.is_zero() {
             return Vec::new();
         }
-        let older = &self.backups[..self.position(newest)];
+        let older = &self.scheduled[..self.position(newest)];
         let first_kept = older.partition_point(|backup| !self.frees(*backup, shortage));
-        self.files_before(self.backups[first_kept])
+        self.files_before(self.scheduled[first_kept])
+    }
+
+    /// Returns the newest backup that this cluster has written.
+    fn newest_own_backup(&self, receipts: &[Receipt]) -> Option<Name> {
+        let last = receipts.last()?.name()?;
+        if let Some(backup) = receipts.iter().rev().find_map(|receipt| self.find(receipt)) {
+            return Some(backup);
+        }
+        // The local directory of a former leader may only have backups from before all receipts.
+        // Those after the last receipt do not count, because they may be another cluster's.
+        self.scheduled.iter().copied().rfind(|name| name.index < last.index)
     }
 
     /// Whether the files before a backup take at least this much space.
@@ -140,19 +145,20 @@ impl<'a> Retention<'a> {
     }
 
     /// Returns the files that precede the backup `first_kept`, and that no later backup needs.
+    /// Manual backups and the files of other timelines are never among them.
     ///
     /// Each file comes after its predecessor. So a deletion from the end leaves no orphans if it is
     /// interrupted.
     pub fn files_before(&self, first_kept: Name) -> Vec<Segment> {
         let Listing { backups, archives, damaged, unfinished, .. } = self.listing;
-        let (older, kept) = self.backups.split_at(self.position(first_kept));
+        let (older, kept) = self.scheduled.split_at(self.position(first_kept));
         // The archive segments that some backups lead to, each identified by the hash at its start.
         let starts = |backups| BTreeSet::from_iter(self.listing.reachable(backups).map(Segment::previous));
         let obsolete = starts(older);
         let needed = starts(kept);
 
-        let older = backups.iter().take_while(|file| file.name != first_kept);
-        let mut segments = Vec::from_iter(older.map(|file| Segment::of(*file)));
+        let older_files = backups.iter().take_while(|file| file.name != first_kept);
+        let mut segments = Vec::from_iter(older_files.map(|file| Segment::of(*file)));
         segments.extend(damaged.iter().chain(unfinished).filter(|segment| segment.first.precedes(&first_kept)));
         segments.extend(archives.iter().filter(|segment| {
             // No backup leads to a file whose predecessor is lost or on another machine, so
@@ -165,6 +171,6 @@ impl<'a> Retention<'a> {
     }
 
     fn position(&self, name: Name) -> usize {
-        self.backups.iter().position(|backup| *backup == name).expect("the backup is from this listing")
+        self.scheduled.iter().position(|backup| *backup == name).expect("the backup is from this listing")
     }
 }

@@ -47,7 +47,7 @@ impl Segment {
             let link = segment.hash();
             let follows = segment.first.is_archive() && file.name.previous() == link;
             let is_alike = file.condition == segment.last.condition
-                && file.needs_key() == segment.last.needs_key()
+                && file.needs_key_to_verify() == segment.last.needs_key_to_verify()
                 && file.name.timeline == segment.first.timeline;
             let is_only_link = starts.get(&link) == Some(&1) && ends.get(&link) == Some(&1);
             let is_boundary = link.is_some_and(|hash| boundaries.contains(&hash));

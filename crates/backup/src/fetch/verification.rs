@@ -26,7 +26,6 @@ impl Fetch<'_> {
         let mut catalog = self.open_catalog(target).await?;
         let mut verification =
             Verification { coverage: Coverage::default(), files: 0, size_bytes: 0, unverified_files: 0, newest: None };
-        let lacks_key = |file: &ListedFile| file.name.is_encrypted && self.identities.is_empty();
 
         let progress = progress("verifying", 0);
         let mut hours = Scan::all(target, catalog.scan.cluster_id).hours();
@@ -41,17 +40,18 @@ impl Fetch<'_> {
                 }
                 verification.files += 1;
                 verification.size_bytes += file.size_bytes;
-                verification.unverified_files += u64::from(file.needs_key() && self.identities.is_empty());
+                verification.unverified_files += u64::from(file.needs_key_to_verify() && self.identities.is_empty());
                 progress.inc(file.size_bytes);
             }
         }
         drop(progress);
 
-        catalog.complete().await?;
+        catalog.list_all().await?;
         verification.coverage = catalog.coverage();
         let base = catalog.listing.base(None).map(|base| catalog.listing.backup(base));
-        if !base.as_ref().is_some_and(lacks_key) {
-            verification.newest = Some(self.listed_files(&mut catalog).await);
+        let cannot_decrypt = base.is_some_and(|file| file.name.is_encrypted) && self.identities.is_empty();
+        if !cannot_decrypt {
+            verification.newest = Some(self.fetch_chain(&mut catalog).await);
         }
         Ok(Some(verification))
     }

@@ -144,7 +144,7 @@ impl Checker<'_> {
         }
         // Ask for a new backup if the last recorded one is lost. An encrypted backup without a
         // checksum counts as lost, because the leader cannot verify it.
-        let newest = backups.last().copied().filter(|backup| !listing.backup(*backup).needs_key());
+        let newest = backups.last().copied().filter(|backup| !listing.backup(*backup).needs_key_to_verify());
         if newest != before.last_backup() {
             leader.needs_backup.set();
         }

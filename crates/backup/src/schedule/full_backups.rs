@@ -163,7 +163,7 @@ impl FullBackups<'_> {
         let journal = source.journal();
         let has_gap = !journal.is_recording() || leader.record.lock().has_open_gap();
         let Some(last) = leader.record.lock().last.clone() else { return Ok(None) };
-        if has_gap || file.needs_key() || last.recipients != schedule.recipients.fingerprint() {
+        if has_gap || file.needs_key_to_verify() || last.recipients != schedule.recipients.fingerprint() {
             return Ok(None);
         }
 

@@ -5,8 +5,9 @@
 //!
 //! So the leader gives each follower a *window*: a limit on the bytes that are sent but not yet
 //! acknowledged. It *pauses* a follower whose window is full, by setting raft's limit to 0 appends.
-//! Raft itself then sends entries only to followers that have been sent all earlier ones. The
-//! others get theirs from [`Core::send_entries`], as far as the window allows.
+//!
+//! [`Core::send_entries`] sends a follower's backlog as far as the window allows. Afterwards, each
+//! follower either has been sent all entries or is paused. So raft never sends a backlog on its own.
 //!
 //! A *probe* is an append with which the leader finds out where a follower's log ends.
 
@@ -42,7 +43,7 @@ impl Core {
 
     /// Whether a follower must be paused, resumed, or sent more entries.
     fn needs_flow_control(&self, progress: &Progress) -> bool {
-        if self.has_window(progress) {
+        if self.may_send_more(progress) {
             is_paused(progress) || self.lacks_entries(progress)
         } else {
             !is_paused(progress)
@@ -53,7 +54,7 @@ impl Core {
     fn fill_window(&mut self, id: u64) {
         loop {
             let progress = self.raft.progress(id).expect("the follower is a member");
-            if !self.has_window(progress) {
+            if !self.may_send_more(progress) {
                 self.raft.limit_appends(id, 0);
                 return;
             }
@@ -81,8 +82,9 @@ impl Core {
 
     /// Whether a follower may be sent more entries before it responds.
     ///
-    /// While raft probes a follower, it sends one append at a time on its own.
-    fn has_window(&self, progress: &Progress) -> bool {
+    /// This is false while raft probes the follower or sends it a snapshot. The resulting pause
+    /// does not stop the probes, which raft sends one at a time.
+    fn may_send_more(&self, progress: &Progress) -> bool {
         if progress.state != ProgressState::Replicate {
             return false;
         }
