@@ -112,7 +112,7 @@ impl Snapshot {
         match size % 512 {
             0 => lock(&file)?,
             SHA256_BYTES => verify(&file, size - SHA256_BYTES)?,
-            _ => return Err(corrupt("it is truncated")),
+            _ => return Err(corrupt("it is truncated, or has extra bytes at its end")),
         }
         Ok(Snapshot { database: Database::open(file)?, has_checksum: size % 512 == SHA256_BYTES })
     }

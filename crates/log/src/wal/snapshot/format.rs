@@ -322,7 +322,7 @@ impl SnapshotReader {
                 return Err(self.corrupt(start, "the end block does not match the data before it"));
             }
             if !self.trailer.allows(self.offset, self.file_bytes - self.offset) {
-                return Err(self.corrupt(self.offset, "the file does not end after its end block"));
+                return Err(self.corrupt(self.offset, "the file has missing or extra bytes after its end block"));
             }
             self.finished = true;
             return Ok(());

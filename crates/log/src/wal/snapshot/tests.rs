@@ -211,7 +211,7 @@ fn only_the_expected_trailer_may_follow_the_end() {
         assert_eq!(verified.is_ok(), [0, end / 2].contains(&trailing_bytes), "{trailing_bytes}: {verified:?}");
         if trailing_bytes > 0 {
             // A peer sends no trailer.
-            assert_corrupt_at(&file, end, "the file does not end after its end block");
+            assert_corrupt_at(&file, end, "the file has missing or extra bytes after its end block");
         }
     }
 }
