@@ -141,7 +141,7 @@ pub fn invalid_expire_time() -> Frame {
 
 /// Returns the error for a subcommand that is unknown or has the wrong arguments.
 pub fn unknown_subcommand(arguments: &[Bytes], supported: &str) -> Frame {
-    Frame::error(format!("unknown subcommand {}. {supported}", quote(&arguments[1])))
+    Frame::error(format!("unknown subcommand or wrong number of arguments for {}. {supported}", quote(&arguments[1])))
 }
 
 /// Returns the start of an argument, for an error message.
