@@ -1,7 +1,7 @@
 //! Selects, downloads and decrypts the files that restore a given time or revision.
 //!
 //! The commands that read backups, such as `raftkv restore`, start with [`Fetch::run`]. It lists
-//! the target in a [`Catalog`], and makes a [`Plan`]: a full backup, called the *base*, and the
+//! the target in a [`Catalog`], and makes a `Plan`: a full backup, called the *base*, and the
 //! chain of archive files that leads from there to the wanted *moment*. If a file turns out to be
 //! damaged, it plans again without that file.
 
