@@ -1,6 +1,11 @@
 name: CI
 
-on: [push, pull_request]
+on:
+  # For a tag, the release workflow calls this one. A second run would cancel that call.
+  push:
+    branches: ["**"]
+  pull_request:
+  workflow_call:
 
 permissions:
   contents: read

@@ -1,5 +1,5 @@
 # Builds the artifacts of a tag, attests their provenance, and attaches them to a draft release.
-# See CONTRIBUTING.md.
+# The tagged commit must first pass CI and the advisory check. See CONTRIBUTING.md.
 name: Release
 
 on:
@@ -10,7 +10,14 @@ permissions:
   contents: read
 
 jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
+  advisories:
+    uses: ./.github/workflows/advisories.yml
+
   build:
+    needs: [ci, advisories]
     strategy:
       matrix:
         include:
