@@ -4,6 +4,7 @@ const js = require('@eslint/js');
 const globals = require('globals');
 
 const CONSOLE = 'crates/http/src/console/*.js';
+const SITE = 'docs/**/*.js';
 
 module.exports = [
   js.configs.recommended,
@@ -18,7 +19,8 @@ module.exports = [
       'no-restricted-globals': ['error', 'confirm', 'event', 'length', 'name', 'parent', 'self', 'status', 'top'],
     },
   },
-  { ignores: [CONSOLE], languageOptions: { sourceType: 'commonjs', globals: globals.node } },
+  { files: [SITE], languageOptions: { globals: globals.browser } },
+  { ignores: [CONSOLE, SITE], languageOptions: { sourceType: 'commonjs', globals: globals.node } },
   // These tests pass functions to the browser.
-  { files: ['tests/console/*.js'], languageOptions: { globals: globals.browser } },
+  { files: ['tests/{console,site}/*.js'], languageOptions: { globals: globals.browser } },
 ];
