@@ -1,54 +1,17 @@
 //! Executes script commands in a simulated cluster.
 //!
-//! ```text
-//! cluster N [old]               start N members, optionally of an old version, and wait for a leader
-//! lab N                         the same without log lines and early snapshots, for docs/lab.md
-//! run TIME                      let time pass: 500ms, 3s
-//! wait-for-leader               wait for a leader with a higher term than the last one
-//! status                        print the state of each node
-//! log [INDEX]                   print each member's log from INDEX on, and what the entries hold
-//! terms [INDEX]                 the same without what the entries hold
-//! voters                        print whom each running member counts as a voter
-//! trace [ID...] [MESSAGE...]    print messages from now on; by default all but periodic heartbeats
-//! trace off
-//! hold-elections on|off         hold back all pre-votes, so that only `campaign` starts an election
-//! campaign ID...                wait until these members time out, and deliver their pre-votes at once
-//! put ID KEY VALUE [BYTES] [&]  write at a member, padded to BYTES; & runs in the background
-//! get ID KEY [stale] [&]        read at a member
-//! propose ID KEY VALUE...       write each value, and ignore the responses
-//! put-many ID COUNT BYTES       write COUNT values, one after the other
-//! lease ID TIME                 create a lease with this TTL at a member
-//! leases ID                     print the leases that exist
-//! add ID at ID                  ask the second member to add the first; does not start its host
-//! remove ID at ID               ask the second member to remove the first
-//! start|stop|kill|freeze|thaw ID
-//! restart ID                    kill and start
-//! upgrade ID                    install the new version on a host that is down
-//! power-cut ID                  cut the power; all unsynced data is lost
-//! tear ID                       cut the power during the next disk write; one sector survives
-//! wipe ID                       kill the process and delete its data directory
-//! flip ID                       flip a bit on the disk of a stopped host
-//! slow-disk ID TIME             set the sync latency
-//! hung-disk ID on|off           make disk writes hang
-//! full-disk ID BYTES|off        leave only BYTES of free space
-//! slow-link ID BYTES|off        limit inbound bandwidth to BYTES per second
-//! partition A B | C             block all messages between the groups
-//! cut A -> B                    block all messages from A to B
-//! lose MESSAGE [to ID...]       lose all messages of a kind, for example AppendEntries
-//! lose entry INDEX              lose all messages that carry an entry with this index
-//! lose nothing                  undo both
-//! lose-snapshots on|off         lose all snapshots
-//! heal                          undo partition and cut
-//! agree                         repair all faults; check that all members serve and agree
-//! mark                          remember this moment
-//! rewind                        return to the last mark, to try another ending
-//! ```
+//! `crates/demo-language` lists all commands, and parses those that `raftkv demo` has, too. This
+//! file parses the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_demo_language::{
+    Action, COMMANDS, Command, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState, Request, Target,
+    is_command, is_lab_command, split_command, split_line, usage,
+};
+use raftkv_kv::command::VALUE_BYTES_MAX;
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Consistency, Service};
 use raftkv_log::internal::channel::{Change, ChangeFailure};
@@ -76,6 +39,14 @@ const RESPONSE_MILLIS_MAX: Millis = 30_000;
 const ELECTION_MILLIS_MAX: Millis = 2000;
 /// Enough for an election or a write, and less than the interval of heartbeats.
 const ROUND_TRIPS_MILLIS: Millis = 30;
+/// The largest cluster that a script can start, and the highest ID that it can add.
+const MEMBERS_MAX: u64 = 9;
+/// The most writes of one `put-many`.
+const PUTS_MAX: u64 = 100_000;
+/// The longest time in a command.
+const TIME_MILLIS_MAX: Millis = 3_600_000;
+
+const ALREADY_OFF: &str = "it is already off";
 
 type StepResult = Result<(), String>;
 
@@ -97,6 +68,9 @@ pub struct Cluster {
     bootstrap_index: u64,
     /// The commands so far, for `rewind`.
     executed: Vec<String>,
+    partitions: Partitions,
+    /// The script has ended with `quit`.
+    pub has_quit: bool,
 }
 
 impl Drop for Cluster {
@@ -121,12 +95,21 @@ impl Cluster {
             is_lab: false,
             bootstrap_index: 0,
             executed: Vec::new(),
+            partitions: Partitions::default(),
+            has_quit: false,
         }
     }
 
-    /// Executes a command. Its output is in the event log.
-    pub async fn execute(&mut self, command: &str) -> StepResult {
-        if command.trim() == "rewind" { self.rewind().await } else { self.step(command.trim()).await }
+    /// Executes the commands on a line. Their output is in the event log.
+    pub async fn execute(&mut self, line: &str) -> StepResult {
+        for command in split_line(line) {
+            match command {
+                _ if self.has_quit => break,
+                "rewind" => self.rewind().await?,
+                _ => self.step(command).await?,
+            }
+        }
+        Ok(())
     }
 
     /// Repeats the commands up to the last mark in a new world, which then is in the same state.
@@ -144,79 +127,89 @@ impl Cluster {
 
     async fn step(&mut self, command: &str) -> StepResult {
         self.executed.push(command.to_owned());
-        let words: Vec<&str> = command.split_whitespace().collect();
-        match words[..] {
-            ["cluster", count] => return self.start_cluster(number(count)?, false).await,
-            ["cluster", count, "old"] => return self.start_cluster(number(count)?, true).await,
-            ["lab", count] => {
+        let (name, arguments) = split_command(command);
+        let members = lock(&self.world).script_members();
+        let needs_cluster = is_command(name) && !matches!(name, "lab" | "cluster" | "help");
+        if needs_cluster && members.states.is_empty() {
+            return Err("there is no cluster yet; begin the script with `> lab 3`".to_owned());
+        }
+        if is_lab_command(name) {
+            return self.lab_command(command, &members).await;
+        }
+        match Command::parse(name, &arguments, &members)? {
+            Command::Request(request, target) => {
+                let task = match request {
+                    Request::Put { key, value } => self.put(target.member, &key, value.into()),
+                    Request::Get { key, is_stale: false } => self.get(target.member, &key),
+                    Request::Get { key, is_stale: true } => self.get_stale(target.member, key)?,
+                };
+                self.report(command, task, target).await?;
+            }
+            Command::Network(change) => self.change_network(change)?,
+            Command::Process(action, id) => act(&mut lock(&self.world), action, id)?,
+            Command::Status => self.status().await?,
+            Command::Help => self.event_log.record_result(format!("{COMMANDS}\n{LAB_COMMANDS}")),
+            Command::Quit => self.has_quit = true,
+        }
+        Ok(())
+    }
+
+    /// Executes a command that the demo does not have.
+    async fn lab_command(&mut self, command: &str, members: &Members) -> StepResult {
+        let (name, arguments) = split_command(command);
+        match (name, &arguments[..]) {
+            ("lab" | "cluster", _) if !members.states.is_empty() => {
+                return Err("the script has already started its cluster".to_owned());
+            }
+            ("cluster", [count]) => self.start_cluster(number_up_to(count, MEMBERS_MAX)?, false).await?,
+            ("cluster", [count, "old"]) => self.start_cluster(number_up_to(count, MEMBERS_MAX)?, true).await?,
+            ("lab", [count]) => {
                 self.is_lab = true;
                 self.event_log.silence();
                 lock(&self.world).settings = Settings::default();
-                return self.start_cluster(number(count)?, false).await;
+                self.start_cluster(number_up_to(count, MEMBERS_MAX)?, false).await?;
             }
-            ["mark"] => {}
-            ["run", time] => run_for(&self.world, millis(time)?).await,
-            ["wait-for-leader"] => return self.wait_for_leader().await,
-            ["status"] => return self.status().await,
-            [what @ ("log" | "terms")] => return self.print_logs(None, what == "log").await,
-            [what @ ("log" | "terms"), first] => return self.print_logs(Some(number(first)?), what == "log").await,
-            ["voters"] => return self.print_voters().await,
-            ["trace", "off"] => lock(&self.world).message_rules.trace = None,
-            ["trace", ref selection @ ..] => {
-                lock(&self.world).message_rules.trace = Some(Trace::new(self.event_log.clone(), selection)?);
+            ("mark", []) => {}
+            ("run", [time]) => run_for(&self.world, millis(time)?).await,
+            ("wait-for-leader", []) => self.wait_for_leader().await?,
+            ("log" | "terms", []) => self.print_logs(None, name == "log").await?,
+            ("log" | "terms", [first]) => self.print_logs(Some(number(first)?), name == "log").await?,
+            ("voters", []) => self.print_voters().await?,
+            ("trace", ["off"]) => {
+                lock(&self.world).message_rules.trace.take().ok_or(ALREADY_OFF)?;
             }
-            ["hold-elections", on @ ("on" | "off")] => lock(&self.world).message_rules.holds_pre_votes = on == "on",
-            ["campaign", ref ids @ ..] => return self.campaign(&numbers(ids)?).await,
-            ["propose", id, key, ref values @ ..] => {
-                for value in values {
-                    let task = self.request(&["put", id, key, value])?;
-                    self.background.push(tokio::spawn(async move { drop(task.await) }));
-                    run_for(&self.world, ROUND_TRIPS_MILLIS).await;
-                }
+            ("trace", selection) => {
+                lock(&self.world).message_rules.trace = Some(Trace::new(self.event_log.clone(), selection, members)?);
             }
-            [ref request @ .., "&"] => {
-                let (task, event_log) = (self.request(request)?, self.event_log.clone());
-                let what = request.join(" ");
-                self.background.push(tokio::spawn(async move {
-                    let result = task.await.unwrap_or_else(|error| error.to_string());
-                    event_log.record_event(&format!("{what}: {result}"));
-                }));
+            ("hold-elections", [state]) => switch(&mut lock(&self.world).message_rules.holds_pre_votes, state)?,
+            ("campaign", [_, ..]) => self.campaign(&members.find_all(&arguments)?).await?,
+            ("propose" | "put-many" | "put-padded" | "lease" | "leases" | "add" | "remove", _) => {
+                self.lab_request(command, members).await?;
             }
-            ["put" | "get" | "lease" | "leases" | "add" | "remove", ..] => {
-                let task = self.request(&words)?;
-                let result = self.wait(task).await?;
-                self.event_log.record_result(result);
+            ("agree", []) => self.agree().await?,
+            ("cut", [from, "->", to]) => {
+                let link = (members.find(from)?, members.find(to)?);
+                self.change_network(NetworkChange::Cut(vec![link]))?;
             }
-            ["put-many", id, count, bytes] => return self.put_many(id, number(count)?, bytes).await,
-            ["agree"] => return self.agree().await,
-            ["partition", ref sides @ ..] => {
-                let sides: Result<Vec<Vec<u64>>, String> = sides.split(|word| *word == "|").map(numbers).collect();
-                let sides = sides?;
-                let separated =
-                    |one: &u64, other: &u64| !sides.iter().any(|side| side.contains(one) == side.contains(other));
-                let ids: Vec<u64> = sides.iter().flatten().copied().collect();
-                let links = ids.iter().flat_map(|one| ids.iter().map(move |other| Link { from: *one, to: *other }));
-                lock(&self.world).net.cut.extend(links.filter(|link| separated(&link.from, &link.to)));
-            }
-            ["cut", from, "->", to] => {
-                lock(&self.world).net.cut.insert(Link { from: number(from)?, to: number(to)? });
-            }
-            ["lose", ref what @ ..] => return lose(&mut lock(&self.world).message_rules, what),
-            ["lose-snapshots", on @ ("on" | "off")] => lock(&self.world).net.snapshots_lost = on == "on",
-            ["heal"] => lock(&self.world).net.cut.clear(),
-            [what, id] => return self.host_command(what, number(id)?, None),
-            ["full-disk", id, bytes] => return self.host_command("full-disk", number(id)?, Some(bytes)),
-            ["hung-disk", id, on @ ("on" | "off")] => {
-                lock(&self.world).host(number(id)?).hung.send_replace(on == "on");
-            }
-            ["slow-link", id, "off"] => drop(lock(&self.world).net.slow.remove(&number(id)?)),
-            ["slow-link", id, bytes] => {
-                lock(&self.world).net.slow.insert(number(id)?, SlowLink::new(number(bytes)?));
-            }
-            ["slow-disk", id, time] => lock(&self.world).host(number(id)?).sync_millis = millis(time)?,
-            _ => return Err("unknown command".to_owned()),
+            ("lose", what) => lose(&mut lock(&self.world).message_rules, what, members)?,
+            ("lose-snapshots", [state]) => switch(&mut lock(&self.world).net.snapshots_lost, state)?,
+            _ => host_command(&mut lock(&self.world), name, &arguments, members)?,
         }
         Ok(())
+    }
+
+    fn change_network(&mut self, change: NetworkChange) -> StepResult {
+        self.partitions.apply(change)?;
+        self.cut_links();
+        Ok(())
+    }
+
+    /// Makes the simulated network block the links that the partitions block.
+    fn cut_links(&self) {
+        let mut world = lock(&self.world);
+        let ids = Vec::from_iter(world.hosts.keys().copied());
+        let links = ids.iter().flat_map(|&from| ids.iter().map(move |&to| Link { from, to }));
+        world.net.cut = links.filter(|link| self.partitions.blocks(link.from, link.to)).collect();
     }
 
     pub fn check_oracle(&self) -> StepResult {
@@ -250,7 +243,7 @@ impl Cluster {
         run_for(&self.world, 1000).await;
         self.event_log.take();
         let leader = lock(&self.world).leader_of(self.term).ok_or("the new leader is gone")?;
-        let noun = if self.is_lab { "member" } else { "node" };
+        let noun = self.noun();
         self.event_log.record_result(format!("{noun} {leader} leads in term {}", self.term));
         self.bootstrap_index = lock(&self.world).oracle.last();
         Ok(())
@@ -351,98 +344,134 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends a request to a member. The task returns the response as one line.
-    fn request(&mut self, words: &[&str]) -> Result<JoinHandle<String>, String> {
-        self.requests += 1;
-        let (world, client, began) = (self.world.clone(), self.requests, Instant::now());
-        let after = move |result: String| match began.elapsed().as_secs_f64() {
-            short if short < 0.1 => result,
-            long => format!("{result} (after {long:.1} s)"),
-        };
-        let id = match *words {
-            ["put" | "get" | "lease" | "leases", id, ..] | ["add" | "remove", _, "at", id] => number(id)?,
-            _ => return Err("unknown request".to_owned()),
-        };
-        let Some(service) = self.service(id) else {
-            return Ok(tokio::spawn(async move { format!("connection refused: host {id} has no process") }));
-        };
-        Ok(match *words {
-            ["put", _, key, value, ref bytes @ ..] => {
-                self.keys.insert(key.to_owned());
-                let mut value = value.as_bytes().to_vec();
-                if let [bytes] = bytes {
-                    value.resize(number(bytes)? as usize, b'.');
-                }
-                let (key, value) = (key.as_bytes().to_vec(), Bytes::from(value));
-                tokio::spawn(async move {
-                    let result = clients::write(&world, client, id, key, value).await;
-                    after(result.map_or_else(|error| error.to_string(), |()| "done".to_owned()))
-                })
+    /// Executes a request that the demo does not have.
+    async fn lab_request(&mut self, command: &str, members: &Members) -> StepResult {
+        let (name, arguments) = split_command(command);
+        let (arguments, target) = members.split_target(&arguments)?;
+        let id = target.member;
+        let service = self.service(id).ok_or("the member is down")?;
+        let task = match (name, arguments) {
+            ("propose", [key, values @ ..]) if !values.is_empty() && !target.is_background => {
+                self.propose(id, key, values).await;
+                return Ok(());
             }
-            ["get", _, key] => {
-                let key = key.as_bytes().to_vec();
-                tokio::spawn(async move {
-                    let result = clients::read(&world, client, id, key, Consistency::Linearizable).await;
-                    after(result.map_or_else(|error| error.to_string(), |value| without_padding(value.as_deref())))
-                })
+            ("put-many", [count, bytes]) if !target.is_background => {
+                return self.put_many(id, number_up_to(count, PUTS_MAX)?, bytes).await;
             }
-            ["get", _, key, "stale"] => {
-                let key = key.as_bytes().to_vec();
-                tokio::spawn(async move {
-                    let result = service.session(&caller()).get(&key, None, Consistency::Stale).await;
-                    after(result.map_or_else(
-                        |error| error.value.to_string(),
-                        |read| without_padding(read.value.as_ref().map(|found| &found.value[..])),
-                    ))
-                })
-            }
-            ["lease", _, time] => {
+            ("put-padded", [key, value, bytes]) => self.put(id, key, padded(value, bytes)?),
+            ("lease", [time]) => {
                 let ttl_millis = millis(time)?;
-                tokio::spawn(async move {
+                self.send(async move {
                     let granted = service.session(&caller()).grant(0, ttl_millis, None).await;
-                    after(
-                        granted.map_or_else(|error| error.value.to_string(), |lease| format!("lease {}", lease.value)),
-                    )
+                    granted.map_or_else(|error| error.value.to_string(), |lease| format!("lease {}", lease.value))
                 })
             }
-            ["leases", _] => tokio::spawn(async move {
+            ("leases", []) => self.send(async move {
                 let leases = service.session(&caller()).leases().await;
-                after(
-                    leases.map_or_else(|error| error.value.to_string(), |leases| format!("leases {:?}", leases.value)),
-                )
+                leases.map_or_else(|error| error.value.to_string(), |leases| format!("leases {:?}", leases.value))
             }),
-            ["add", joiner, ..] => {
-                let joiner = number(joiner)?;
-                if !lock(&world).hosts.contains_key(&joiner) {
-                    lock(&world).add_host(joiner, false);
-                }
-                let change = Change::Add(member(joiner));
-                tokio::spawn(async move { after(result_text(clients::reconfigure(&service, change).await)) })
+            ("add", [joiner]) => self.add(service, number_up_to(joiner, MEMBERS_MAX)?),
+            ("remove", [member]) => self.remove(service, members.find(member)?),
+            _ => return Err(usage(name)),
+        };
+        self.report(command, task, target).await
+    }
+
+    /// Prints the response to a request. It waits for it, unless the request runs in the background.
+    async fn report(&mut self, command: &str, task: JoinHandle<String>, target: Target) -> StepResult {
+        if target.is_background {
+            let event_log = self.event_log.clone();
+            let request = command.trim_end_matches(['&', ' ']).to_owned();
+            self.background.push(tokio::spawn(async move {
+                let result = task.await.unwrap_or_else(|error| error.to_string());
+                event_log.record_event(&format!("{request}: {result}"));
+            }));
+        } else {
+            let result = self.wait(task).await?;
+            self.event_log.record_result(result);
+        }
+        Ok(())
+    }
+
+    /// Starts a request. The task returns the response as one line.
+    fn send(&mut self, request: impl Future<Output = String> + Send + 'static) -> JoinHandle<String> {
+        self.requests += 1;
+        let began = Instant::now();
+        tokio::spawn(async move {
+            let result = request.await;
+            match began.elapsed().as_secs_f64() {
+                short if short < 0.1 => result,
+                long => format!("{result} (after {long:.1} s)"),
             }
-            ["remove", removed, ..] => {
-                let removed = number(removed)?;
-                lock(&world).removals.entry(removed).or_default();
-                tokio::spawn(async move {
-                    let outcome = clients::reconfigure(&service, Change::Remove(removed)).await;
-                    let mut world = lock(&world);
-                    match outcome {
-                        Ok(()) if world.hosts[&removed].process.is_none() => world.host(removed).state = State::Removed,
-                        Ok(()) | Err(ChangeFailure::Unknown) => {}
-                        // The member stays, so `agree` must check it.
-                        Err(_) => drop(world.removals.remove(&removed)),
-                    }
-                    after(result_text(outcome))
-                })
-            }
-            _ => return Err("unknown request".to_owned()),
         })
     }
 
-    async fn put_many(&mut self, id: &str, count: u64, bytes: &str) -> StepResult {
+    fn put(&mut self, id: u64, key: &str, value: Bytes) -> JoinHandle<String> {
+        self.keys.insert(key.to_owned());
+        let world = self.world.clone();
+        let client = self.requests + 1;
+        let key = key.as_bytes().to_vec();
+        self.send(async move { result_text(clients::write(&world, client, id, key, value).await) })
+    }
+
+    fn get(&mut self, id: u64, key: &str) -> JoinHandle<String> {
+        let world = self.world.clone();
+        let client = self.requests + 1;
+        let key = key.as_bytes().to_vec();
+        self.send(async move {
+            let result = clients::read(&world, client, id, key, Consistency::Linearizable).await;
+            result.map_or_else(|error| error.to_string(), |value| without_padding(value.as_deref()))
+        })
+    }
+
+    fn get_stale(&mut self, id: u64, key: String) -> Result<JoinHandle<String>, String> {
+        let service = self.service(id).ok_or("the member is down")?;
+        Ok(self.send(async move {
+            match service.session(&caller()).get(key.as_bytes(), None, Consistency::Stale).await {
+                Ok(read) => without_padding(read.value.as_ref().map(|found| &found.value[..])),
+                Err(error) => error.value.to_string(),
+            }
+        }))
+    }
+
+    fn add(&mut self, service: Service, joiner: u64) -> JoinHandle<String> {
+        if !lock(&self.world).hosts.contains_key(&joiner) {
+            lock(&self.world).add_host(joiner, false);
+            self.cut_links();
+        }
+        let change = Change::Add(member(joiner));
+        self.send(async move { result_text(clients::reconfigure(&service, change).await) })
+    }
+
+    fn remove(&mut self, service: Service, removed: u64) -> JoinHandle<String> {
+        let world = self.world.clone();
+        lock(&world).removals.entry(removed).or_default();
+        self.send(async move {
+            let outcome = clients::reconfigure(&service, Change::Remove(removed)).await;
+            let mut world = lock(&world);
+            match outcome {
+                Ok(()) if world.hosts[&removed].process.is_none() => world.host(removed).state = State::Removed,
+                Ok(()) | Err(ChangeFailure::Unknown) => {}
+                // The member stays, so `agree` must check it.
+                Err(_) => drop(world.removals.remove(&removed)),
+            }
+            result_text(outcome)
+        })
+    }
+
+    async fn propose(&mut self, id: u64, key: &str, values: &[&str]) {
+        for value in values {
+            let task = self.put(id, key, value.to_string().into());
+            self.background.push(tokio::spawn(async move { drop(task.await) }));
+            run_for(&self.world, ROUND_TRIPS_MILLIS).await;
+        }
+    }
+
+    async fn put_many(&mut self, id: u64, count: u64, bytes: &str) -> StepResult {
         let mut results: Vec<(String, u64)> = Vec::new();
         for nth in 1..=count {
             let (key, value) = (format!("many{}", nth % 10), format!("{nth}.of.{}", self.requests));
-            let task = self.request(&["put", id, &key, &value, bytes])?;
+            let task = self.put(id, &key, padded(&value, bytes)?);
             let result = self.wait(task).await?;
             match results.last_mut().filter(|(last, _)| *last == result) {
                 Some((_, times)) => *times += 1,
@@ -488,7 +517,7 @@ impl Cluster {
                     },
                 },
             };
-            self.event_log.record_result(format!("node {id} {line}"));
+            self.event_log.record_result(format!("{} {id} {line}", self.noun()));
         }
         Ok(())
     }
@@ -497,46 +526,15 @@ impl Cluster {
         lock(&self.world).service(id)
     }
 
-    /// Executes a command that concerns one host.
-    fn host_command(&self, what: &str, id: u64, bytes: Option<&str>) -> StepResult {
-        let mut world = lock(&self.world);
-        world.hosts.get(&id).ok_or("unknown host")?;
-        match (what, bytes) {
-            ("start", None) if world.hosts[&id].process.is_some() => return Err("the host is running".to_owned()),
-            ("start", None) => {
-                // A removed member must refuse to run, even if an operator starts it again.
-                if world.hosts[&id].state == State::Removed {
-                    world.host(id).state = State::Healthy;
-                }
-                world.start(id);
-            }
-            ("stop", None) => world.stop(id),
-            ("kill", None) => world.kill(id),
-            ("restart", None) => {
-                world.kill(id);
-                world.start(id);
-            }
-            ("freeze", None) => world.freeze(id),
-            ("thaw", None) => world.thaw(id),
-            ("power-cut", None) => world.cut_power(id),
-            ("upgrade", None) => world.host(id).is_old = false,
-            ("tear", None) => {
-                let host = world.host(id);
-                host.tears = true;
-                host.disk.stop_at(host.disk.operations());
-            }
-            ("wipe", None) => world.wipe(id),
-            ("flip", None) => return flip(&mut world, id),
-            ("full-disk", Some("off")) => world.host(id).disk.set_capacity(None),
-            ("full-disk", Some(bytes)) => world.host(id).limit_disk(number(bytes)?),
-            _ => return Err("unknown command".to_owned()),
-        }
-        Ok(())
+    /// Returns what the output calls a member. The log lines, which the lab leaves out, say "node".
+    fn noun(&self) -> &'static str {
+        if self.is_lab { "member" } else { "node" }
     }
 
     /// Repairs all faults. Then checks that every member serves requests, that all have the same
     /// values, and that the history is linearizable.
     async fn agree(&mut self) -> StepResult {
+        self.partitions = Partitions::default();
         {
             let mut world = lock(&self.world);
             world.net.cut.clear();
@@ -557,14 +555,14 @@ impl Cluster {
         }
         recovery::check_recovery(&self.world, 1).await;
         self.check_oracle()?;
-        // Omit the recovery events. A script can show them with `heal` and `run`.
+        // Omit the recovery events. A script can show them with `reconnect` and `run`.
         self.event_log.take();
         let mut content = String::new();
         let members = faults::expected(&lock(&self.world));
         for id in &members {
             let mut found = String::new();
             for key in self.keys.clone().iter().filter(|key| !key.starts_with("many")) {
-                let task = self.request(&["get", &id.to_string(), key])?;
+                let task = self.get(*id, key);
                 found += &format!(", {key} is {}", self.wait(task).await?);
             }
             if content.is_empty() {
@@ -580,6 +578,20 @@ impl Cluster {
 }
 
 impl World {
+    fn script_members(&self) -> Members {
+        let mut states = BTreeMap::new();
+        for (id, host) in &self.hosts {
+            let state = match &host.process {
+                Some(process) if process.gate.is_frozen() => ProcessState::Frozen,
+                Some(_) => ProcessState::Running,
+                None => ProcessState::Down,
+            };
+            states.insert(*id, state);
+        }
+        let leader = (1..=self.newest_term()).rev().find_map(|term| self.leader_of(term));
+        Members { states, leader }
+    }
+
     fn newest_term(&self) -> u64 {
         let processes = self.hosts.values().filter_map(|host| host.process.as_ref());
         processes.map(|process| process.service.leadership().term).max().unwrap_or(0)
@@ -594,8 +606,92 @@ impl World {
     }
 }
 
-fn lose(rules: &mut MessageRules, what: &[&str]) -> StepResult {
+fn act(world: &mut World, action: Action, id: u64) -> StepResult {
+    match action {
+        Action::Freeze => world.freeze(id),
+        Action::Thaw => world.thaw(id),
+        Action::Kill => world.kill(id),
+        Action::Start => start(world, id)?,
+        Action::Restart => {
+            world.kill(id);
+            start(world, id)?;
+        }
+    }
+    Ok(())
+}
+
+fn start(world: &mut World, id: u64) -> StepResult {
+    if let State::Lost(_) = world.hosts[&id].state {
+        return Err(format!("member {id} has lost its data; remove it, and add a new member"));
+    }
+    // A removed member must refuse to run, even if an operator starts it again.
+    world.host(id).state = State::Healthy;
+    world.start(id);
+    Ok(())
+}
+
+/// Executes a command of the lab that concerns one host.
+fn host_command(world: &mut World, name: &str, arguments: &[&str], members: &Members) -> StepResult {
+    match (name, arguments) {
+        ("stop", [member]) => world.stop(members.find_in(member, &[ProcessState::Running])?),
+        ("power-cut", [member]) => world.cut_power(members.find(member)?),
+        ("upgrade", [member]) => {
+            let host = world.host(members.find(member)?);
+            if !host.is_old {
+                return Err(format!("member {} already has the new version", host.id));
+            }
+            host.is_old = false;
+        }
+        ("tear", [member]) => {
+            let host = world.host(members.find(member)?);
+            host.tears = true;
+            host.disk.stop_at(host.disk.operations());
+        }
+        ("wipe", [member]) => world.wipe(members.find(member)?),
+        ("flip", [member]) => flip(world, members.find(member)?)?,
+        ("full-disk", [member, "off"]) => {
+            let disk = &world.host(members.find(member)?).disk;
+            if !disk.has_capacity_limit() {
+                return Err(ALREADY_OFF.to_owned());
+            }
+            disk.set_capacity(None);
+        }
+        ("full-disk", [member, bytes]) => world.host(members.find(member)?).limit_disk(number(bytes)?),
+        ("hung-disk", [member, state]) => {
+            let hung = &world.host(members.find(member)?).hung;
+            let mut is_hung = *hung.borrow();
+            switch(&mut is_hung, state)?;
+            hung.send_replace(is_hung);
+        }
+        ("slow-disk", [member, time]) => world.host(members.find(member)?).sync_millis = millis(time)?,
+        ("slow-link", [member, "off"]) => {
+            world.net.slow.remove(&members.find(member)?).ok_or(ALREADY_OFF)?;
+        }
+        ("slow-link", [member, bytes]) => {
+            let link = SlowLink::new(number_up_to(bytes, u32::MAX.into())?);
+            world.net.slow.insert(members.find(member)?, link);
+        }
+        _ => return Err(usage(name)),
+    }
+    Ok(())
+}
+
+/// Turns a setting `on` or `off`.
+fn switch(is_on: &mut bool, state: &str) -> StepResult {
+    match (state, *is_on) {
+        ("on", false) => *is_on = true,
+        ("off", true) => *is_on = false,
+        ("on" | "off", _) => return Err(format!("it is already {state}")),
+        _ => return Err(format!("{state} is neither on nor off")),
+    }
+    Ok(())
+}
+
+fn lose(rules: &mut MessageRules, what: &[&str], members: &Members) -> StepResult {
     match *what {
+        ["nothing"] if rules.lost_kinds.is_empty() && rules.lost_entries.is_empty() => {
+            return Err("no messages are being lost".to_owned());
+        }
         ["nothing"] => {
             rules.lost_kinds.clear();
             rules.lost_entries.clear();
@@ -603,18 +699,21 @@ fn lose(rules: &mut MessageRules, what: &[&str]) -> StepResult {
         ["entry", index] => rules.lost_entries.push(number(index)?),
         ["InstallSnapshot", ..] => return Err("use: lose-snapshots on".to_owned()),
         [kind] => rules.lost_kinds.push((parse_kind(kind)?, None)),
-        [kind, "to", ref ids @ ..] => {
-            for id in numbers(ids)? {
+        [kind, "to", ref receivers @ ..] if !receivers.is_empty() => {
+            for id in members.find_all(receivers)? {
                 rules.lost_kinds.push((parse_kind(kind)?, Some(id)));
             }
         }
-        _ => return Err("unknown command".to_owned()),
+        _ => return Err(usage("lose")),
     }
     Ok(())
 }
 
 /// Flips a bit on the disk of a stopped host, so that its next start fails.
 fn flip(world: &mut World, id: u64) -> StepResult {
+    if world.hosts[&id].process.is_some() {
+        return Err(format!("member {id} must be down; `kill {id}` kills it"));
+    }
     let segment_bytes = world.hosts[&id].settings.segment_bytes;
     let options = Options { dir: "/data/wal".into(), segment_bytes };
     let mut rng = world.rng.fork();
@@ -637,25 +736,41 @@ fn result_text<E: ToString>(outcome: Result<(), E>) -> String {
     outcome.map_or_else(|error| error.to_string(), |()| "done".to_owned())
 }
 
+fn padded(value: &str, bytes: &str) -> Result<Bytes, String> {
+    let size_bytes = number_up_to(bytes, VALUE_BYTES_MAX as u64)?;
+    let mut value = value.as_bytes().to_vec();
+    value.resize(size_bytes as usize, b'.');
+    Ok(value.into())
+}
+
 /// Returns a value without its padding.
 pub fn without_padding(value: Option<&[u8]>) -> String {
     value.map_or("nothing".to_owned(), |value| String::from_utf8_lossy(value).trim_end_matches('.').to_owned())
 }
 
+/// Parses a number that is small enough for the simulation to calculate with.
 fn number(word: &str) -> Result<u64, String> {
-    word.parse().map_err(|_| format!("{word} is not a number"))
+    let number: u32 = word.parse().map_err(|_| format!("{word} is not a number from 0 to {}", u32::MAX))?;
+    Ok(number.into())
 }
 
-fn numbers(words: &[&str]) -> Result<Vec<u64>, String> {
-    words.iter().map(|word| number(word)).collect()
+fn number_up_to(word: &str, max: u64) -> Result<u64, String> {
+    match word.parse() {
+        Ok(number) if (1..=max).contains(&number) => Ok(number),
+        _ => Err(format!("{word} is not a number from 1 to {max}")),
+    }
 }
 
 fn millis(word: &str) -> Result<Millis, String> {
-    let (count, unit) = word.split_at(word.find(|char: char| !char.is_ascii_digit()).ok_or("a time needs a unit")?);
-    let unit = match unit {
-        "ms" => Duration::from_millis(1),
-        "s" => Duration::from_secs(1),
-        _ => return Err(format!("{word} is not a time")),
+    let millis = if let Some(millis) = word.strip_suffix("ms") {
+        number(millis)?
+    } else if let Some(seconds) = word.strip_suffix('s') {
+        number(seconds)? * 1000
+    } else {
+        return Err(format!("{word} is not a time, such as 500ms or 3s"));
     };
-    Ok(number(count)? * unit.as_millis() as Millis)
+    if millis > TIME_MILLIS_MAX {
+        return Err(format!("{word} is longer than the limit of {}s", TIME_MILLIS_MAX / 1000));
+    }
+    Ok(millis)
 }

@@ -1,7 +1,7 @@
 //! Runs the scripts in `scripts/` and compares their output with the recorded one. A script is one
 //! scenario in a small simulated cluster, written to be read.
 //!
-//! A line that starts with `>` is a command; `commands` describes them. The lines below it are its
+//! A line that starts with `>` is a command; see `scripts/lab --help`. The lines below it are its
 //! output: the result, the log lines of the nodes and the events of the simulation, with the time
 //! since the start of the command. Lines that start with `#` are comments.
 //!
@@ -17,12 +17,14 @@
 pub mod commands;
 pub mod event_log;
 pub mod log_table;
+mod tests;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use raftkv_demo_language::{is_command, split_command};
 use tracing::Dispatch;
 use tracing::subscriber::NoSubscriber;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -85,12 +87,19 @@ pub fn run_script(text: &str) -> (String, Result<(), String>) {
 }
 
 async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), String>) {
+    if !text.lines().any(|line| command_on(line).is_some()) {
+        return (String::new(), Err("the script has no command; write `> ` before each, as in `> lab 3`".to_owned()));
+    }
     let mut cluster = Cluster::new(event_log.clone());
     let mut output = String::new();
     let mut outcome = Ok(());
     for line in text.lines() {
-        let command = line.strip_prefix("> ");
+        let command = command_on(line);
         if command.is_none() && !line.is_empty() && !line.starts_with('#') {
+            if lacks_prompt(line, &output) {
+                outcome = Err(format!("{line}: write `> ` before a command, or `# ` before a comment"));
+                break;
+            }
             continue;
         }
         output += &format!("{line}\n");
@@ -99,11 +108,23 @@ async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), S
         outcome = cluster.execute(command).await.map_err(|why| format!("{command}: {why}"));
         event_log.take().iter().for_each(|line| output += &format!("{line}\n"));
         outcome = outcome.and_then(|()| cluster.check_oracle());
-        if outcome.is_err() {
+        if outcome.is_err() || cluster.has_quit {
             break;
         }
     }
     (output, outcome)
+}
+
+fn command_on(line: &str) -> Option<&str> {
+    line.trim_start().strip_prefix('>').map(str::trim)
+}
+
+/// Returns whether a line is a command without its `>`, which would be skipped as recorded output.
+/// A result such as `lease 7` also begins with a command's name, but the last command has printed it.
+fn lacks_prompt(line: &str, output: &str) -> bool {
+    let (name, _) = split_command(line);
+    let mut last_output = output.lines().rev().take_while(|line| command_on(line).is_none());
+    is_command(name) && !last_output.any(|line| line.trim_start().starts_with(name))
 }
 
 /// Returns the lines of both texts, with `-` before removed and `+` before added ones.
@@ -136,16 +157,16 @@ fn difference(before: &str, after: &str) -> String {
 
 #[test]
 fn wrong_output_and_commands_are_reported() {
-    let (output, outcome) = run_script("# Why.\n> cluster 1\nnode 1 leads in term 9\n> put 1 a one\n> agree\n");
+    let (output, outcome) = run_script("# Why.\n> cluster 1\nnode 1 leads in term 9\n> put a one\n> agree\n");
     assert_eq!(outcome, Ok(()));
     let expected =
-        "# Why.\n> cluster 1\nnode 1 leads in term 2\n> put 1 a one\ndone\n> agree\nmembers 1 agree, a is one\n";
+        "# Why.\n> cluster 1\nnode 1 leads in term 2\n> put a one\ndone\n> agree\nmembers 1 agree, a is one\n";
     assert_eq!(output, expected);
     let changed = difference("> a\none\n> b\nfour\n", "> a\ntwo\nthree\n> b\nfour\n");
     assert_eq!(changed, "  > a\n- one\n+ two\n+ three\n  > b\n  four");
 
     let error = |script: &str| run_script(script).1.expect_err(script);
-    assert!(check_ending("> agree\n> put 1 a one\n").unwrap_err().contains("the last command must be: agree"));
+    assert!(check_ending("> agree\n> put a one\n").unwrap_err().contains("the last command must be: agree"));
     assert!(error("> cluster 1\n> teleport 1\n> agree\n").contains("unknown command"));
     assert!(error("> lab 1\n> rewind\n").contains("no mark"));
     assert!(error("> lab 1\n> campaign 1\n").contains("hold-elections on"));

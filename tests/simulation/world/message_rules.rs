@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Message, MessageType};
+use raftkv_demo_language::Members;
 use raftkv_log::internal::channel::RequestId;
 use raftkv_log::internal::transport::Packet;
 
@@ -46,12 +47,12 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Each word is a member ID or a kind of message, which includes its replies.
-    pub fn new(event_log: EventLog, words: &[&str]) -> Result<Self, String> {
+    /// Each word is a member or a kind of message, which includes its replies.
+    pub fn new(event_log: EventLog, words: &[&str], members: &Members) -> Result<Self, String> {
         let mut trace = Trace { event_log, members: Vec::new(), kinds: Vec::new() };
         for word in words {
-            if let Ok(id) = word.parse() {
-                trace.members.push(id);
+            if *word == "leader" || word.parse::<u64>().is_ok() {
+                trace.members.push(members.find(word)?);
             } else {
                 let kind = parse_kind(word)?;
                 trace.kinds.push(kind);
@@ -78,7 +79,9 @@ impl Trace {
 /// Accepts the name in a trace, or that in raft-rs.
 pub fn parse_kind(word: &str) -> Result<MessageType, String> {
     let mut kinds = MessageType::values().iter().copied();
-    kinds.find(|kind| name(*kind) == word || format!("{kind:?}") == word).ok_or(format!("{word} is not a message"))
+    kinds
+        .find(|kind| name(*kind) == word || format!("{kind:?}") == word)
+        .ok_or(format!("{word} is not a message, such as RequestVote or AppendEntries"))
 }
 
 fn name(kind: MessageType) -> &'static str {
