@@ -10,29 +10,39 @@
   const BACKGROUND_PAGE =
     /^(ARCHITECTURE|CHANGELOG|CONTRIBUTING|crates\/(http|log)\/|docs\/(design\/|performance\/|testing)|tests\/)/;
 
-  /** Returns a pattern for the query as whole words, or its plural. Only a query in capitals is case-sensitive. */
-  function phrasePattern(query) {
-    const escaped = query.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
-    const phrase = escaped.replace(/\s+/g, '\\s+');
-    const flags = query === query.toUpperCase() ? '' : 'i';
-    return new RegExp(`(^|\\W)${phrase}s?(\\W|$)`, flags);
+  /** Returns a pattern for a phrase or its plural. Only a phrase in capitals is case-sensitive. */
+  function pattern(phrase) {
+    const escaped = phrase.replace(/[\\^$.*+?()[\]{}|]/g, '\\$&');
+    const words = escaped.replace(/\s+/g, '\\s+');
+    const flags = phrase === phrase.toUpperCase() ? 'g' : 'gi';
+    return new RegExp(`(^|\\W)${words}s?(?!\\w)`, flags);
   }
 
   function byRank(a, b) {
-    return b.hasPhrase - a.hasPhrase || b.isForUsers - a.isForUsers || b.score - a.score;
+    return (
+      b.isExact - a.isExact ||
+      b.isForUsers - a.isForUsers ||
+      b.isInTitle - a.isInTitle ||
+      b.mentions - a.mentions ||
+      b.score - a.score
+    );
   }
 
   const searchStems = elasticlunr.Index.prototype.search;
   elasticlunr.Index.prototype.search = function (query, options) {
     const stemResults = searchStems.call(this, query, options);
     const scores = new Map(stemResults.map(({ ref, score }) => [ref, score]));
-    const pattern = phrasePattern(query);
+    const phrase = pattern(query);
+    const words = query.split(/\s+/).map(pattern);
     const results = [];
     for (const [ref, doc] of Object.entries(this.documentStore.docs)) {
-      const hasPhrase = pattern.test(doc.title) || pattern.test(doc.body);
-      if (hasPhrase || scores.has(ref)) {
-        const isForUsers = !BACKGROUND_PAGE.test(window.search.doc_urls[ref]);
-        results.push({ ref, doc, hasPhrase, isForUsers, score: scores.get(ref) ?? 0 });
+      const isInTitle = words.every((word) => doc.title.match(word));
+      const mentions = doc.body.match(phrase)?.length ?? 0;
+      const isExact = isInTitle || mentions > 0;
+      const isForUsers = !BACKGROUND_PAGE.test(window.search.doc_urls[ref]);
+      const score = scores.get(ref) ?? 0;
+      if (isExact || score > 0) {
+        results.push({ ref, doc, isExact, isForUsers, isInTitle, mentions, score });
       }
     }
     return results.sort(byRank);

@@ -7,6 +7,8 @@ const SEARCHES = [
   ['--quota-bytes', 'docs/configuration.html'],
   ['restore', 'docs/backup.html'],
   ['MULTI', 'docs/redis.html'],
+  ['raftkv_requests_total', 'docs/monitoring.html'],
+  ['belongs to another cluster', 'docs/configuration.html'],
 ];
 
 async function search(page, query) {
