@@ -171,12 +171,12 @@ fn users_and_jobs_race_with_slow_work() {
 /// before you commit it.
 #[test]
 fn scripts_a_to_k_print_recorded_output() {
-    script_runner::check_all("scripts", |name| name < "l");
+    script_runner::check_all("scripts", None, |name| name < "l");
 }
 
 #[test]
 fn scripts_l_to_z_print_recorded_output() {
-    script_runner::check_all("scripts", |name| name >= "l");
+    script_runner::check_all("scripts", None, |name| name >= "l");
 }
 
 /// Runs an integrity scenario for every fifth seed, and a backup and a startup scenario for every

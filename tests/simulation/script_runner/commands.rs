@@ -27,6 +27,7 @@ use crate::workloads::clients;
 use crate::world::host::{State, member};
 use crate::world::message_rules::{MessageRules, Trace, parse_kind};
 use crate::world::network::Link;
+use crate::world::observer::{Observation, Observer};
 use crate::world::settings::Settings;
 use crate::world::slow_link::SlowLink;
 use crate::world::{Millis, Shared, World, corruption, faults, lock, run_for, run_until, run_while};
@@ -52,7 +53,7 @@ type StepResult = Result<(), String>;
 
 /// The simulated cluster of a script.
 pub struct Cluster {
-    world: Shared,
+    pub world: Shared,
     event_log: EventLog,
     /// Term of the last leader that `wait-for-leader` found.
     term: u64,
@@ -85,6 +86,7 @@ impl Cluster {
         let settings = Settings { snapshot_count: 20, snapshot_log_bytes: 16 << 10, ..Settings::default() };
         let world = World::new(SEED, settings);
         lock(&world).scripted = true;
+        lock(&world).observer = Some(Observer::new(event_log.clone()));
         Cluster {
             world,
             event_log,
@@ -379,9 +381,10 @@ impl Cluster {
 
     /// Prints the response to a request. It waits for it, unless the request runs in the background.
     async fn report(&mut self, command: &str, task: JoinHandle<String>, target: Target) -> StepResult {
+        let request = command.trim_end_matches(['&', ' ']).to_owned();
+        self.observe_request(target.member, &request);
         if target.is_background {
             let event_log = self.event_log.clone();
-            let request = command.trim_end_matches(['&', ' ']).to_owned();
             self.background.push(tokio::spawn(async move {
                 let result = task.await.unwrap_or_else(|error| error.to_string());
                 event_log.record_event(&format!("{request}: {result}"));
@@ -393,12 +396,19 @@ impl Cluster {
         Ok(())
     }
 
+    /// Shows the newest request to the observer.
+    fn observe_request(&self, member: u64, text: &str) {
+        lock(&self.world).observe(|| Observation::Request { client: self.requests, member, text: text.to_owned() });
+    }
+
     /// Starts a request. The task returns the response as one line.
     fn send(&mut self, request: impl Future<Output = String> + Send + 'static) -> JoinHandle<String> {
         self.requests += 1;
+        let (world, client) = (self.world.clone(), self.requests);
         let began = Instant::now();
         tokio::spawn(async move {
             let result = request.await;
+            lock(&world).observe(|| Observation::Response { client, text: result.clone() });
             match began.elapsed().as_secs_f64() {
                 short if short < 0.1 => result,
                 long => format!("{result} (after {long:.1} s)"),
@@ -462,6 +472,7 @@ impl Cluster {
     async fn propose(&mut self, id: u64, key: &str, values: &[&str]) {
         for value in values {
             let task = self.put(id, key, value.to_string().into());
+            self.observe_request(id, &format!("put {key} {value} at {id}"));
             self.background.push(tokio::spawn(async move { drop(task.await) }));
             run_for(&self.world, ROUND_TRIPS_MILLIS).await;
         }

@@ -1,15 +1,20 @@
 //! Records the events of a script in order: the log lines of the nodes and the notes of the
 //! simulated world. The script runner installs it as the `tracing` subscriber of its thread.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use raft::StateRole;
 use tokio::time::Instant;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, span};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
+
+/// The target of the log lines of raft-rs. It logs each change of role, at the debug level.
+const RAFT_TARGET: &str = "raftkv::raft";
 
 /// The events so far. Clones share them.
 #[derive(Clone, Default)]
@@ -23,6 +28,8 @@ struct Recorded {
     /// Times are relative to this instant.
     since: Option<Instant>,
     is_quiet: bool,
+    /// The new role of each host that has logged one.
+    roles: BTreeMap<u64, StateRole>,
 }
 
 impl EventLog {
@@ -54,6 +61,11 @@ impl EventLog {
         std::mem::take(&mut self.recorded().lines)
     }
 
+    /// Returns the role that a host has assumed since the last call.
+    pub fn take_role(&self, host: u64) -> Option<StateRole> {
+        self.recorded().roles.remove(&host)
+    }
+
     fn recorded(&self) -> MutexGuard<'_, Recorded> {
         self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -64,7 +76,8 @@ struct Host(u64);
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        metadata.is_span() || *metadata.level() <= Level::INFO
+        let level_max = if metadata.target() == RAFT_TARGET { Level::DEBUG } else { Level::INFO };
+        metadata.is_span() || *metadata.level() <= level_max
     }
 
     fn on_new_span(&self, attributes: &span::Attributes<'_>, id: &span::Id, context: Context<'_, S>) {
@@ -76,17 +89,20 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
-        if self.recorded().is_quiet {
-            return;
-        }
         let mut line = Line::default();
         event.record(&mut line);
+        let host = context.lookup_current().and_then(|span| span.extensions().get::<Host>().map(|host| host.0));
+        if let (Some(host), Some(role)) = (host, parse_role(&line.message)) {
+            self.recorded().roles.insert(host, role);
+        }
+        if self.recorded().is_quiet || *event.metadata().level() > Level::INFO {
+            return;
+        }
         let target = event.metadata().target();
         // Errors that the simulated disk injects at a power cut are left out: a process without
         // power logs nothing.
         let is_included = target.starts_with("raftkv") && !line.fields.contains("(injected)");
         if is_included {
-            let host = context.lookup_current().and_then(|span| span.extensions().get::<Host>().map(|host| host.0));
             let host = host.map_or("a node".to_owned(), |host| format!("node {host}"));
             self.record_event(&format!("{host}: {}{}", line.message, line.fields));
         } else if target.ends_with("::world") {
@@ -94,6 +110,18 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
             let (_, note) = line.message.split_once(' ').expect("a time and a note");
             self.record_event(note);
         }
+    }
+}
+
+/// Parses a log line of raft-rs such as "became leader at term 2".
+fn parse_role(message: &str) -> Option<StateRole> {
+    let (change, _term) = message.split_once(" at term ")?;
+    match change {
+        "became follower" => Some(StateRole::Follower),
+        "became pre-candidate" => Some(StateRole::PreCandidate),
+        "became candidate" => Some(StateRole::Candidate),
+        "became leader" => Some(StateRole::Leader),
+        _ => None,
     }
 }
 

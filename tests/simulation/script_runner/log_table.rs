@@ -6,7 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use protobuf::Message as _;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState};
+use raft::StateRole;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_kv::command::{Command, Envelope};
 use raftkv_log::internal::channel::Writes;
 use raftkv_log::internal::cluster::BOOTSTRAP;
@@ -23,14 +24,46 @@ pub struct Volatile {
     pub voters: Vec<u64>,
 }
 
-/// One member. Its term, its vote and its entries are read from its disk.
+/// What a member has on its disk.
+#[derive(Clone, Default, PartialEq)]
+pub struct Stored {
+    pub term: u64,
+    pub vote: u64,
+    /// The term and the content of each entry, by index.
+    pub entries: BTreeMap<u64, (u64, String)>,
+    /// The index of the entry that makes this member a voter.
+    pub promotion: Option<u64>,
+}
+
+impl Stored {
+    pub fn read(host: &Host) -> Result<Self, wal::Error> {
+        if host.disk.used_bytes() == 0 {
+            return Ok(Stored::default());
+        }
+        // A copy, because faults are scheduled by the number of operations on a disk.
+        let (recovered, _corruption) = Recovered::read(Arc::new(host.disk.fork()), Path::new("/data/wal"))?;
+        let (base, content) = recovered.compacted.map_or((BOOTSTRAP, "initial members"), |last| (last, "snapshot"));
+        let mut entries = BTreeMap::from([(base.index, (base.term, content.to_owned()))]);
+        let mut promotion = None;
+        for entry in recovered.entries.read() {
+            let entry = entry?;
+            entries.insert(entry.index, (entry.term, describe(&entry)));
+            let promotes =
+                |change: &ConfChangeSingle| change.change_type == ConfChangeType::AddNode && change.node_id == host.id;
+            if membership_changes(&entry).iter().any(promotes) {
+                promotion = Some(entry.index);
+            }
+        }
+        Ok(Stored { term: recovered.hard_state.term, vote: recovered.hard_state.vote, entries, promotion })
+    }
+}
+
+/// One member.
 pub struct Row {
     id: u64,
     role: &'static str,
     commit: Option<u64>,
-    hard_state: HardState,
-    /// The term and the content of each entry, by index.
-    entries: BTreeMap<u64, (u64, String)>,
+    stored: Stored,
 }
 
 impl Row {
@@ -38,42 +71,29 @@ impl Row {
         let role = match (&host.process, volatile.map(|volatile| volatile.role)) {
             (Some(process), None) if process.gate.is_frozen() => "frozen",
             (_, None) => "down",
-            (Some(process), Some(Role::Candidate)) if process.peer_table.is_pre_voting => "pre-vote",
+            (Some(process), Some(Role::Candidate)) if process.raft_role == StateRole::PreCandidate => "pre-vote",
             (_, Some(Role::Candidate)) => "candidate",
             (_, Some(Role::Leader)) => "leader",
             (_, Some(Role::Follower)) => "follower",
             (_, Some(Role::Learner)) => "learner",
         };
         let commit = volatile.map(|volatile| volatile.commit);
-        let mut row = Row { id: host.id, role, commit, hard_state: HardState::default(), entries: BTreeMap::new() };
-        if host.disk.used_bytes() == 0 {
-            return Ok(row);
-        }
-        // A copy, because faults are scheduled by the number of operations on a disk.
-        let (recovered, _corruption) = Recovered::read(Arc::new(host.disk.fork()), Path::new("/data/wal"))?;
-        let (base, content) = recovered.compacted.map_or((BOOTSTRAP, "initial members"), |last| (last, "snapshot"));
-        row.entries.insert(base.index, (base.term, content.to_owned()));
-        for entry in recovered.entries.read() {
-            let entry = entry?;
-            row.entries.insert(entry.index, (entry.term, describe(&entry)));
-        }
-        row.hard_state = recovered.hard_state;
-        Ok(row)
+        Ok(Row { id: host.id, role, commit, stored: Stored::read(host)? })
     }
 }
 
 /// Returns the lines of the table, with the columns from index `first` on.
 pub fn table(rows: &[Row], first: u64) -> Vec<String> {
-    let last = rows.iter().filter_map(|row| row.entries.keys().last().copied()).max().unwrap_or(0);
+    let last = rows.iter().filter_map(|row| row.stored.entries.keys().last().copied()).max().unwrap_or(0);
     let width = last.to_string().len().max(2) + 1;
     let indexes: String = (first..=last).map(|index| format!("{index:>width$}")).collect();
     let mut lines = vec![format!("member  role       term  vote  commit  index{indexes}")];
-    for Row { id, role, commit, hard_state, entries } in rows {
-        let [term, vote, commit] = [hard_state.term, hard_state.vote, commit.unwrap_or(0)]
+    for Row { id, role, commit, stored } in rows {
+        let [term, vote, commit] = [stored.term, stored.vote, commit.unwrap_or(0)]
             .map(|number| if number == 0 { "-".to_owned() } else { number.to_string() });
         let mut line = format!("{id:>6}  {role:<9}  {term:>4}  {vote:>4}  {commit:>6}      |");
         for index in first..=last {
-            let term = entries.get(&index).map_or(String::new(), |(term, _)| term.to_string());
+            let term = stored.entries.get(&index).map_or(String::new(), |(term, _)| term.to_string());
             line += &format!("{term:>width$}");
         }
         lines.push(line.trim_end().to_owned());
@@ -83,16 +103,22 @@ pub fn table(rows: &[Row], first: u64) -> Vec<String> {
 
 /// Returns a line with the content of each distinct entry from index `first` on.
 pub fn contents(rows: &[Row], first: u64) -> Vec<String> {
-    let mut entries = Vec::from_iter(rows.iter().flat_map(|row| row.entries.range(first..)));
+    let mut entries = Vec::from_iter(rows.iter().flat_map(|row| row.stored.entries.range(first..)));
     entries.sort();
     entries.dedup();
     entries.into_iter().map(|(index, (term, content))| format!("{index:>4}@{term}  {content}")).collect()
 }
 
+fn membership_changes(entry: &Entry) -> Vec<ConfChangeSingle> {
+    if entry.get_entry_type() != EntryType::EntryConfChangeV2 {
+        return Vec::new();
+    }
+    ConfChangeV2::parse_from_bytes(&entry.data).expect("a leader has encoded the change").changes.into()
+}
+
 fn describe(entry: &Entry) -> String {
     if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-        let change = ConfChangeV2::parse_from_bytes(&entry.data).expect("a leader has encoded the change");
-        return Vec::from_iter(change.changes.iter().map(describe_change)).join(", ");
+        return Vec::from_iter(membership_changes(entry).iter().map(describe_change)).join(", ");
     }
     if !entry.context.is_empty() {
         let writes = Writes::read(entry.context.clone(), entry.data.clone()).expect("a leader has packed the writes");

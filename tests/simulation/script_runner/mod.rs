@@ -13,10 +13,12 @@
 //! | [`commands`] | The commands of a script |
 //! | [`event_log`] | The log lines and events that a command prints |
 //! | [`log_table`] | The output of the command `log` |
+//! | [`recording`] | The steps of an experiment, which the site plays |
 
 pub mod commands;
 pub mod event_log;
 pub mod log_table;
+pub mod recording;
 mod tests;
 
 use std::collections::BTreeSet;
@@ -31,14 +33,15 @@ use tracing_subscriber::layer::SubscriberExt as _;
 
 use self::commands::Cluster;
 use self::event_log::EventLog;
-use crate::world::panics;
+use self::recording::Recording;
+use crate::world::{lock, panics};
 
 /// Environment variable that makes the test update the scripts.
 const RECORD: &str = "RAFTKV_RECORD_SCRIPTS";
 
 /// Runs the scripts whose names are selected. Panics with the differences, or records the new output
-/// if [`RECORD`] is set.
-pub fn check_all(dir: &str, is_selected: impl Fn(&str) -> bool) {
+/// if [`RECORD`] is set. Does the same for their recordings, if those have a directory.
+pub fn check_all(dir: &str, recordings_dir: Option<&Path>, is_selected: impl Fn(&str) -> bool) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
     let entries = fs::read_dir(&dir).expect("read the scripts directory");
     let names = entries.map(|entry| entry.expect("read the scripts directory").file_name());
@@ -49,16 +52,32 @@ pub fn check_all(dir: &str, is_selected: impl Fn(&str) -> bool) {
     for name in names {
         let file = dir.join(&name);
         let expected = fs::read_to_string(&file).expect("read a script");
-        let (output, outcome) = run_script(&expected);
+        let mut recording = recordings_dir.map(|_| Recording::default());
+        let (output, outcome) = run_and_record(&expected, recording.as_mut());
         if let Err(why) = outcome.and_then(|()| check_ending(&expected)) {
             failures.push(format!("{name}: {why}\n{output}"));
-        } else if std::env::var_os(RECORD).is_some() {
-            fs::write(&file, output).expect("write a script");
-        } else if output != expected {
-            failures.push(format!("{name} has a different output:\n{}", difference(&expected, &output)));
+            continue;
+        }
+        failures.extend(check_file(&file, &output).err());
+        if let Some((dir, recording)) = recordings_dir.zip(recording) {
+            let file = dir.join(&name).with_extension("jsonl");
+            failures.extend(check_file(&file, &recording.into_json_lines()).err());
         }
     }
     assert!(failures.is_empty(), "\n{}\n{RECORD}=1 records the new output.", failures.join("\n"));
+}
+
+/// Compares a file with the output of a run, or writes the output to it if [`RECORD`] is set.
+fn check_file(file: &Path, output: &str) -> Result<(), String> {
+    let name = file.display();
+    if std::env::var_os(RECORD).is_some() {
+        return fs::write(file, output).map_err(|error| format!("cannot write {name}: {error}"));
+    }
+    let expected = fs::read_to_string(file).map_err(|error| format!("cannot read {name}: {error}"))?;
+    if output != expected {
+        return Err(format!("{name} has a different output:\n{}", difference(&expected, output)));
+    }
+    Ok(())
 }
 
 fn check_ending(script: &str) -> Result<(), String> {
@@ -70,6 +89,10 @@ fn check_ending(script: &str) -> Result<(), String> {
 
 /// Runs a script. Returns the script with its new output, up to the first failed command.
 pub fn run_script(text: &str) -> (String, Result<(), String>) {
+    run_and_record(text, None)
+}
+
+fn run_and_record(text: &str, recording: Option<&mut Recording>) -> (String, Result<(), String>) {
     raftkv_base::blocking::in_place();
     panics::keep();
     // If only one subscriber exists, `tracing` asks it once, on any thread, whether a log line is
@@ -80,13 +103,17 @@ pub fn run_script(text: &str) -> (String, Result<(), String>) {
     let subscriber = tracing_subscriber::registry().with(event_log.clone());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let result = tracing::subscriber::with_default(subscriber, || {
-        runtime.expect("build a runtime").block_on(async { run_commands(text, &event_log).await })
+        runtime.expect("build a runtime").block_on(async { run_commands(text, &event_log, recording).await })
     });
     panics::print();
     result
 }
 
-async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), String>) {
+async fn run_commands(
+    text: &str,
+    event_log: &EventLog,
+    mut recording: Option<&mut Recording>,
+) -> (String, Result<(), String>) {
     if !text.lines().any(|line| command_on(line).is_some()) {
         return (String::new(), Err("the script has no command; write `> ` before each, as in `> lab 3`".to_owned()));
     }
@@ -103,6 +130,12 @@ async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), S
             continue;
         }
         output += &format!("{line}\n");
+        if let Some(recording) = &mut recording {
+            match command {
+                Some(command) => recording.before_command(command, &mut lock(&cluster.world)),
+                None => recording.on_comment(line, &lock(&cluster.world)),
+            }
+        }
         let Some(command) = command else { continue };
         event_log.begin_command();
         outcome = cluster.execute(command).await.map_err(|why| format!("{command}: {why}"));
@@ -110,6 +143,9 @@ async fn run_commands(text: &str, event_log: &EventLog) -> (String, Result<(), S
         outcome = outcome.and_then(|()| cluster.check_oracle());
         if outcome.is_err() || cluster.has_quit {
             break;
+        }
+        if let Some(recording) = &mut recording {
+            recording.after_command(command, &mut lock(&cluster.world));
         }
     }
     (output, outcome)

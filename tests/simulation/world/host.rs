@@ -77,7 +77,7 @@ pub struct Host {
     /// The process once it runs raft.
     pub process: Option<Process>,
     /// A request to join is in progress.
-    joining: bool,
+    pub joining: bool,
     /// On its first start, the host joins a cluster instead of bootstrapping one.
     pub joiner: bool,
     pub tick: Duration,

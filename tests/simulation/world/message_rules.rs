@@ -35,6 +35,23 @@ impl MessageRules {
     pub fn loses_entry(&self, message: &Message) -> bool {
         message.entries.iter().any(|entry| self.lost_entries.contains(&entry.index))
     }
+
+    /// Returns a phrase for each rule that holds or loses messages.
+    pub fn describe(&self) -> Vec<String> {
+        let mut rules = Vec::new();
+        if self.holds_pre_votes {
+            rules.push("holds back pre-votes".to_owned());
+        }
+        for (kind, to) in &self.lost_kinds {
+            match to {
+                None => rules.push(format!("loses all {}", name(*kind))),
+                Some(_) if self.lost_kinds.contains(&(*kind, None)) => {}
+                Some(to) => rules.push(format!("loses {} to {to}", name(*kind))),
+            }
+        }
+        rules.extend(self.lost_entries.iter().map(|index| format!("loses entry {index}")));
+        rules
+    }
 }
 
 /// Prints the selected messages when they are sent.
@@ -64,9 +81,7 @@ impl Trace {
 
     pub fn record(&self, message: &Message, is_lost: bool) {
         let Message { from, to, msg_type, .. } = *message;
-        let is_heartbeat = matches!(msg_type, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse);
-        let is_periodic = is_heartbeat && !confirms_read(message);
-        let has_kind = if self.kinds.is_empty() { !is_periodic } else { self.kinds.contains(&msg_type) };
+        let has_kind = if self.kinds.is_empty() { !is_periodic(message) } else { self.kinds.contains(&msg_type) };
         let has_member = self.members.is_empty() || self.members.contains(&from) || self.members.contains(&to);
         if has_kind && has_member {
             let lost = if is_lost { " (lost)" } else { "" };
@@ -84,7 +99,7 @@ pub fn parse_kind(word: &str) -> Result<MessageType, String> {
         .ok_or(format!("{word} is not a message, such as RequestVote or AppendEntries"))
 }
 
-fn name(kind: MessageType) -> &'static str {
+pub fn name(kind: MessageType) -> &'static str {
     match kind {
         MessageType::MsgRequestPreVote => "PreVote",
         MessageType::MsgRequestPreVoteResponse => "PreVoteReply",
@@ -102,12 +117,18 @@ fn name(kind: MessageType) -> &'static str {
     }
 }
 
+/// Whether this is a heartbeat that the leader's timer has caused, or the reply to one.
+pub fn is_periodic(message: &Message) -> bool {
+    let is_heartbeat = matches!(message.msg_type, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse);
+    is_heartbeat && !confirms_read(message)
+}
+
 fn confirms_read(heartbeat: &Message) -> bool {
     heartbeat.context.len() == RequestId::BYTES
 }
 
 /// Describes a message. `7@2` is the entry with index 7 and term 2.
-fn fields(message: &Message) -> String {
+pub fn fields(message: &Message) -> String {
     use MessageType::*;
     let Message { term, index, log_term, commit, reject, reject_hint, .. } = *message;
     let rest = match message.msg_type {

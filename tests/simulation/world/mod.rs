@@ -14,6 +14,7 @@
 //! | [`slow_link`] | A link with limited bandwidth |
 //! | [`dns`] | Host names |
 //! | [`message_rules`] | The raft messages that a script shows, loses or holds |
+//! | [`observer`] | What the recordings of the lab see |
 //! | [`faults`] | The random faults of a seed, and their repair |
 //! | [`corruption`] | Flipped bits on the disk of a stopped host |
 
@@ -24,6 +25,7 @@ pub mod faults;
 pub mod host;
 pub mod message_rules;
 pub mod network;
+pub mod observer;
 pub mod panics;
 pub mod process;
 pub mod settings;
@@ -43,6 +45,7 @@ use xxhash_rust::xxh3::Xxh3;
 use self::host::Host;
 use self::message_rules::MessageRules;
 use self::network::{Link, Network};
+use self::observer::Observer;
 use self::settings::Settings;
 use crate::checkers::findings::Findings;
 use crate::checkers::oracle::Oracle;
@@ -94,6 +97,7 @@ pub struct World {
     pub removed: BTreeSet<u64>,
     pub net: Network,
     pub message_rules: MessageRules,
+    pub observer: Option<Observer>,
     pub oracle: Oracle,
     pub findings: Findings,
     pub history: History,
@@ -141,6 +145,7 @@ impl World {
                 removed: BTreeSet::new(),
                 net: Network::default(),
                 message_rules: MessageRules::default(),
+                observer: None,
                 oracle: Oracle::new(),
                 findings: Findings::default(),
                 history: History::new(),

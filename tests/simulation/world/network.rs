@@ -26,6 +26,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
 
 use crate::startup;
+use crate::world::observer::Observation;
 use crate::world::slow_link::SlowLink;
 use crate::world::{Millis, Shared, World, lock};
 
@@ -186,8 +187,6 @@ pub struct PeerTable {
     snapshots_in_flight: BTreeSet<u64>,
     /// The leader that this process reports to its peers.
     pub leader: u64,
-    /// Whether its last request for votes was a pre-vote. Its status does not tell.
-    pub is_pre_voting: bool,
 }
 
 impl PeerTable {
@@ -236,6 +235,7 @@ impl Peers for SimulatedPeers {
         let (from, (reply, response)) = (self.member, oneshot::channel());
         let size_bytes = proposals.iter().map(|(_, command)| command.len()).sum();
         let request = move |reply| Event::Propose { from, proposals, reply };
+        self.with(|world| world.observe_forwarding(self.id, leader));
         self.with(|world| world.forward(self.id, self.generation, leader, size_bytes, request, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
@@ -440,7 +440,7 @@ impl World {
     }
 
     /// Shows an outgoing message to the oracle.
-    fn observe(&mut self, from: u64, message: &Message) {
+    fn show_to_oracle(&mut self, from: u64, message: &Message) {
         let process = self.hosts[&from].process.as_ref().expect("the sender is running");
         let (member, directory_id) = (process.member, process.process.directory_id);
         // Without the shipped startup, a wiped host runs under its old ID until a peer rejects it.
@@ -454,20 +454,26 @@ impl World {
     }
 
     /// Shows a message to a script, unless its receiver is down.
-    fn trace(&self, message: &Message, is_lost: bool) {
-        if let Some(trace) = &self.message_rules.trace
-            && self.process_id(message.to).is_some()
-        {
+    fn trace(&mut self, message: &Message, is_lost: bool) {
+        if self.process_id(message.to).is_none() {
+            return;
+        }
+        if let Some(trace) = &self.message_rules.trace {
             trace.record(message, is_lost);
         }
+        self.observe(|| Observation::Sent { message: Box::new(message.clone()), is_lost });
+    }
+
+    /// Shows forwarded writes to the observer. They travel outside raft, in place of its `MsgPropose`.
+    fn observe_forwarding(&mut self, from: u64, to: u64) {
+        let is_lost = self.connected(from, to).is_none() || !self.net.reaches(from, to);
+        let message = Message { from, to, msg_type: MessageType::MsgPropose, ..Message::default() };
+        self.observe(|| Observation::Sent { message: Box::new(message), is_lost });
     }
 
     /// Transmits a message, unless a script holds it.
     fn send(&mut self, from: u64, generation: u64, packet: Packet) {
         let is_pre_vote = packet.message.msg_type == MessageType::MsgRequestPreVote;
-        if is_pre_vote || packet.message.msg_type == MessageType::MsgRequestVote {
-            self.peer_table(from).is_pre_voting = is_pre_vote;
-        }
         if is_pre_vote && self.message_rules.holds_pre_votes {
             self.message_rules.held.insert(Link { from, to: packet.message.to }, (generation, packet));
         } else {
@@ -486,7 +492,7 @@ impl World {
 
     fn transmit(&mut self, from: u64, generation: u64, packet: Packet) {
         let message = &packet.message;
-        self.observe(from, message);
+        self.show_to_oracle(from, message);
         self.messages += 1;
         let peer = message.to;
         let receiver = self.connected(from, peer);
@@ -522,7 +528,7 @@ impl World {
         let message = &packet.message;
         let (from, to) = (sender.host, receiver.host);
         if !self.net.reaches(from, to) || self.process(to, receiver.generation).is_none() {
-            return;
+            return self.observe(|| Observation::Dropped { message: Box::new(message.clone()) });
         }
         // Drop duplicates and messages from an earlier boot.
         let Some((newest, window)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
@@ -772,7 +778,7 @@ impl World {
 
     fn send_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) {
         assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot);
-        self.observe(from, &message);
+        self.show_to_oracle(from, &message);
         let to = message.to;
         if !self.peer_table(from).snapshots_in_flight.insert(to) {
             return self.snapshot_sent(from, generation, to, false);

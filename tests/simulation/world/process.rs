@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use raft::StateRole;
 use raftkv_kv::Service;
 use raftkv_kv::Store;
 use raftkv_kv::command::{Command, Envelope};
@@ -75,6 +76,8 @@ pub struct Process {
     pub snapshots: Arc<Snapshots>,
     pub peer_events: mpsc::Sender<Event>,
     pub peer_table: PeerTable,
+    /// The role that raft-rs has logged last. Only the observer of a script updates it.
+    pub raft_role: StateRole,
     pub stop: CancellationToken,
     /// The process was told to stop, or has stopped by itself.
     pub stopping: bool,
@@ -168,6 +171,8 @@ struct GatedTask<F> {
     id: u64,
     /// Adds the host to the log lines of the node.
     span: tracing::Span,
+    /// The world has an observer. Without one, a turn need not lock the world.
+    is_observed: bool,
 }
 
 impl<F: Future> Future for GatedTask<F> {
@@ -196,6 +201,9 @@ impl<F: Future> Future for GatedTask<F> {
             let id = this.id;
             lock(&this.world).after(0, move |world| world.cut_power(id));
             return Poll::Pending;
+        }
+        if this.is_observed {
+            lock(&this.world).observe_member(this.id);
         }
         outcome
     }
@@ -275,6 +283,7 @@ impl World {
             snapshots,
             peer_events,
             peer_table: PeerTable::default(),
+            raft_role: StateRole::Follower,
             stop,
             stopping: false,
             gate,
@@ -364,7 +373,8 @@ impl World {
         task: impl Future<Output = ()> + Send + 'static,
     ) -> AbortHandle {
         let (world, span) = (self.shared(), tracing::info_span!(parent: None, "host", id));
-        let gated = GatedTask { task: Box::pin(task), gate, thawed: None, world: world.clone(), id, span };
+        let is_observed = self.observer.is_some();
+        let gated = GatedTask { task: Box::pin(task), gate, thawed: None, world: world.clone(), id, span, is_observed };
         let task = tokio::spawn(gated);
         let abort = task.abort_handle();
         tokio::spawn(async move {
