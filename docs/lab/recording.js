@@ -1,0 +1,52 @@
+// Reads a recording. tests/simulation/script_runner/recording/format.rs writes it.
+
+const EMPTY = { members: new Map(), clients: new Map(), entries: new Map(), network: { cut: [], rules: [] } };
+
+/** Returns the steps of an experiment, each with its messages and the state `before` and `after` it. */
+export async function loadSteps(name) {
+  const url = new URL(`recordings/${name}.jsonl`, import.meta.url);
+  const response = await fetch(url);
+  if (!response.ok) throw new Error(`${url} returned status ${response.status}`);
+  const text = await response.text();
+
+  const steps = [];
+  for (const json of text.trim().split('\n')) {
+    const line = JSON.parse(json);
+    if (line.step) steps.push(beginStep(line.step, steps.at(-1)));
+    else addLine(steps.at(-1), line);
+  }
+  return steps;
+}
+
+function beginStep(heading, previous) {
+  if (heading.kind === 'start' || heading.kind === 'rewind') {
+    const state = structuredClone(EMPTY);
+    return { ...heading, elapsedMillis: 0, messages: [], before: state, after: state };
+  }
+  const elapsedMillis = heading.millis - previous.millis;
+  return { ...heading, elapsedMillis, messages: [], before: previous.after, after: structuredClone(previous.after) };
+}
+
+function addLine({ messages, after }, line) {
+  if (line.message) messages.push(line.message);
+  else if (line.member) after.members.set(line.member.id, line.member);
+  else if (line.client) after.clients.set(line.client.id, line.client);
+  else if (line.entry) after.entries.set(`${line.entry.index}@${line.entry.term}`, line.entry.holds);
+  else if (line.network) after.network = line.network;
+  else throw new Error(`unknown line in a recording: ${JSON.stringify(line)}`);
+}
+
+/** Returns the members and the log indexes that the steps need, so that the layout stays still. */
+export function extent(steps) {
+  const members = steps.flatMap((step) => [...step.after.members.values()]);
+  const memberCount = Math.max(...members.map((member) => member.id));
+  const last = Math.max(...members.map((member) => member.log.length));
+  // Begin at the last entry that is committed everywhere, because the entries before it never change.
+  const first = Math.min(...Array.from(steps[0].after.members.values(), (member) => member.commit));
+  return { memberCount, indexes: range(first, last) };
+}
+
+/** Returns the integers from `first` through `last`. */
+export function range(first, last) {
+  return Array.from({ length: last - first + 1 }, (_, offset) => first + offset);
+}
