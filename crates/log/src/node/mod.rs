@@ -68,7 +68,7 @@ mod logger;
 mod members;
 mod memory_log;
 mod messages;
-mod notice;
+pub(crate) mod notice;
 mod peer_table;
 mod pending;
 mod proposals;

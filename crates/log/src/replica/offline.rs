@@ -9,6 +9,7 @@
 //!
 //! A *mark* is a file that keeps members from starting with an unsafe or half-written directory.
 
+mod log_tail;
 #[cfg(not(any(test, feature = "testing")))]
 mod new_cluster;
 #[cfg(any(test, feature = "testing"))]
@@ -18,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+pub use self::log_tail::{EntryContent, LogTail};
 use self::new_cluster::NewCluster;
 use super::apply::Applier;
 use super::data_dir::DataDir;
