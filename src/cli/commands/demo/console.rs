@@ -1,54 +1,92 @@
 //! A reverse proxy for the web console of `raftkv demo`, which keeps working whichever member
 //! fails.
 //!
-//! The console draws each member's *position*: its role, its term and its log indexes.
+//! The console draws each member's *position*: its role, its term and its log indexes. The demo
+//! adds what a member does not report: its vote, its entries, and the faults that the user caused.
 
 use std::sync::Arc;
 
 use http_body_util::Either;
 use hyper::body::Incoming;
+use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response};
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raftkv_http::origin::OriginPolicy;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
+use super::logs::Logs;
 use super::network::Network;
 
-/// The positions, or the response of a member.
+/// The response of the demo, or of a member.
 type Body = Either<String, Incoming>;
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Serves a browser's connection through one member. It closes the connection when another member
 /// takes over, so that no request or watch waits for a frozen one.
-pub async fn serve(network: Arc<Network>, socket: TcpStream) {
-    // Prefer a member that is not cut off: `false` sorts first.
-    let healthiest = || network.running().min_by_key(|id| network.faults(*id).is_cut_off);
-    let Some(id) = healthiest() else { return };
-    let service = service_fn(|request| respond(&network, id, request));
+pub async fn serve(network: Arc<Network>, logs: Arc<Logs>, socket: TcpStream) {
+    let member = healthiest(&network);
+    let service = service_fn(|request| respond(&network, &logs, member, request));
     tokio::select! {
         _ = http1::Builder::new().serve_connection(TokioIo::new(socket), service) => {}
-        () = network.until(|| healthiest() != Some(id)) => {}
+        () = network.until(|| healthiest(&network) != member) => {}
     }
 }
 
-async fn respond(network: &Network, id: usize, request: Request<Incoming>) -> Result<Response<Body>, Error> {
+/// Returns the running member that the partitions affect least.
+fn healthiest(network: &Network) -> Option<u64> {
+    let faults = network.faults();
+    // `false` sorts first.
+    network.running().min_by_key(|id| (faults.is_cut_off(*id), faults.separated_from(*id).len()))
+}
+
+async fn respond(
+    network: &Network,
+    logs: &Logs,
+    member: Option<u64>,
+    request: Request<Incoming>,
+) -> Result<Response<Body>, Error> {
     // A request with a foreign `Host` or `Origin` goes to the member, which rejects it.
     let check_host = true;
     let is_own_page = OriginPolicy::default().check(request.headers(), request.uri(), check_host).is_ok();
     // The demo collects the positions, because a member sees only its own side of a partition.
-    if is_own_page && request.uri().path() == "/v1/positions" {
-        let positions = network.positions().await;
-        // The demo has no credentials. With authentication on, it gets no positions, and relays the
-        // browser's request instead.
-        if positions.contains_key(&id) {
-            return Ok(Response::new(Either::Left(json!({ "positions": positions }).to_string())));
-        }
+    if is_own_page
+        && request.uri().path() == "/v1/positions"
+        && let Some(report) = report(network, logs, member).await
+    {
+        return Ok(Response::builder()
+            .header(CONTENT_TYPE, "application/json")
+            .body(Either::Left(report.to_string()))?);
     }
+    let Some(id) = member else {
+        let commands = Vec::from_iter(network.faults().explain().into_iter().map(|fault| fault.undo));
+        let text = format!("No member is running. Type `{}` in the demo, and reload this page.\n", commands.join("; "));
+        return Ok(Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(Either::Left(text))?);
+    };
     let socket = TcpStream::connect(network.addresses(id).client).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
     tokio::spawn(connection);
     Ok(sender.send_request(request).await?.map(Either::Right))
+}
+
+/// Returns the positions and the faults, or `None` if `member` must respond to the browser itself.
+///
+/// The demo has no credentials, so a member with authentication gives it no position. The demo then
+/// reveals nothing of that member's log.
+async fn report(network: &Network, logs: &Logs, member: Option<u64>) -> Option<Value> {
+    // The logs come first, so that they are never newer than the permission to show them.
+    let mut logs = logs.latest().await;
+    let mut positions = network.positions().await;
+    if member.is_some_and(|id| !positions.contains_key(&id)) {
+        return None;
+    }
+    let faults = network.faults();
+    for (id, position) in &mut positions {
+        position["is_cut_off"] = faults.is_cut_off(*id).into();
+        position["separated_from"] = faults.separated_from(*id).into();
+        position["log"] = logs.remove(id).into();
+    }
+    Some(json!({ "positions": positions, "faults": faults.explain() }))
 }

@@ -6,17 +6,19 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::{env, io};
 
+use raftkv_base::blocking;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::network::{Addresses, IDS, Network, Server, listen};
-use crate::cli::error::warn;
+use super::IDS;
+use super::faults::ProcessFault;
+use super::network::{Addresses, Network, Server, listen};
 use crate::cli::process_group::ProcessGroup;
 
 /// Three times the default, so that a person can follow an election.
-const ELECTION_TICKS: usize = 30;
+const ELECTION_TICKS: u64 = 30;
 
 pub struct Member {
-    pub id: usize,
+    pub id: u64,
     data_dir: PathBuf,
     network: Arc<Network>,
     /// `None` while the member is down.
@@ -29,19 +31,16 @@ struct Process {
     child: Child,
     /// The proxy of the peer port. It closes with the process, because a refused connection tells
     /// the other members that the process is dead.
-    _proxy: Server,
+    proxy: Server,
 }
 
 impl Member {
-    pub fn new(id: usize, data_dir: PathBuf, network: Arc<Network>) -> Self {
+    pub fn new(id: u64, data_dir: PathBuf, network: Arc<Network>) -> Self {
         Member { id, data_dir, network, process: None }
     }
 
-    /// Starts the process unless it is running. A partition outlasts a restart.
+    /// Starts the process of a member that is down. A partition outlasts a restart.
     pub async fn start(&mut self) -> io::Result<()> {
-        if self.process.is_some() {
-            return Ok(());
-        }
         let id = self.id;
         let network = self.network.clone();
         let Addresses { client, redis, proxy, peer } = *network.addresses(id);
@@ -58,49 +57,68 @@ impl Member {
 
         let proxy = listen(proxy, move |socket| network.clone().relay(socket, id)).await?;
         let (group, child) = ProcessGroup::spawn(command)?;
-        self.process = Some(Process { group, child, _proxy: proxy });
-        self.network.change(self.id, |faults| faults.is_down = false);
+        self.process = Some(Process { group, child, proxy });
+        self.set_fault(None);
         Ok(())
     }
 
     /// Records that the member is down if its process has exited without a command of the demo.
-    pub fn notice_exit(&mut self) {
-        let Some(process) = &mut self.process else { return };
-        let is_running = matches!(process.child.try_wait(), Ok(None));
-        if !is_running {
-            warn(format_args!("member {} has exited; see {}.log", self.id, self.data_dir.display()));
-            self.kill();
+    /// Returns a message about that.
+    pub fn notice_exit(&mut self) -> Option<String> {
+        let is_running = matches!(self.process.as_mut()?.child.try_wait(), Ok(None));
+        if is_running {
+            return None;
+        }
+        self.end_process(ProcessFault::Exited);
+        Some(format!("member {} has exited; see {}.log", self.id, self.data_dir.display()))
+    }
+
+    /// Kills the process, and waits until its ports are free for the next one.
+    pub async fn kill(&mut self) {
+        if let Some(proxy) = self.end_process(ProcessFault::Killed) {
+            proxy.abort();
+            blocking::outcome(proxy.await);
         }
     }
 
-    pub fn kill(&mut self) {
-        self.network.change(self.id, |faults| {
-            faults.is_down = true;
-            faults.is_frozen = false;
+    pub fn freeze(&self) -> io::Result<()> {
+        self.signal(Signal::STOP)?;
+        self.set_fault(Some(ProcessFault::Frozen));
+        Ok(())
+    }
+
+    pub fn thaw(&self) -> io::Result<()> {
+        self.signal(Signal::CONT)?;
+        self.set_fault(None);
+        Ok(())
+    }
+
+    /// Ends the process, if there is one, and returns its proxy.
+    fn end_process(&mut self, fault: ProcessFault) -> Option<Server> {
+        let Process { group, mut child, proxy } = self.process.take()?;
+        self.set_fault(Some(fault));
+        drop(group);
+        child.wait().ok();
+        Some(proxy)
+    }
+
+    fn signal(&self, signal: Signal) -> io::Result<()> {
+        let process = self.process.as_ref().ok_or_else(|| io::Error::other("it is down"))?;
+        Ok(kill_process(Pid::from_child(&process.child), signal)?)
+    }
+
+    fn set_fault(&self, fault: Option<ProcessFault>) {
+        self.network.change(|faults| {
+            match fault {
+                Some(fault) => faults.processes.insert(self.id, fault),
+                None => faults.processes.remove(&self.id),
+            };
         });
-        if let Some(Process { group, mut child, .. }) = self.process.take() {
-            drop(group);
-            child.wait().ok();
-        }
-    }
-
-    pub fn set_frozen(&self, is_frozen: bool) {
-        let signal = if is_frozen { Signal::STOP } else { Signal::CONT };
-        let Some(process) = &self.process else { return };
-        let sent = kill_process(Pid::from_child(&process.child), signal);
-        if sent.is_ok() {
-            self.network.change(self.id, |faults| faults.is_frozen = is_frozen);
-        }
-    }
-
-    pub fn reconnect(&self) {
-        self.network.change(self.id, |faults| faults.is_cut_off = false);
-        self.set_frozen(false);
     }
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.kill();
+        self.end_process(ProcessFault::Killed);
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use raftkv_client::Client;
+use raftkv_demo_language::ProcessState;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader, copy, sink};
 use tokio::net::TcpStream;
@@ -15,10 +16,11 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-pub const IDS: [usize; 3] = [1, 2, 3];
+use super::IDS;
+use super::faults::Faults;
 
 /// The ID for a request that does not name its sender, such as a discovery. It never has a fault.
-const ANONYMOUS: usize = 0;
+const ANONYMOUS: u64 = 0;
 
 /// How long a member may take to accept a connection, or to report its status.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,7 +32,7 @@ pub struct Network {
     /// The address of the demo's web console.
     pub console: SocketAddr,
     addresses: Vec<Addresses>,
-    faults: watch::Sender<BTreeMap<usize, Faults>>,
+    faults: watch::Sender<Faults>,
 }
 
 pub struct Addresses {
@@ -41,22 +43,12 @@ pub struct Addresses {
     pub peer: SocketAddr,
 }
 
-/// What is wrong with a member.
-#[derive(Clone, Copy, Default)]
-pub struct Faults {
-    pub is_down: bool,
-    /// The process exists, but is paused.
-    pub is_frozen: bool,
-    /// The proxies block its peer connections. Clients still reach it.
-    pub is_cut_off: bool,
-}
-
 impl Network {
     /// Chooses the ports. Member 1 gets the defaults of `raftkv` and `redis-cli` if they are free.
     pub fn new() -> io::Result<Self> {
         // The listeners stay open until all ports are chosen, so that they differ.
         let mut listeners = Vec::new();
-        let mut choose = |port: usize| {
+        let mut choose = |port: u64| {
             let listener =
                 TcpListener::bind(format!("127.0.0.1:{port}")).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
             let address = listener.local_addr();
@@ -75,20 +67,20 @@ impl Network {
         Ok(Network { console: choose(9120)?, addresses, faults: watch::Sender::default() })
     }
 
-    pub fn addresses(&self, id: usize) -> &Addresses {
-        &self.addresses[id - 1]
+    pub fn addresses(&self, id: u64) -> &Addresses {
+        &self.addresses[id as usize - 1]
     }
 
-    pub fn url(&self, id: usize) -> String {
+    pub fn url(&self, id: u64) -> String {
         format!("http://{}", self.addresses(id).client)
     }
 
-    pub fn faults(&self, id: usize) -> Faults {
-        self.faults.borrow().get(&id).copied().unwrap_or_default()
+    pub fn faults(&self) -> Faults {
+        self.faults.borrow().clone()
     }
 
-    pub fn change(&self, id: usize, change: impl FnOnce(&mut Faults)) {
-        self.faults.send_modify(|faults| change(faults.entry(id).or_default()));
+    pub fn change(&self, change: impl FnOnce(&mut Faults)) {
+        self.faults.send_modify(change);
     }
 
     /// Waits until a condition on the faults holds.
@@ -100,31 +92,33 @@ impl Network {
     }
 
     /// Returns the IDs of the members that can respond to clients.
-    pub fn running(&self) -> impl Iterator<Item = usize> {
-        IDS.into_iter().filter(|id| !self.faults(*id).is_down && !self.faults(*id).is_frozen)
+    pub fn running(&self) -> impl Iterator<Item = u64> {
+        IDS.into_iter().filter(|id| self.faults().process(*id) == ProcessState::Running)
     }
 
     /// Returns the field `position` of the status of each running member. It asks on the client
     /// port, which no partition affects.
-    pub async fn positions(&self) -> BTreeMap<usize, Value> {
+    pub async fn positions(&self) -> BTreeMap<u64, Value> {
         let requests = self.running().map(|id| async move {
             let client = Client::new(&self.url(id)).ok()?.timeout(TIMEOUT);
-            // The index 0 selects this client's only endpoint.
-            let mut status = client.status(0).await.ok()?;
-            status["position"]["is_cut_off"] = self.faults(id).is_cut_off.into();
+            let mut status = tokio::select! {
+                // The index 0 selects this client's only endpoint.
+                status = client.status(0) => status.ok()?,
+                () = self.until(|| self.faults().process(id) != ProcessState::Running) => return None,
+            };
             Some((id, status["position"].take()))
         });
         join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Relays a connection to the peer port of the member `to`, unless a partition is in the way.
-    pub async fn relay(self: Arc<Self>, inbound: TcpStream, to: usize) -> io::Result<()> {
+    pub async fn relay(self: Arc<Self>, inbound: TcpStream, to: u64) -> io::Result<()> {
         let (requests, mut client) = inbound.into_split();
         let mut requests = BufReader::new(requests);
         // A member sends the HTTP head in one write, so the first read has the sender's ID.
         let head = String::from_utf8_lossy(requests.fill_buf().await?);
         let from = head.lines().find_map(|line| line.strip_prefix("x-raft-from: ")?.parse().ok()).unwrap_or(ANONYMOUS);
-        let is_blocked = || self.faults(from).is_cut_off || self.faults(to).is_cut_off;
+        let is_blocked = || self.faults().partitions.blocks(from, to);
 
         let outbound = timeout(TIMEOUT, TcpStream::connect(self.addresses(to).peer)).await??;
         outbound.set_nodelay(true)?;
