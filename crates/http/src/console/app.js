@@ -5,7 +5,8 @@ import { fromQuery } from './bytes.js';
 import { changesView } from './changes.js';
 import { sample } from './charts.js';
 import { clusterView } from './cluster.js';
-import { button, confirm, fill, h, notice, patch } from './dom.js';
+import { explainFaults } from './demo.js';
+import { button, confirm, fill, h, notice, patch, withCode } from './dom.js';
 import { editKeyView, hasUnsavedEdit, newKeyView } from './editor.js';
 import { keyView } from './key.js';
 import { keysView } from './keys.js';
@@ -70,7 +71,22 @@ function renderFrame() {
     h(`span.connection.${connectionLevel()}`, {}, self?.name),
     session.user && [h('span.muted', {}, session.user), button('Log out', logOut, 'small')],
   );
-  patch(banner, !monitor.isConnected ? disconnected() : monitor.cluster.faultTolerance < 0 && withoutQuorum());
+  patch(banner, outageBanner());
+}
+
+function outageBanner() {
+  if (monitor.isConnected && monitor.cluster.faultTolerance >= 0) return null;
+  if (monitor.isDemo) return demoOutage();
+  return monitor.isConnected ? withoutQuorum() : disconnected();
+}
+
+/** The demo already serves the page through its healthiest member, so this links to no other. */
+function demoOutage() {
+  if (monitor.faults.length === 0) return notice('error', 'Waiting for the demo. What you see may be stale.');
+  // The cluster view has the same text in its summary.
+  if (view.querySelector('.health')) return null;
+  const { summary, advice } = explainFaults(monitor);
+  return notice('error', h('strong', {}, summary), ' ', withCode(advice));
 }
 
 const disconnected = () => outage('does not respond.', 'What you see is stale. Reconnecting…');

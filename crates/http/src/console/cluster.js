@@ -2,8 +2,9 @@
 
 import * as api from './api.js';
 import { charts, quotaUsage, startTime } from './charts.js';
+import { describeVote, entryTable, explainFaults } from './demo.js';
 import { diagram, roleOf } from './diagram.js';
-import { button, confirm, download, facts, h, notice, patch } from './dom.js';
+import { button, confirm, download, facts, h, notice, patch, withCode } from './dom.js';
 import { clock, count, dateTime, duration, integer, size } from './format.js';
 import { assess } from './health.js';
 import { logStrip, logWindow } from './log.js';
@@ -40,6 +41,7 @@ export function clusterView(_parameters, signal) {
           {},
           h('h2', {}, 'Members', (monitor.isStale || !monitor.isConnected) && h('span.badge.warning', {}, 'stale')),
           h('div.members', {}, diagram(cluster), members(cluster, version, reportTransfer)),
+          entryTable(cluster.members),
           h('div', { role: 'status' }, results.transfer?.cloneNode(true)),
         ),
         h('div.columns', {}, charts(cluster.self.name)),
@@ -59,10 +61,14 @@ export function clusterView(_parameters, signal) {
   return view;
 }
 
+function verdict(cluster) {
+  if (monitor.faults.length > 0) return explainFaults(monitor);
+  if (monitor.isConnected) return assess(cluster, quotaUsage());
+  return { level: 'unknown', summary: `The health is unknown. This is the state at ${clock(monitor.seenAt)}.` };
+}
+
 function health(cluster) {
-  const { level, summary, advice } = monitor.isConnected
-    ? assess(cluster, quotaUsage())
-    : { level: 'unknown', summary: `The health is unknown. This is the state at ${clock(monitor.seenAt)}.` };
+  const { level, summary, advice } = verdict(cluster);
   const { status, leader, term } = cluster;
   return h(
     `section.card.health.${level}`,
@@ -71,12 +77,7 @@ function health(cluster) {
       'div',
       { role: 'status' },
       h('p.summary', {}, summary),
-      advice &&
-        h(
-          'p.muted',
-          {},
-          advice.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part)),
-        ),
+      advice && h('p.muted', {}, withCode(advice)),
     ),
     facts({
       Leader: leader?.name ?? 'none',
@@ -129,7 +130,7 @@ function members(cluster, version, report) {
             'Make leader',
           ),
       ),
-      logStrip(member, shown),
+      logStrip(member, shown, describeVote(member)),
     );
   };
   return h(

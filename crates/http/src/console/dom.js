@@ -62,6 +62,9 @@ function patchElement(old, element) {
 /** Creates a message. `level` is ok, warning or error. */
 export const notice = (level, ...content) => h(`div.notice.${level}`, {}, content);
 
+/** Turns the parts of a text that are in backticks into code. */
+export const withCode = (text) => text.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part));
+
 export const button = (label, onclick, style = 'plain') => h(`button.${style}`, { type: 'button', onclick }, label);
 
 /** Shows the outcome of a write in `parent`. If the user has left that view, it goes to the top of the page. */

@@ -75,9 +75,7 @@ export function assess({ status, members, voters, self, leader, faultTolerance, 
     return verdict(
       'warning',
       `${names} ${down.length > 1 ? 'are' : 'is'} unreachable; the cluster is available${tolerance}.`,
-      members.some(({ position }) => position?.is_cut_off)
-        ? 'Type `reconnect` in the demo to end the partition.'
-        : 'Start the missing members, or remove them with `raftkv member remove`.',
+      'Start the missing members, or remove them with `raftkv member remove`.',
     );
   }
   if (status.backup?.error) {

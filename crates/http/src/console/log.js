@@ -25,16 +25,23 @@ export function logWindow(members) {
 /** Returns the term of a member's entry, or undefined if the entry is too old. */
 export const termAt = ({ log_terms }, index) => log_terms.find((start) => start.index <= index)?.term;
 
-/** Draws one member's log. For an unreachable member, that is the log as it was last seen. */
-export function logStrip(member, { first, step }) {
-  const position = member.position ?? member.lastSeen?.position;
+export const stateAt = ({ committed }, index) => (index <= committed ? 'committed' : 'stored');
+
+export const termClass = (term) => (term === undefined ? '' : `.term-${term % COLORS}`);
+
+/** Returns a member's position. For an unreachable member, that is the one that was last seen. */
+export const lastPosition = (member) => member.position ?? member.lastSeen?.position;
+
+/** Draws one member's log, with its indexes and its vote below it. */
+export function logStrip(member, { first, step }, vote) {
+  const position = lastPosition(member);
   const indexes = Array.from({ length: CELLS }, (_, cell) => first + cell * step + 1);
   const cell = (index) => {
     if (!position || index > position.stored) return h('i.missing');
     const term = termAt(position, index);
-    const state = index <= position.committed ? 'committed' : 'stored';
+    const state = stateAt(position, index);
     const title = `Index ${integer(index)}, term ${term ?? 'unknown'}, ${state}`;
-    return h(`i.${state}${term === undefined ? '' : `.term-${term % COLORS}`}`, { title }, term < 100 && term);
+    return h(`i.${state}${termClass(term)}`, { title }, term < 100 && term);
   };
   const labels = indexes.filter((_, cell) => cell % CELLS_PER_LABEL === 0);
   const number = (name) => h('span', {}, `${name} `, h('b', {}, integer(position[name])));
@@ -43,6 +50,6 @@ export function logStrip(member, { first, step }) {
     {},
     h('div.cells', { 'aria-hidden': 'true' }, indexes.map(cell)),
     h('div.scale', { 'aria-hidden': 'true' }, labels.map((index) => h('span', {}, integer(index)))),
-    h('div.indexes', {}, position && ['stored', 'committed', 'applied'].map(number)),
+    h('div.indexes', {}, position && ['stored', 'committed', 'applied'].map(number), vote && h('b', {}, vote)),
   );
 }

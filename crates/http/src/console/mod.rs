@@ -26,6 +26,7 @@ const FILES: &[(&str, &str)] = files![
     "changes.js",
     "charts.js",
     "cluster.js",
+    "demo.js",
     "diagram.js",
     "diff.js",
     "dom.js",

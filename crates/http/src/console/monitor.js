@@ -23,6 +23,10 @@ export const monitor = Object.assign(new EventTarget(), {
   isConnected: true,
   /** Whether the member lacks a quorum, so that its data may be out of date. */
   isStale: false,
+  /** Whether `raftkv demo` serves the page. */
+  isDemo: false,
+  /** The faults that the demo's user has caused, each with its `cause` and the command to `undo` it. */
+  faults: [],
   /** The events since the page was opened, the newest first. */
   timeline: [],
 });
@@ -30,17 +34,23 @@ export const monitor = Object.assign(new EventTarget(), {
 /** Polls once, and then keeps polling in the background. */
 export async function poll() {
   const { isStale: wasStale, isConnected: wasConnected } = monitor;
+  let report;
   try {
     const options = { timeoutMs: TIMEOUT_MS };
-    const { positions } = await api.call('GET', 'v1/positions', options);
-    const cluster = describe(await api.call('GET', 'status', options), positions);
+    report = await api.call('GET', 'v1/positions', options);
+    monitor.isDemo = 'faults' in report;
+    recordFaults(report.faults ?? []);
+    const cluster = describe(await api.call('GET', 'status', options), report.positions);
     if (!wasConnected) record('ok', `Reconnected to ${cluster.self.name}.`);
     recordChanges(monitor.cluster, cluster);
     recordFindings(monitor.cluster, cluster);
     Object.assign(monitor, { cluster, seenAt: Date.now(), isConnected: true, isStale: !cluster.leader });
   } catch (error) {
     if (!(error instanceof api.ApiError)) throw error;
-    if (wasConnected) record('error', `Lost the connection to ${monitor.cluster?.self.name ?? 'this member'}.`);
+    const server = monitor.isDemo ? 'the cluster' : monitor.cluster?.self.name;
+    if (wasConnected) record('error', `Lost the connection to ${server ?? 'this member'}.`);
+    // If the demo itself is gone, its commands are no advice.
+    if (!report) monitor.faults = [];
     monitor.isConnected = false;
   } finally {
     setTimeout(poll, POLL_MS);
@@ -125,7 +135,9 @@ function describe(status, positions) {
   function isUp(id, connection) {
     if (id === status.id) return true;
     // `raftkv demo` also reports the positions beyond a partition.
-    if (id in positions) return !positions[id].is_cut_off;
+    if (id in positions) return !positions[id].is_cut_off && !own.separated_from?.includes(id);
+    // The demo asks each running member itself.
+    if (monitor.isDemo) return false;
     // The leader may reach a member that this one does not. An older version reports no position.
     return followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in));
   }
@@ -159,6 +171,17 @@ function describe(status, positions) {
 
 function record(level, text) {
   monitor.timeline = [{ time: Date.now(), level, text }, ...monitor.timeline].slice(0, TIMELINE_MAX);
+}
+
+/** The faults in the demo's last report. Unlike `monitor.faults`, they outlast a failed poll. */
+let recordedFaults = [];
+
+function recordFaults(faults) {
+  for (const { cause } of faults) {
+    if (!recordedFaults.some((known) => known.cause === cause)) record('warning', cause);
+  }
+  recordedFaults = faults;
+  monitor.faults = faults;
 }
 
 /** Records each finding and each repair once, also those from before the page was opened. */
@@ -198,7 +221,9 @@ function recordChanges(before, now) {
     const old = before.members.find((member) => member.id === id);
     if (!old) record('ok', `${name} was added as a ${votes ? 'voter' : 'learner'}.`);
     else if (votes && !old.votes) record('ok', `${name} was promoted to a voter.`);
-    if (old && isUp !== old.isUp) record(isUp ? 'ok' : 'error', `${name} is ${isUp ? 'reachable' : 'unreachable'}.`);
+    if (old && !old.isUp && isUp) record('ok', `${name} is reachable.`);
+    // In the demo, the timeline already has the cause.
+    if (old?.isUp && !isUp && monitor.faults.length === 0) record('error', `${name} is unreachable.`);
     if (position?.role === 'candidate' && old?.position?.role !== 'candidate') {
       record('warning', `${name} is a candidate, and asks for votes.`);
     }
