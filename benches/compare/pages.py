@@ -10,11 +10,16 @@ PAGES = Path("docs/performance")
 COLORS = {"raftkv": "#c2410c", "previous": "#fdba74", "etcd": "#1d4ed8"}
 
 
-def number(value):
-    """Formats a number with three significant digits, or without decimals from 1000."""
+def number(value, digits=3):
+    """Formats a number with as many decimals as it needs for `digits` significant digits."""
     if value == 0 or abs(value) >= 1000:
         return f"{value:,.0f}"
-    return f"{value:.{max(0, 2 - math.floor(math.log10(abs(value))))}f}"
+    return f"{value:.{max(0, digits - 1 - math.floor(math.log10(abs(value))))}f}"
+
+
+def as_printed(value):
+    """Rounds as `number` does, so that a reader can check a ratio against the figures beside it."""
+    return float(number(value).replace(",", ""))
 
 
 def spread(values):
@@ -31,7 +36,7 @@ def ratios(ours, theirs):
 
 def ratio(ours, theirs):
     """Formats the quotient of the two medians as they are printed, and the range of the pairs."""
-    mine, other = (float(number(statistics.median(values)).replace(",", "")) for values in (ours, theirs))
+    mine, other = (as_printed(statistics.median(values)) for values in (ours, theirs))
     pairs = ratios(ours, theirs)
     extent = f" ({number(min(pairs))}–{number(max(pairs))})" if len(pairs) > 1 else ""
     return number(mine / other) + extent if other else ""
