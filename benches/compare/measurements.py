@@ -19,7 +19,10 @@ from concurrent.futures import ThreadPoolExecutor
 from . import pages, redis
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
-from .servers import HOME, ApiServer, Echo, Etcd, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, run, wait_for
+from .servers import (
+    HOME, ApiServer, CompactingEtcd, Echo, Etcd, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, run, wait_for,
+    written_bytes,
+)
 
 KEYS = 100_000
 VALUE_BYTES = 128
@@ -38,6 +41,17 @@ OFFERED_RATES = [1000 * rate for rate in (1, 2, 4, 8, 12, 16, 24, 32, 48, 64, 96
 SUSTAINED_SHARE = 0.9
 # The time that a Go client may take. etcd needs ten minutes to list a million objects.
 CLIENT_SECONDS_MAX = 1200
+# `space` overwrites 10 MB of data until it has sent about twice the quota.
+QUOTA_MIB = 128
+OVERWRITES = 25_000
+OVERWRITTEN_KEYS = 1000
+OVERWRITE_BYTES = 10_000
+# The gRPC status with which both systems reject a write above the quota.
+NO_SPACE = "grpc-status 8"
+# A node that has lost its disk and exits is started this often, as a supervisor would do.
+REJOIN_STARTS = 3
+# The loads of `wear` ignore `--seconds`, because a short run would have too few requests.
+WEAR_SECONDS = 10
 
 # Title, key and unit of each metric.
 LATENCIES = [
@@ -197,7 +211,7 @@ def writes(bench):
     results = bench.compare([bench.start_filled(system) for system in bench.systems], loads)
     text = ""
     for clients in loads:
-        text += f"\nThree nodes, {clients:,} clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, "
+        text += f"\nThree members, {clients:,} clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, "
         text += "sent to the leader:\n\n" + pages.compare(LATENCIES + COSTS, results, clients)
     return text, results
 
@@ -219,7 +233,7 @@ def latency(bench):
                 cluster.stop()
                 clusters.remove(cluster)
     pages.latency_chart("latency.svg", "Write latency with three members: p99 (solid) and median (dashed)", curves)
-    text = f"\nThree nodes, gRPC clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
+    text = f"\nThree members, gRPC clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
     text += "![Write latency against offered load](latency.svg)\n"
     for title, key, unit in [*LATENCIES[:3], LATENCIES[4]]:
         metrics = [(f"{title} at {rate:,} per second", f"{rate}-{key}", unit) for rate in offered]
@@ -233,7 +247,7 @@ def reads(bench):
     results = bench.compare([bench.start_filled(system) for system in bench.systems], loads)
     text = ""
     for consistency in loads:
-        text += f"\nThree nodes, 64 clients, {consistency} reads of {VALUE_BYTES} bytes from the leader"
+        text += f"\nThree members, 64 clients, {consistency} reads of {VALUE_BYTES} bytes from the leader"
         text += " (serializable in etcd)" if consistency == "stale" else ""
         text += ":\n\n" + pages.compare(LATENCIES + READ_COSTS, results, consistency)
     return text, results
@@ -247,7 +261,7 @@ def secure(bench):
     text = "\nClients use TLS and are a user with a password and a role for a prefix, and members use mutual TLS. "
     text += "`plain` is raftkv without any of these. Reads are linearizable.\n"
     for kind in WRITES_AND_READS:
-        text += f"\nThree nodes, 64 clients, {kind} of {VALUE_BYTES} bytes, {keys:,} keys, sent to the leader:\n\n"
+        text += f"\nThree members, 64 clients, {kind} of {VALUE_BYTES} bytes, {keys:,} keys, sent to the leader:\n\n"
         text += pages.compare(LATENCIES + READ_COSTS, results, kind)
     return text, results
 
@@ -265,7 +279,7 @@ def api(bench):
     metrics.append(("ranges of 1000 keys, 64 clients", "range-rate", "1/s"))
     metrics += [(f"{p} from a write to its event, 1000 watchers", f"watch-{p}", "ms") for p in ("p50", "p99")]
     metrics.append(("events that did not arrive", "watch-lost", ""))
-    text = f"\nThree nodes, values of {VALUE_BYTES} bytes, {KEYS:,} keys, linearizable reads. Clients use gRPC and share "
+    text = f"\nThree members, values of {VALUE_BYTES} bytes, {KEYS:,} keys, linearizable reads. Clients use gRPC and share "
     return text + "four connections to the leader:\n\n" + pages.compare(metrics, results), results
 
 
@@ -283,7 +297,7 @@ def large_values(bench):
                 values["amplification"] = values["written"] / 3 / (kib << 10)
             collect(results, system.name, values, kib)
         metrics = [*LATENCIES, COSTS[0], ("disk bytes per stored byte and member", "amplification", "")]
-        text += f"\nThree nodes, 64 gRPC clients, values of {kib} KiB, {keys:,} keys:\n\n"
+        text += f"\nThree members, 64 gRPC clients, values of {kib} KiB, {keys:,} keys:\n\n"
         text += pages.compare(metrics, results, kib)
     return text, results
 
@@ -335,7 +349,7 @@ def objects(bench):
         *READS_OF_OBJECTS,
         ("peak memory of a member, after the updates", "saturated-memory", "MB"),
     ]
-    return f"\nThree nodes, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results), results
+    return f"\nThree members, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results), results
 
 
 def lists(bench):
@@ -356,7 +370,7 @@ def lists(bench):
         ("p99 of those updates", "list-p99", "ms"),
         ("peak memory of a member", "list-memory", "MB"),
     ]
-    text = f"\nThree nodes, {bench.many_keys:,} objects; runs of each system: {bench.long_pairs}.\n\n"
+    text = f"\nThree members, {bench.many_keys:,} objects; runs of each system: {bench.long_pairs}.\n\n"
     return text + pages.compare(metrics, results), results
 
 
@@ -381,7 +395,7 @@ def distance(bench):
             ("p99 of those", "steady-p99", "ms"),
             ("updates, 256 in flight", "saturated-rate", "1/s"),
         ]
-        text += f"\nThree nodes, a round trip of {round_trip_millis} ms between them, {SLOW_SYNC_MILLIS} ms more "
+        text += f"\nThree members, a round trip of {round_trip_millis} ms between them, {SLOW_SYNC_MILLIS} ms more "
         text += f"for each sync, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results, round_trip_millis)
     return text, results
 
@@ -408,7 +422,7 @@ def lone(bench):
     """Latency of a single client that sends one write at a time."""
     results = bench.compare([bench.start(system, 3) for system in bench.systems], {"writes": (1, [])})
     metrics = [*LATENCIES[:3], COSTS[0], ("context switches of all servers per operation", "switches", "")]
-    return "\nThree nodes, one client:\n\n" + pages.compare(metrics, results, "writes"), results
+    return "\nThree members, one client:\n\n" + pages.compare(metrics, results, "writes"), results
 
 
 def baselines(bench):
@@ -440,7 +454,7 @@ def memory(bench):
         ("restart of a member", "restart", "s"),
         ("peak memory during the restart", "restart_peak", "MB"),
     ]
-    text = f"\nThree nodes, of which the third starts later; {bench.many_keys:,} keys with values of "
+    text = f"\nThree members, of which the third starts later; {bench.many_keys:,} keys with values of "
     return text + f"{SMALL_VALUE_BYTES} bytes, each written once:\n\n" + pages.compare(metrics, results), results
 
 
@@ -493,7 +507,7 @@ def failover(bench):
             leader.start()
             cluster.wait_ready(leader)
     bench.stop()
-    text = f"\nThree nodes, trials: {bench.trials}. A write without a response is retried after "
+    text = f"\nThree members, trials: {bench.trials}. A write without a response is retried after "
     text += f"{RETRY_SECONDS * 1000:.0f} ms (to etcd through its gateway):\n\n"
     metrics = [
         ("kill -9 of the leader to the next write", "SIGKILL", "ms"),
@@ -528,7 +542,7 @@ def overload(bench):
             process.kill()
             process.wait()
     bench.stop()
-    text = f"\nThree nodes for {OVERLOAD_SECONDS // 60} minutes, beside a busy loop for each CPU. The load changes "
+    text = f"\nThree members for {OVERLOAD_SECONDS // 60} minutes, beside a busy loop for each CPU. The load changes "
     text += "every 20 s: 1024 writers of a million small values, 256 writers of 64 KiB, and 1024 clients that read "
     return text + "and write:\n\n" + pages.table(["", "elections", "operations"], rows), {}
 
@@ -551,6 +565,114 @@ def start(bench):
 
 def wait_for_write(cluster, node, key):
     wait_for("a write is acknowledged", lambda: cluster.write(node, key, RETRY_SECONDS), pause=0.005)
+
+
+def space(bench):
+    """Overwrites of the same keys under the same quota, while no client compacts."""
+    systems = [*bench.grpc_systems, *([CompactingEtcd] if Etcd in bench.systems else [])]
+    flags = ["--keys", str(OVERWRITTEN_KEYS), "--value-bytes", str(OVERWRITE_BYTES), "--stop-after", str(OVERWRITES)]
+    flags += ["--warm-up", "0s", "--timeout", "300s"]
+    results = {}
+    for pair, system in itertools.product(range(bench.long_pairs), systems):
+        print(f"pair {pair + 1}: {system.name}, overwrites", flush=True)
+        cluster = bench.create(system, 3)
+        cluster.set_quota(QUOTA_MIB << 20)
+        report = bench.generator.run(cluster.start_ready(), *flags)
+        rejected = report["failures"].get(NO_SPACE, 0)
+        if report["operations"] + rejected != OVERWRITES:
+            raise Failed(f"{system.name}: writes have failed for another reason than space: {report['failures']}")
+        cluster.wait_idle()
+        collect(results, system.name, {"rejected": rejected, "disk": cluster.leader().disk_bytes() / 1e6})
+        bench.stop()
+    metrics = [("writes rejected for lack of space", "rejected", ""), ("disk space of the leader", "disk", "MB")]
+    text = f"\nThree members with a quota of {QUOTA_MIB} MiB, {OVERWRITES:,} writes of {OVERWRITE_BYTES:,} bytes to "
+    text += f"{OVERWRITTEN_KEYS:,} keys; runs of each system: {bench.long_pairs}.\n\n"
+    return text + pages.compare(metrics, results), results
+
+
+def rejoin(bench):
+    """Time until a follower votes again, after a restart with its usual command and without data."""
+    results = {}
+    for pair, system in itertools.product(range(bench.pairs), bench.systems):
+        print(f"pair {pair + 1}: {system.name}, a lost disk", flush=True)
+        cluster = bench.start(system, 3)
+        bench.client("create", cluster)
+        leader = cluster.leader()
+        wiped, other = (node for node in cluster.nodes if node is not leader)
+        wiped.end(signal.SIGKILL)
+        shutil.rmtree(wiped.dir)
+        begin = time.monotonic()
+        has_rejoined = any(starts_and_votes(cluster, wiped) for _ in range(REJOIN_STARTS))
+        if has_rejoined:
+            collect(results, system.name, {"time": time.monotonic() - begin})
+            # Now a quorum needs the node that has rejoined.
+            other.end(signal.SIGKILL)
+            wait_for_write(cluster, leader, "rejoined")
+        collect(results, system.name, {"rejoined": 100 if has_rejoined else 0})
+        bench.stop()
+    metrics = [("members that rejoin", "rejoined", "%"), ("from the restart until the member votes", "time", "s")]
+    text = f"\nThree members, {OBJECTS:,} objects. A member that exits at each of {REJOIN_STARTS} starts has no time:\n\n"
+    return text + pages.compare(metrics, results), results
+
+
+def starts_and_votes(cluster, node):
+    """Starts a node. Returns true when it is ready and votes, and false when it exits."""
+
+    def votes():
+        return cluster.is_ready(node) and cluster.voters(node) == len(cluster.nodes)
+
+    node.start()
+    wait_for(f"{node.name} votes or exits", lambda: node.has_exited() or votes())
+    if node.has_exited():
+        print(f"{node.name} has exited: {node.last_log_line()}", flush=True)
+        return False
+    return True
+
+
+def wear(bench):
+    """What a member writes to its disk for each update and each lease renewal, at low rates. Only
+    one cluster runs at a time, because the kernel counts for the whole disk."""
+    if written_bytes() is None:
+        raise Failed(f"the kernel does not count the writes to {HOME}: put it on a block device")
+    results = {}
+    for pair, system in itertools.product(range(bench.long_pairs), bench.systems):
+        print(f"pair {pair + 1}: {system.name}, disk writes", flush=True)
+        cluster = bench.start(system, 3)
+        bench.client("create", cluster)
+        for rate in (10, 100):
+            collect(results, system.name, light_load(cluster, "light-update", rate), f"update-{rate}")
+        bench.client("grant", cluster)
+        collect(results, system.name, light_load(cluster, "light-renew", 10), "renew-10")
+        before = kilobytes_per_node(cluster)
+        time.sleep(WEAR_SECONDS)
+        collect(results, system.name, {"idle": kilobytes_per_node(cluster) - before})
+        bench.stop()
+    metrics = [
+        ("per update, at 10 per second", "update-10-written", "kB"),
+        ("actual rate", "update-10-rate", "1/s"),
+        ("per update, at 100 per second", "update-100-written", "kB"),
+        ("actual rate", "update-100-rate", "1/s"),
+        ("per lease renewal, at 10 per second", "renew-10-written", "kB"),
+        ("actual rate", "renew-10-rate", "1/s"),
+        (f"in {WEAR_SECONDS} s with leases and without requests", "idle", "kB"),
+    ]
+    text = f"\nWhat each of three members writes to disk, with {OBJECTS:,} objects. Each load runs for {WEAR_SECONDS} s; "
+    return text + f"runs of each system: {bench.long_pairs}.\n\n" + pages.compare(metrics, results), results
+
+
+def light_load(cluster, load, rate):
+    """Runs a load at the leader. Returns its actual rate, and a node's kilobytes per request."""
+    before = kilobytes_per_node(cluster)
+    report = run_go("clients", f"-duration={WEAR_SECONDS}s", f"-rate={rate}", load, url_of(cluster))
+    written = kilobytes_per_node(cluster) - before
+    return {"rate": report["rate"], "written": written / report["requests"]}
+
+
+def kilobytes_per_node(cluster):
+    """Waits for delayed writes. Returns the disk's count of kilobytes, divided among the nodes."""
+    cluster.wait_idle()
+    run("sync", "--file-system", HOME)
+    return written_bytes() / 1000 / len(cluster.nodes)
 
 
 def snapshot(bench):
@@ -577,7 +699,7 @@ def snapshot(bench):
         ("longest write during a snapshot", "during_max", "ms"),
         ("intervals with a snapshot, of 12", "snapshots", ""),
     ]
-    text = f"\nThree nodes, {bench.many_keys:,} keys, 64 clients, 12 intervals of 5 s:\n\n"
+    text = f"\nThree members, {bench.many_keys:,} keys, 64 clients, 12 intervals of 5 s:\n\n"
     return text + pages.compare(metrics, results), results
 
 
@@ -629,7 +751,7 @@ def growth(bench):
         ("ratio", "cpu-ratio", ""),
         ("peak memory of a member", "memory-10000000", "MB"),
     ]
-    text = "\nThree nodes, 64 clients:\n\n" + pages.compare(metrics, results)
+    text = "\nThree members, 64 clients:\n\n" + pages.compare(metrics, results)
     (small, _), (large, independent) = bench.memory_baseline(10), bench.memory_baseline(2000)
     text += f"\nBaseline: a read at a random address takes {small:.0f} ns in 10 MB and {large:.0f} ns in 2 GB if its "
     return text + f"address depends on the read before it. Independent reads take {independent:.0f} ns each in 2 GB.\n", results
@@ -646,7 +768,7 @@ def watches(bench):
             bench.stop()
         metrics = [("watches opened", "rate", "1/s"), *LATENCIES[1:3]]
         network = f"with a round trip of {millis} ms between them" if millis else "on loopback"
-        text += f"\nThree nodes {network}:\n\n" + pages.compare(metrics, results, f"{millis}-open-watches")
+        text += f"\nThree members {network}:\n\n" + pages.compare(metrics, results, f"{millis}-open-watches")
     return text, results
 
 
@@ -743,7 +865,7 @@ def wipe_and_start(cluster, node):
     cluster.start(cluster.nodes.index(node))
 
 
-PUBLISHED = {
+SPEED = {
     "writes": writes,
     "latency": latency,
     "reads": reads,
@@ -761,6 +883,12 @@ PUBLISHED = {
     "failover": failover,
     "start": start,
 }
+MAINTENANCE = {
+    "space": space,
+    "rejoin": rejoin,
+    "wear": wear,
+}
+PUBLISHED = SPEED | MAINTENANCE
 # These only print their results.
 ON_REQUEST = {
     "baselines": baselines,

@@ -81,9 +81,8 @@ class Cluster:
 
     def wait_ready(self, node):
         def ready():
-            if node.process.poll() is not None:
-                lines = node.dir.with_suffix(".log").read_text().splitlines()
-                raise Failed(f"{node.name} has exited: {lines[-1] if lines else 'its log is empty'}")
+            if node.has_exited():
+                raise Failed(f"{node.name} has exited: {node.last_log_line()}")
             return self.is_ready(node)
 
         wait_for(f"{node.name} is ready", ready)
@@ -164,6 +163,15 @@ class Raftkv(Cluster):
     def listen_for_peers(self, node, address):
         node.command += ["--listen-peer", address]
 
+    def set_quota(self, quota_bytes):
+        for node in self.nodes:
+            node.command += ["--quota-bytes", str(quota_bytes)]
+
+    def voters(self, node):
+        """Returns the number of voters that a node knows."""
+        members = json.loads(node.request("/v1/members")[1])["members"]
+        return sum(member["votes"] for member in members)
+
     def is_ready(self, node):
         return node.request("/readyz")[0] == 200
 
@@ -239,6 +247,14 @@ class Etcd(Cluster):
     def listen_for_peers(self, node, address):
         node.command[node.command.index("--listen-peer-urls") + 1] = f"{self.scheme}://{address}"
 
+    def set_quota(self, quota_bytes):
+        for node in self.nodes:
+            node.command[node.command.index("--quota-backend-bytes") + 1] = str(quota_bytes)
+
+    def voters(self, node):
+        members = json.loads(node.request("/v3/cluster/member/list", b"{}")[1])["members"]
+        return sum(not member.get("isLearner") for member in members)
+
     def is_ready(self, node):
         return json.loads(node.request("/health")[1])["health"] == "true"
 
@@ -271,6 +287,17 @@ class Etcd(Cluster):
         revision = int(self.status(node)["header"]["revision"])
         body = json.dumps({"revision": str(revision), "physical": True})
         node.request("/v3/kv/compaction", body.encode(), timeout=600)
+
+
+class CompactingEtcd(Etcd):
+    """etcd with auto-compaction, which is off by default. The retention suits a run of seconds."""
+
+    name = "compacting etcd"
+
+    def __init__(self, binary, count):
+        super().__init__(binary, count)
+        for node in self.nodes:
+            node.command += ["--auto-compaction-retention", "1s"]
 
 
 class Echo(Cluster):
@@ -368,6 +395,14 @@ class Node:
 
     def is_running(self):
         return self.process is not None
+
+    def has_exited(self):
+        """Returns whether the process has ended by itself."""
+        return self.process.poll() is not None
+
+    def last_log_line(self):
+        lines = self.dir.with_suffix(".log").read_text().splitlines()
+        return lines[-1] if lines else "its log is empty"
 
     def cpu_seconds(self):
         """Returns user and system time."""

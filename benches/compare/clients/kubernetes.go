@@ -188,9 +188,9 @@ func grant(s store) results {
 	return load{clients: saturatingClients, continues: times(leases)}.run(func(client int) { must(s.of(client).Grant(ctx, 3600)) })
 }
 
-func renew(s store) results {
+func (l load) renew(s store) results {
 	granted := must(s[0].Leases(ctx)).Leases
-	return load{clients: steadyClients, rate: steadyRate}.run(func(client int) {
+	return l.run(func(client int) {
 		must(s.of(client).KeepAliveOnce(ctx, granted[rand.IntN(len(granted))].ID))
 	})
 }

@@ -36,6 +36,7 @@ var (
 	duration  = flag.Duration("duration", 10*time.Second, "how long a load runs")
 	keys      = flag.Int("keys", updatedObjects, "the number of Kubernetes objects")
 	roundTrip = flag.Duration("round-trip", 0, "the delay of a link")
+	lightRate = flag.Float64("rate", 10, "the requests per second of a light load")
 )
 
 type results map[string]float64
@@ -56,7 +57,10 @@ var loads = map[string]func(store) results{
 	"saturated": load{clients: saturatingClients}.watched,
 	"put":       put,
 	"grant":     grant,
-	"renew":     renew,
+	"renew":     load{clients: steadyClients, rate: steadyRate}.renew,
+	// One client at `-rate`.
+	"light-update": func(s store) results { return load{clients: 1, rate: *lightRate}.update(s) },
+	"light-renew":  func(s store) results { return load{clients: 1, rate: *lightRate}.renew(s) },
 }
 
 func main() {
