@@ -4,6 +4,8 @@
 //! At the end all faults are repaired. Then the members must agree, and the client history must be
 //! linearizable. `cargo test` does a short run with a fixed seed and the faults that do not need
 //! root. `scripts/chaos --help` explains longer runs.
+//!
+//! `upgrade` is a second scenario for the same clients and checks: a rolling upgrade.
 
 #![allow(clippy::unwrap_used, reason = "clippy does not recognize a test without the libtest harness")]
 
@@ -12,6 +14,7 @@ mod cluster;
 mod disk;
 mod flip;
 mod full_store;
+mod load;
 mod member_faults;
 mod network;
 mod network_faults;
@@ -20,6 +23,7 @@ mod random;
 mod records;
 mod run;
 mod tools;
+mod upgrade;
 
 use std::fs;
 use std::path::Path;
@@ -30,13 +34,11 @@ use clap::Parser as _;
 use raftkv_history as history;
 use raftkv_test_support::{harness, requirements};
 
-use crate::clients::{Client, Command, Protocol};
 use crate::cluster::Cluster;
-use crate::history::Call;
 use crate::network::Network;
 use crate::options::{Fault, Options};
 use crate::random::Random;
-use crate::requirements::{require, succeeds};
+use crate::requirements::require;
 use crate::run::Run;
 use crate::tools::Tools;
 
@@ -79,34 +81,9 @@ fn main() -> ExitCode {
 /// Runs the whole test in an empty directory. Keeps the records if it fails.
 fn run_test(options: &Options, faults: &[Fault], home: &Path) -> anyhow::Result<()> {
     records::begin(home)?;
-    let run = Run::new(home)?;
-    let network = Network::new(options.seed, faults.contains(&Fault::Packets))?;
-    let tools = Tools::build(home, faults, options.binary.clone())?;
-    let has_disks = faults.iter().any(|fault| fault.needs_disks());
-    let mut cluster = Cluster::new(options.nodes, home, &run, &network, tools, has_disks)?;
-    let started = Instant::now();
-    let result = under_load(&mut cluster, options, faults);
-    let time = started.elapsed();
-    let result = result.and_then(|()| repair_and_check(&mut cluster));
-    let result = result.and_then(|()| records::no_panic(&cluster.logs()));
-    let history = run.take_history();
-    let checked = history.check();
-    let result = match checked {
-        Ok(_) => result.and_then(|()| history::pipelines::check(&history).map_err(anyhow::Error::msg)),
-        Err(_) => result,
-    };
-    records::count_snapshots(&run, &cluster.logs())?;
-    println!("{}", records::summary(options, time, &run, &history, &result, &checked));
-    if result.is_err() || checked.is_err() || options.keep {
-        let kept = records::keep(&mut cluster, &history, &checked);
-        kept.unwrap_or_else(|error| println!("chaos: cannot keep all records: {error:#}"));
-    }
-    drop(cluster);
-    match (result, checked) {
-        (Ok(()), Ok(_)) => {}
-        (Err(error), Ok(_)) => return Err(error),
-        (Ok(()), Err(violation)) => anyhow::bail!("{violation}"),
-        (Err(error), Err(violation)) => anyhow::bail!("{error:#}\n{violation}"),
+    match &options.upgrade_from {
+        None => run_with_faults(options, faults, home)?,
+        Some(old_binary) => upgrade::run(options, old_binary, home)?,
     }
     if !options.keep {
         fs::remove_dir_all(home)?;
@@ -114,26 +91,26 @@ fn run_test(options: &Options, faults: &[Fault], home: &Path) -> anyhow::Result<
     Ok(())
 }
 
-/// Runs faults and clients concurrently. Returns when the network is repaired and no request is in
-/// flight.
-fn under_load(cluster: &mut Cluster<'_>, options: &Options, faults: &[Fault]) -> anyhow::Result<()> {
-    let (run, seed) = (cluster.run, options.seed);
-    let pace = Duration::from_secs(options.clients).div_f64(options.rate as f64);
-    // Importing the module would delay the start of the clients.
-    let probe = "python3 -c 'import importlib.util as u; exit(not u.find_spec(\"redis\"))'";
-    let has_redis_py = require("the Python module redis for locks and scripts", succeeds(probe));
-    std::thread::scope(|scope| {
-        let stop_clients = run.stop_clients.send_on_drop();
-        for id in 0..options.clients {
-            scope.spawn(move || Client::new(run, id).generate_load(pace, Random::new(seed, 100 + id)));
-        }
-        let transactions = scope.spawn(|| clients::transactions::run_and_check(run, seed));
-        let scripts = has_redis_py.then(|| scope.spawn(|| clients::scripts::run_and_check(run)));
-        let result = inject_faults(cluster, options, faults).and_then(|()| wait_for_all_protocols(run));
-        drop(stop_clients);
-        let checks = scripts.into_iter().chain([transactions]);
-        checks.map(|check| check.join().expect("a client thread panicked")).fold(result, Result::and)
-    })
+/// Injects faults while the clients run. Then repairs the cluster, and checks the history.
+fn run_with_faults(options: &Options, faults: &[Fault], home: &Path) -> anyhow::Result<()> {
+    let run = Run::new(home, None)?;
+    let network = Network::new(options.seed, faults.contains(&Fault::Packets))?;
+    let tools = Tools::build(home, faults, options.binary.clone())?;
+    let has_disks = faults.iter().any(|fault| fault.needs_disks());
+    let mut cluster = Cluster::new(options.nodes, home, &run, &network, tools, has_disks)?;
+    let started = Instant::now();
+    let result = load::during(&run, options, || {
+        inject_faults(&mut cluster, options, faults)?;
+        wait_for_all_protocols(&run)
+    });
+    let time = started.elapsed();
+    let result = result.and_then(|()| repair_and_check(&mut cluster));
+    let result = records::conclude(options, &run, &cluster.logs(), time, result);
+    if result.is_err() || options.keep {
+        let kept = records::keep_disks(&mut cluster);
+        kept.unwrap_or_else(|error| println!("chaos: cannot keep the data: {error:#}"));
+    }
+    result
 }
 
 /// Injects network faults and member faults concurrently.
@@ -158,10 +135,8 @@ fn inject_faults(cluster: &mut Cluster<'_>, options: &Options, faults: &[Fault])
 /// Waits until every protocol has completed reads and writes. A history of failed requests would be
 /// linearizable, too.
 fn wait_for_all_protocols(run: &Run) -> anyhow::Result<()> {
-    for protocol in Protocol::ALL {
-        for counter in ["reads", "writes"].map(|what| protocol.counter(what)) {
-            run::poll(&format!("{counter} complete"), cluster::TIMEOUT, || (run.counted(&counter) > 0).then_some(()))?;
-        }
+    for counter in load::protocol_counters() {
+        run::poll(&format!("{counter} complete"), cluster::TIMEOUT, || (run.counted(&counter) > 0).then_some(()))?;
     }
     Ok(())
 }
@@ -211,12 +186,7 @@ fn inject_member_faults(
 /// value for every key.
 fn repair_and_check(cluster: &mut Cluster<'_>) -> anyhow::Result<()> {
     cluster.must_agree()?;
-    for member in &cluster.members {
-        let mut client = Client::new(cluster.run, 1_000 + member.id);
-        for key in clients::all_keys(cluster.run) {
-            client.send(member.endpoint(), &[Command { key, call: Call::Get }]);
-        }
-    }
+    load::read_all_keys(cluster.run);
     cluster.must_agree()?;
     cluster.stop()
 }

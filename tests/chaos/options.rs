@@ -131,6 +131,10 @@ pub struct Options {
     /// Server binary to test [default: the one that cargo built]
     #[arg(long, value_name = "PATH")]
     pub binary: Option<String>,
+    /// Instead of injecting faults, upgrade a cluster from this binary, as scripts/upgrade does
+    #[arg(long, value_name = "PATH")]
+    #[arg(conflicts_with_all = ["nodes", "minutes", "kills", "partitions", "only", "without", "all"])]
+    pub upgrade_from: Option<String>,
     /// Keep logs, data and history of a successful run too
     #[arg(long)]
     pub keep: bool,
@@ -200,6 +204,9 @@ impl Options {
 
     /// Returns the selected faults that the cluster is large enough for, in declaration order.
     pub fn faults(&self) -> Vec<Fault> {
+        if self.upgrade_from.is_some() {
+            return Vec::new();
+        }
         let every = Fault::value_variants().iter().copied();
         every
             .filter(
@@ -220,20 +227,22 @@ impl Options {
 
     /// Returns the command that reproduces this run.
     pub fn command(&self) -> String {
-        let mut command = format!("scripts/chaos --seed {} --nodes {}", self.seed, self.nodes);
+        let mut command = format!("scripts/chaos --seed {}", self.seed);
         let mut add = |name: &str, value: Option<String>| {
             if let Some(value) = value {
                 command.push_str(&format!(" --{name} {value}"));
             }
         };
+        add("nodes", (self.nodes != 3).then(|| self.nodes.to_string()));
         add("minutes", self.minutes.map(|minutes| minutes.to_string()));
         add("kills", self.kills.map(|kills| kills.to_string()));
         add("partitions", self.partitions.map(|partitions| partitions.to_string()));
         add("clients", (self.clients != 8).then(|| self.clients.to_string()));
         add("rate", (self.rate != 600).then(|| self.rate.to_string()));
         add("binary", self.binary.clone());
+        add("upgrade-from", self.upgrade_from.clone());
         let faults: Vec<_> = self.faults().into_iter().map(Fault::name).collect();
-        add("only", Some(faults.join(",")));
+        add("only", self.upgrade_from.is_none().then(|| faults.join(",")));
         command
     }
 }

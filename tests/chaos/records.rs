@@ -6,14 +6,14 @@ use std::io::{BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{anyhow, bail};
 use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::harness::copy_dir;
-use crate::history::{Call, History, Operation, Outcome, Report, Violation};
+use crate::history::{self, Call, History, Operation, Outcome, Report, Violation};
 use crate::options::Options;
-use crate::run::Run;
+use crate::run::{Run, combine};
 
 /// Returns the directory of a run. It stays if the run fails.
 pub fn home(seed: u64) -> PathBuf {
@@ -29,8 +29,36 @@ pub fn begin(home: &Path) -> anyhow::Result<()> {
     Ok(fs::create_dir_all(home)?)
 }
 
+/// Checks the logs and the history, and prints the summary. `result` is that of the scenario, which
+/// took `time`. Writes the history if the run has failed.
+pub fn conclude(
+    options: &Options,
+    run: &Run,
+    logs: &[PathBuf],
+    time: Duration,
+    result: anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let result = result.and_then(|()| no_panic(logs));
+    let history = run.take_history();
+    let checked = history.check();
+    let result = match checked {
+        Ok(_) => result.and_then(|()| history::pipelines::check(&history).map_err(anyhow::Error::msg)),
+        Err(_) => result,
+    };
+    count_snapshots(run, logs)?;
+    println!("{}", summary(options, time, run, &history, &result, &checked));
+    if result.is_err() || checked.is_err() || options.keep {
+        let kept = keep_history(&home(options.seed), &history, &checked);
+        kept.unwrap_or_else(|error| println!("chaos: cannot keep the history: {error:#}"));
+    }
+    match checked {
+        Ok(_) => result,
+        Err(violation) => combine(result, Err(anyhow!("{violation}"))),
+    }
+}
+
 /// Returns an error if a member panicked.
-pub fn no_panic(logs: &[PathBuf]) -> anyhow::Result<()> {
+fn no_panic(logs: &[PathBuf]) -> anyhow::Result<()> {
     for log in logs {
         if let Some(line) = fs::read_to_string(log)?.lines().find(|line| line.contains("panicked")) {
             bail!("{}: {line}", log.display());
@@ -39,7 +67,7 @@ pub fn no_panic(logs: &[PathBuf]) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub fn count_snapshots(run: &Run, logs: &[PathBuf]) -> anyhow::Result<()> {
+fn count_snapshots(run: &Run, logs: &[PathBuf]) -> anyhow::Result<()> {
     for log in logs {
         let text = fs::read_to_string(log)?;
         let count = |what: &str| text.lines().filter(|line| line.contains(what)).count() as u64;
@@ -50,7 +78,7 @@ pub fn count_snapshots(run: &Run, logs: &[PathBuf]) -> anyhow::Result<()> {
 }
 
 /// Returns the summary line.
-pub fn summary(
+fn summary(
     options: &Options,
     time: Duration,
     run: &Run,
@@ -84,10 +112,8 @@ pub fn summary(
     line
 }
 
-/// Writes the history and the drawing of the violation. Copies the data from loop devices, which
-/// disappear with this process.
-pub fn keep(cluster: &mut Cluster<'_>, history: &History, checked: &Result<Report, Violation>) -> anyhow::Result<()> {
-    let home = cluster.home();
+/// Writes the history and the drawing of the violation.
+fn keep_history(home: &Path, history: &History, checked: &Result<Report, Violation>) -> anyhow::Result<()> {
     let mut file = BufWriter::new(File::create(home.join("history.jsonl"))?);
     for operation in history.operations() {
         writeln!(file, "{}", line(operation))?;
@@ -97,6 +123,12 @@ pub fn keep(cluster: &mut Cluster<'_>, history: &History, checked: &Result<Repor
         fs::write(home.join("violation.txt"), violation.to_string())?;
         fs::write(home.join("violation.svg"), violation.svg())?;
     }
+    Ok(())
+}
+
+/// Copies the data from loop devices, which disappear with this process.
+pub fn keep_disks(cluster: &mut Cluster<'_>) -> anyhow::Result<()> {
+    let home = cluster.home();
     cluster.kill_all()?;
     for member in &cluster.members {
         if member.disk.is_some() && member.data_dir().exists() {

@@ -8,8 +8,13 @@ use std::path::Path;
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use anyhow::bail;
+use ureq::SendBody;
+use ureq::http::{HeaderValue, Request};
+use ureq::middleware::MiddlewareNext;
+
 use crate::harness::{Response, request_with};
-use crate::history::{History, Operation};
+use crate::history::{Call, History, Operation};
 use crate::random::Random;
 
 /// A member's ID and client ports.
@@ -20,9 +25,19 @@ pub struct Endpoint {
     pub redis_port: u16,
 }
 
+/// The credentials of the clients. Redis clients send the password, and the others the token.
+#[derive(Clone)]
+pub struct Login {
+    pub user: String,
+    pub password: String,
+    pub token: String,
+}
+
 /// One run of the chaos test.
 pub struct Run {
     pub started: Instant,
+    /// It is `None` if the cluster has no authentication.
+    pub login: Option<Login>,
     /// The members that clients may use.
     members: Mutex<Vec<Endpoint>>,
     history: Mutex<History>,
@@ -33,9 +48,10 @@ pub struct Run {
 }
 
 impl Run {
-    pub fn new(home: &Path) -> anyhow::Result<Self> {
+    pub fn new(home: &Path, login: Option<Login>) -> anyhow::Result<Self> {
         Ok(Run {
             started: Instant::now(),
+            login,
             members: Mutex::default(),
             history: Mutex::default(),
             counters: Mutex::default(),
@@ -76,6 +92,15 @@ impl Run {
 
     pub fn record(&self, operation: Operation) {
         self.history.lock().unwrap().push(operation);
+    }
+
+    /// Returns the times at which writes were acknowledged, in ascending order.
+    pub fn acknowledged_micros(&self) -> Vec<u64> {
+        let history = self.history.lock().unwrap();
+        let writes = history.operations().iter().filter(|operation| operation.call != Call::Get);
+        let mut times: Vec<u64> = writes.filter_map(Operation::returned).collect();
+        times.sort_unstable();
+        times
     }
 
     pub fn take_history(&self) -> History {
@@ -122,6 +147,10 @@ impl StopSignal {
         self.wake.notify_all();
     }
 
+    pub fn is_sent(&self) -> bool {
+        *self.sent.lock().unwrap()
+    }
+
     /// Returns a guard that sends the signal, so that a panic also stops the other threads.
     pub fn send_on_drop(&self) -> StopGuard<'_> {
         StopGuard(self)
@@ -143,14 +172,32 @@ impl Drop for StopGuard<'_> {
 }
 
 /// Polls until `condition` returns a value. Returns an error with `what` after `timeout`.
-pub fn poll<T>(what: &str, timeout: Duration, mut condition: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
+pub fn poll<T>(what: &str, timeout: Duration, condition: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
+    poll_every(Duration::from_millis(20), what, timeout, condition)
+}
+
+/// Like [`poll`], with this pause between two attempts.
+pub fn poll_every<T>(
+    pause: Duration,
+    what: &str,
+    timeout: Duration,
+    mut condition: impl FnMut() -> Option<T>,
+) -> anyhow::Result<T> {
     let deadline = Instant::now() + timeout;
     loop {
         if let Some(found) = condition() {
             return Ok(found);
         }
         anyhow::ensure!(Instant::now() < deadline, "timed out after {} s: {what}", timeout.as_secs());
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep(pause);
+    }
+}
+
+/// Returns an error with the messages of all results that have failed.
+pub fn combine(first: anyhow::Result<()>, second: anyhow::Result<()>) -> anyhow::Result<()> {
+    match (first, second) {
+        (Err(first), Err(second)) => bail!("{first:#}\n{second:#}"),
+        (result, Ok(())) | (Ok(()), result) => result,
     }
 }
 
@@ -162,16 +209,20 @@ pub fn send_request(
     body: &[u8],
     timeout: Duration,
 ) -> Result<Response, ureq::Error> {
-    request_with(&agent(timeout), method, port, path, body)
+    request_with(&agent(timeout, None), method, port, path, body)
 }
 
-pub fn agent(timeout: Duration) -> ureq::Agent {
-    ureq::Agent::config_builder()
-        .timeout_global(Some(timeout))
-        .http_status_as_error(false)
-        .max_redirects(0)
-        .build()
-        .into()
+/// Returns an HTTP client that sends the token of `login` with each request.
+pub fn agent(timeout: Duration, login: Option<&Login>) -> ureq::Agent {
+    let mut config = ureq::Agent::config_builder().timeout_global(Some(timeout));
+    if let Some(login) = login {
+        let bearer = HeaderValue::try_from(format!("Bearer {}", login.token)).expect("a token is a header value");
+        config = config.middleware(move |mut request: Request<SendBody<'_>>, next: MiddlewareNext<'_>| {
+            request.headers_mut().insert("authorization", bearer.clone());
+            next.handle(request)
+        });
+    }
+    config.http_status_as_error(false).max_redirects(0).build().into()
 }
 
 pub fn status(port: u16) -> Option<serde_json::Value> {

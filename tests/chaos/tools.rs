@@ -86,7 +86,12 @@ fn compile(home: &Path, name: &str, flags: &[&str]) -> anyhow::Result<PathBuf> {
 
 /// Runs a command. Returns an error with its stderr if it fails.
 pub fn run_command(command: &mut Command) -> anyhow::Result<()> {
+    stdout_of(command).map(drop)
+}
+
+/// Like [`run_command`], but returns the command's stdout.
+pub fn stdout_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {command:?}"))?;
     ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

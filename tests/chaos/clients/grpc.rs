@@ -8,24 +8,26 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::{Failure, TIMEOUT, etcd};
+use crate::run::Login;
 
 /// Open connections, by port.
 pub struct Pool {
     clients: HashMap<u16, Client>,
+    login: Option<Login>,
     runtime: Runtime,
 }
 
 impl Pool {
-    pub fn new() -> Self {
+    pub fn new(login: Option<Login>) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("start a runtime");
-        Pool { clients: HashMap::new(), runtime }
+        Pool { clients: HashMap::new(), login, runtime }
     }
 
     pub fn call<R: Message + Default>(&mut self, port: u16, path: &str, request: &impl Message) -> Result<R, Failure> {
         let call = async {
             let client = match self.clients.remove(&port) {
                 Some(client) if !client.is_closed() => client,
-                _ => Client::connect(port).await.map_err(|_| Failure::NotApplied)?,
+                _ => connect(port, self.login.as_ref()).await.map_err(|_| Failure::NotApplied)?,
             };
             let result = match client.call(path, request).await {
                 Ok(response) => Ok(response),
@@ -37,4 +39,13 @@ impl Pool {
         };
         self.runtime.block_on(async { timeout(TIMEOUT, call).await.unwrap_or(Err(Failure::Unknown)) })
     }
+}
+
+/// Opens a connection whose calls carry the token of `login`.
+pub async fn connect(port: u16, login: Option<&Login>) -> Result<Client, Error> {
+    let client = Client::connect(port).await?;
+    Ok(match login {
+        Some(login) => client.with_header("token", &login.token),
+        None => client,
+    })
 }

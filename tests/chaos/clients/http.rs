@@ -14,6 +14,7 @@ pub fn send(agent: &ureq::Agent, port: u16, Command { key, call }: &Command) -> 
         Call::Delete => ("DELETE", format!("/v1/kv/{key}"), Vec::new()),
     };
     let response = request_with(agent, method, port, &path, &body)?;
+    assert!(!matches!(response.status, 401 | 403), "{method} {path} was denied: {}", response.text());
     match outcome(call, Some((response.status, &response.body)), 0) {
         Outcome::Done { read, .. } => Ok(read),
         Outcome::NotApplied if response.status == 507 => Err(Failure::NoSpace),

@@ -6,7 +6,7 @@
 //! writes must persist.
 
 mod etcd;
-mod grpc;
+pub mod grpc;
 mod http;
 mod redis;
 pub mod scripts;
@@ -87,7 +87,10 @@ impl<'a> Client<'a> {
     /// Returns a client whose ID, modulo 4, selects its protocol from [`Protocol::ALL`].
     pub fn new(run: &'a Run, id: u64) -> Self {
         let protocol = Protocol::ALL[id as usize % Protocol::ALL.len()];
-        Client { run, id, protocol, http: agent(TIMEOUT), grpc: grpc::Pool::new(), redis: redis::Pool::default() }
+        let http = agent(TIMEOUT, run.login.as_ref());
+        let grpc = grpc::Pool::new(run.login.clone());
+        let redis = redis::Pool::new(run.login.clone());
+        Client { run, id, protocol, http, grpc, redis }
     }
 
     /// Sends random commands until `stop_clients`. `pace` is the average time between two requests.

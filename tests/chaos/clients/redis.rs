@@ -6,15 +6,23 @@ use redis::{Connection, RedisResult, Value};
 
 use super::{Command, Completion, Failure, TIMEOUT, padded};
 use crate::history::Call;
+use crate::run::Login;
 
 /// Open connections, by port.
-#[derive(Default)]
-pub struct Pool(HashMap<u16, Connection>);
+pub struct Pool {
+    connections: HashMap<u16, Connection>,
+    login: Option<Login>,
+}
 
 impl Pool {
+    pub fn new(login: Option<Login>) -> Self {
+        Pool { connections: HashMap::new(), login }
+    }
+
     /// Sends all commands in one write, then reads the replies.
     pub fn send(&mut self, port: u16, commands: &[Command]) -> Vec<Completion> {
-        let Ok(mut connection) = self.0.remove(&port).map_or_else(|| connect(port), Ok) else {
+        let open = self.connections.remove(&port);
+        let Ok(mut connection) = open.map_or_else(|| connect(port, self.login.as_ref()), Ok) else {
             return vec![Err(Failure::NotApplied); commands.len()];
         };
         let mut pipeline = redis::pipe();
@@ -33,16 +41,23 @@ impl Pool {
         // If the connection broke, the commands without a reply may still have run.
         completions.resize(commands.len(), Err(Failure::Unknown));
         if !completions.contains(&Err(Failure::Unknown)) {
-            self.0.insert(port, connection);
+            self.connections.insert(port, connection);
         }
         completions
     }
 }
 
-fn connect(port: u16) -> RedisResult<Connection> {
-    let connection = redis::Client::open(("127.0.0.1", port))?.get_connection_with_timeout(TIMEOUT)?;
+/// Opens a connection and logs in. Panics if the member rejects the password.
+fn connect(port: u16, login: Option<&Login>) -> RedisResult<Connection> {
+    let mut connection = redis::Client::open(("127.0.0.1", port))?.get_connection_with_timeout(TIMEOUT)?;
     connection.set_read_timeout(Some(TIMEOUT))?;
     connection.set_write_timeout(Some(TIMEOUT))?;
+    if let Some(login) = login
+        && let Err(error) = redis::cmd("AUTH").arg(&login.user).arg(&login.password).exec(&mut connection)
+    {
+        assert!(matches!(error.code(), None | Some("TRYAGAIN")), "unexpected Redis reply to AUTH: {error}");
+        return Err(error);
+    }
     Ok(connection)
 }
 

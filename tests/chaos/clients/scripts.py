@@ -1,9 +1,10 @@
 """Checks that redis-py's Lock has one holder within its TTL, and that a scripted counter is exact.
 
-Each line on stdin lists the Redis ports of the members. At the end of the input, the program checks
-the results and prints its counts."""
+Each line on stdin lists the Redis ports of the members. Each line on stdout names a counter to
+increment. At the end of the input, the program checks the results."""
 
 import functools
+import os
 import random
 import sys
 import threading
@@ -21,6 +22,7 @@ PACE_SECONDS = 0.04
 # Longer than the cluster needs to recover from the last fault.
 RECOVERY_SECONDS = 45
 NOT_APPLIED, UNKNOWN = object(), object()
+LOGIN = {"username": os.getenv("CHAOS_USER"), "password": os.getenv("CHAOS_PASSWORD")}
 
 ports = sys.stdin.readline().split()
 stopped = threading.Event()
@@ -30,10 +32,15 @@ holds = []
 acknowledged, unknown = [], []
 
 
+def report(counter):
+    # A single write keeps the lines of different threads apart.
+    os.write(sys.stdout.fileno(), f"{counter}\n".encode())
+
+
 @functools.cache
 def connect(port):
     # A retry would apply an increment twice.
-    return redis.Redis("127.0.0.1", int(port), socket_timeout=5, retry=Retry(NoBackoff(), 0))
+    return redis.Redis("127.0.0.1", int(port), socket_timeout=5, retry=Retry(NoBackoff(), 0), **LOGIN)
 
 
 def attempt(request):
@@ -43,6 +50,9 @@ def attempt(request):
         client.connection_pool.release(client.connection_pool.get_connection())
         lost = UNKNOWN
         return request(client)
+    except exceptions.AuthenticationError:
+        # redis-py makes this a subclass of ConnectionError.
+        raise
     except (exceptions.ConnectionError, exceptions.TimeoutError):
         return lost
     except (exceptions.TryAgainError, exceptions.OutOfMemoryError, exceptions.NoScriptError):
@@ -81,6 +91,7 @@ def hold_lock():
     end = min(expiry, time.monotonic())
     if start < end:
         holds.append((start, end))
+        report("redis-py locks")
     call(lock.release)
 
 
@@ -89,9 +100,11 @@ def increment():
     result = attempt(lambda client: client.register_script(INCREMENT)(["scripts/counter"]))
     if result is UNKNOWN:
         unknown.append(result)
+        report("unknown scripted increments")
     elif result is not NOT_APPLIED:
         assert result > earlier, f"an increment returned {result} after another had returned {earlier}"
         acknowledged.append(result)
+        report("scripted increments")
 
 
 def repeat(action):
@@ -132,6 +145,3 @@ assert len(set(acknowledged)) == count, "two increments returned the same number
 assert max(acknowledged) <= final <= count + len(unknown), (
     f"the counter is {final} after {count} increments up to {max(acknowledged)} and {len(unknown)} unknown ones"
 )
-print(len(holds), "redis-py locks")
-print(count, "scripted increments")
-print(len(unknown), "unknown scripted increments")

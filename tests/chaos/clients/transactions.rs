@@ -17,6 +17,8 @@ use crate::history::revisions::{Changes, Exchange, Operation, Request, TxnOutcom
 use crate::random::Random;
 use crate::run::{Endpoint, Run, agent, poll};
 
+/// The counters of completed requests and of the changes that the watcher has seen.
+pub const COUNTERS: [&str; 2] = ["transactions", "watched changes"];
 /// The prefix of all keys that these clients use.
 const PREFIX: &str = "all/";
 const CLIENTS: u64 = 3;
@@ -45,7 +47,6 @@ pub fn run_and_check(run: &Run, seed: u64) -> anyhow::Result<()> {
         let end = Request { conditions: Vec::new(), operations: vec![Operation::Put(END.into(), "end".into())] };
         exchanges.push(send_with_retries(run, CLIENTS, "end", end, &mut Random::new(seed, 300))?);
         let changes = watcher.join().expect("the watcher thread panicked")?;
-        run.count("transactions", exchanges.len() as u64);
         history::revisions::check(&exchanges, &changes).map_err(anyhow::Error::msg)
     })
 }
@@ -89,7 +90,7 @@ fn send_with_retries(
     request: Request,
     random: &mut Random,
 ) -> anyhow::Result<Exchange> {
-    let (agent, invoked) = (agent(TIMEOUT), run.micros());
+    let (agent, invoked) = (agent(TIMEOUT, run.login.as_ref()), run.micros());
     let mut last = String::new();
     let response = poll(&format!("a response to {request:?}"), RETRY_TIMEOUT, || {
         let members = run.members();
@@ -108,6 +109,7 @@ fn send_with_retries(
     let at = run.micros();
     let (revision, outcome) = read_outcome(&response)
         .with_context(|| format!("{request:?} returned {}: {}", response.status, response.text()))?;
+    run.count("transactions", 1);
     Ok(Exchange { client, request, invoked, at, revision, outcome })
 }
 
@@ -157,7 +159,7 @@ fn result(result: &Value) -> Option<String> {
 /// Follows all changes until the last key is written. Every 2 s it compacts the history that it has
 /// seen and moves to another member.
 pub fn watch(run: &Run, mut random: Random) -> anyhow::Result<Changes> {
-    let agent = agent(WATCH);
+    let agent = agent(WATCH, run.login.as_ref());
     let (mut changes, mut last_id) = (Changes::new(), String::new());
     // The clients stop first, and may need `RETRY_TIMEOUT` for their last request.
     let mut stopped: Option<Instant> = None;
@@ -193,6 +195,7 @@ pub fn watch(run: &Run, mut random: Random) -> anyhow::Result<Changes> {
                         let value = data["value"].as_str().map(str::to_owned);
                         let duplicate = changes.entry(revision).or_default().insert(key.to_owned(), value);
                         ensure!(duplicate.is_none(), "a watch reported the change {id} twice");
+                        run.count("watched changes", 1);
                         if key == END {
                             return Ok(changes);
                         }
@@ -201,7 +204,7 @@ pub fn watch(run: &Run, mut random: Random) -> anyhow::Result<Changes> {
             }
         }
         if let Some(seen) = changes.keys().next_back() {
-            // Whether this succeeds does not matter.
+            // Whether this succeeds does not matter. With authentication, only root may compact.
             agent.post(format!("{url}/compact?revision={seen}")).send_empty().ok();
         }
         run.count("watches", 1);

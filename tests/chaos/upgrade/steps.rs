@@ -1,0 +1,146 @@
+//! The operator's steps, and the checks that follow each of them.
+
+use anyhow::{bail, ensure};
+
+use super::cluster::{Cluster, Startup, Version};
+use super::locks::{self, HeldLock};
+use super::restore::Backups;
+use super::users::Users;
+use super::watchers;
+use crate::cluster::TIMEOUT;
+use crate::harness::block_on;
+use crate::load;
+use crate::run::{Run, poll};
+
+/// How far each client's counter must grow after a step.
+const PROGRESS_MIN: u64 = 10;
+/// A busy machine can cause an election, after which a step for a certain leader starts again.
+const ATTEMPTS_MAX: usize = 5;
+
+/// One action of the operator. The numbers are member IDs.
+#[derive(Debug, Clone, Copy)]
+pub enum Step {
+    /// Takes the backup that a downgrade needs.
+    BackUp,
+    Upgrade(u64),
+    RollBack(u64),
+    /// Starts the old version after the upgrade is complete, and then the new one again.
+    RollBackTooLate(u64),
+    /// Makes a member the leader, until it has served all clients and written backups.
+    Lead(u64),
+    /// Keeps a member down until the leader must send it a snapshot.
+    SendSnapshot {
+        from: u64,
+        to: u64,
+    },
+}
+
+impl Step {
+    pub fn describe(self, cluster: &Cluster) -> String {
+        let member = |id| format!("{} member {id}", cluster.member(id).version);
+        match self {
+            Step::BackUp => "take a backup".to_owned(),
+            Step::Upgrade(id) => format!("upgrade member {id}"),
+            Step::RollBack(id) => format!("roll member {id} back"),
+            Step::RollBackTooLate(id) => format!("roll member {id} back too late"),
+            Step::Lead(id) => format!("{} leads, with {} of 3 upgraded", member(id), cluster.ids(Version::New).len()),
+            Step::SendSnapshot { from, to } => format!("{} sends a snapshot to {}", member(from), member(to)),
+        }
+    }
+}
+
+pub struct Operator<'a> {
+    pub run: &'a Run,
+    pub cluster: &'a mut Cluster,
+    pub users: Users,
+    pub lock: &'a HeldLock,
+    pub backups: Backups,
+}
+
+impl Operator<'_> {
+    /// Takes a step, and checks the cluster.
+    pub fn take(&mut self, step: Step) -> anyhow::Result<()> {
+        match step {
+            Step::BackUp => self.backups.take_manual(self.cluster)?,
+            Step::Upgrade(id) => self.cluster.restart(id, Version::New)?,
+            Step::RollBack(id) => self.cluster.restart(id, Version::Old)?,
+            Step::RollBackTooLate(id) => self.roll_back_too_late(id)?,
+            Step::Lead(id) => self.with_leader(id, |operator| operator.serve_and_back_up(id))?,
+            Step::SendSnapshot { from, to } => self.with_leader(from, |operator| operator.send_snapshot(from, to))?,
+        }
+        self.wait_for_progress()?;
+        self.cluster.check_members()?;
+        for member in &self.cluster.members {
+            let url = member.node.endpoint();
+            block_on(self.users.check(&url))?;
+            block_on(self.lock.check(&self.users.app(&url)?))?;
+        }
+        Ok(())
+    }
+
+    /// Runs `action` within one term of this leader.
+    fn with_leader(&mut self, id: u64, action: impl Fn(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        for _ in 0..ATTEMPTS_MAX {
+            let term = self.cluster.member(id).lead()?;
+            action(self)?;
+            if self.cluster.member(id).number("/term")? == term {
+                return Ok(());
+            }
+            self.run.count("unplanned elections", 1);
+        }
+        bail!("member {id} lost the leadership {ATTEMPTS_MAX} times")
+    }
+
+    /// Adds a user, lets the clients work, and waits until the backups cover that.
+    fn serve_and_back_up(&mut self, leader: u64) -> anyhow::Result<()> {
+        let leader = self.cluster.member(leader);
+        block_on(self.users.add(&leader.node.client()))?;
+        self.wait_for_progress()?;
+        let revision = self.backups.remember_moment(leader)?;
+        leader.wait_above("/backup/archive/revision", revision)?;
+        leader.wait_above("/backup/last/revision", revision)
+    }
+
+    fn send_snapshot(&mut self, from: u64, to: u64) -> anyhow::Result<()> {
+        let installed = |cluster: &Cluster| cluster.member(to).node.log().matches("snapshot installed").count();
+        self.cluster.stop(to)?;
+        let before = installed(self.cluster);
+        self.cluster.member(from).roll_log_over()?;
+        self.cluster.start_member(to, self.cluster.member(to).version)?;
+        poll("the snapshot is installed", TIMEOUT, || (installed(self.cluster) > before).then_some(()))
+    }
+
+    /// If the cluster uses a new format, the old version must refuse to start, and must leave the
+    /// data directory usable.
+    fn roll_back_too_late(&mut self, id: u64) -> anyhow::Result<()> {
+        let has_new_format = self.cluster.has_new_format(id)?;
+        self.cluster.stop(id)?;
+        match self.cluster.try_start(id, Version::Old)? {
+            Startup::Ready => {
+                ensure!(!has_new_format, "the old version runs in a cluster with a newer format");
+                self.cluster.stop(id)?;
+            }
+            Startup::Exited { code, last_line } => {
+                let is_clear = last_line.contains("this version") || last_line.contains("newer version");
+                ensure!(has_new_format && code == Some(1) && is_clear, "the member exited with {code:?}: {last_line}");
+                self.run.note(&last_line);
+            }
+        }
+        self.cluster.start_member(id, Version::New)
+    }
+
+    /// Waits until every kind of client has completed more requests.
+    fn wait_for_progress(&self) -> anyhow::Result<()> {
+        let run = self.run;
+        let mut counters = load::progress_counters();
+        counters.push(locks::COUNTER.to_owned());
+        counters.extend(watchers::counters(run));
+        let targets: Vec<u64> = counters.iter().map(|counter| run.counted(counter) + PROGRESS_MIN).collect();
+        for (counter, target) in counters.iter().zip(targets) {
+            let is_over = || run.counted(counter) >= target || run.stop_clients.is_sent();
+            poll(&format!("more {counter}"), TIMEOUT, || is_over().then_some(()))?;
+        }
+        ensure!(!run.stop_clients.is_sent(), "a client has failed");
+        Ok(())
+    }
+}
