@@ -104,7 +104,15 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
         with:
           fetch-depth: 0
-      - run: scripts/upgrade
+      - run: .ci/install-tools python redis==8.2.1
+      - run: |
+          . .ci/env.sh
+          scripts/upgrade
+      - if: failure()
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: upgrade
+          path: target/chaos
 
   redis:
     runs-on: ubuntu-24.04
