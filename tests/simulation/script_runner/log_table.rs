@@ -9,9 +9,9 @@ use protobuf::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_kv::command::{Command, Envelope};
-use raftkv_log::internal::channel::Writes;
 use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::internal::wal::{self, Recovered};
+use raftkv_log::offline::EntryContent;
 use raftkv_log::status::Role;
 
 use crate::script_runner::commands::without_padding;
@@ -117,26 +117,10 @@ fn membership_changes(entry: &Entry) -> Vec<ConfChangeSingle> {
 }
 
 fn describe(entry: &Entry) -> String {
-    if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-        return Vec::from_iter(membership_changes(entry).iter().map(describe_change)).join(", ");
-    }
-    if !entry.context.is_empty() {
-        let writes = Writes::read(entry.context.clone(), entry.data.clone()).expect("a leader has packed the writes");
-        let writes = Vec::from_iter(writes.iter().map(|(_, command)| describe_write(command)));
-        return writes.join(", ");
-    }
-    match serde_json::from_slice::<serde_json::Value>(&entry.data) {
-        Ok(notice) if notice.get("bootstrap").is_some() => "cluster ID".to_owned(),
-        Ok(notice) if notice.get("member").is_some() => format!("profile of member {}", notice["member"]["id"]),
-        _ => "no-op".to_owned(),
-    }
-}
-
-fn describe_change(change: &ConfChangeSingle) -> String {
-    match change.get_change_type() {
-        ConfChangeType::AddLearnerNode => format!("add {} as a learner", change.node_id),
-        ConfChangeType::AddNode => format!("make {} a voter", change.node_id),
-        ConfChangeType::RemoveNode => format!("remove {}", change.node_id),
+    match EntryContent::of(entry) {
+        EntryContent::Empty => "no-op".to_owned(),
+        EntryContent::Commands(writes) => Vec::from_iter(writes.iter().map(|write| describe_write(write))).join(", "),
+        EntryContent::Internal(description) => description,
     }
 }
 
