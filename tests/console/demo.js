@@ -3,7 +3,7 @@
 const { assert, members, order, request, story } = require('./browser');
 
 story(async ({ page, see, click, check }) => {
-  const member = (id) => page.locator('.members li', { hasText: `member-${id}` });
+  const member = (id) => page.locator('.members li', { hasText: new RegExp(`^member-${id}`) });
   const entry = (content) => page.locator('.entries tr', { hasText: content }).last();
   await page.goto(`${members[0]}/`);
   await see('The cluster is healthy');
