@@ -17,11 +17,12 @@ use tonic::Code;
 
 use super::locks::NUMBER_KEY;
 use crate::clients::grpc;
-use crate::cluster::TIMEOUT;
 use crate::run::{Endpoint, Run};
 
 const HTTP_COUNTER: &str = "HTTP events";
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Shorter than the time after which the gRPC client panics on a silent stream.
+const LAST_EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn etcd_counter(member: Endpoint) -> String {
     format!("etcd events at member {}", member.id)
@@ -41,7 +42,7 @@ pub async fn follow(run: &Run, client: &Client) -> anyhow::Result<()> {
 
 /// Waits until every watcher has seen the `last` number.
 pub async fn wait_for(run: &Run, last: u64) -> anyhow::Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + LAST_EVENT_TIMEOUT;
     for counter in counters(run) {
         while run.counted(&counter) < last {
             ensure!(Instant::now() < deadline, "only {} of {last} {counter} arrived", run.counted(&counter));
