@@ -1,4 +1,4 @@
-//! Slow disks and priorities: the best member leads, and leadership does not flap.
+//! Slow disks, full disks and priorities: the best member leads, and leadership does not flap.
 
 use std::time::Duration;
 
@@ -30,6 +30,28 @@ impl Scenario {
         let has_moved = |world: &World| world.leader().is_some_and(|leader| leader != slow);
         self.reach("repaired", TRANSFERRED_MILLIS_MAX, has_moved).await;
         self.expect_stable_leader().await;
+    }
+
+    /// The leader's disk fills up. Another member takes over, so the cluster still accepts writes.
+    pub async fn fill_disk_of_leader(&mut self) {
+        let full = self.leader().await;
+        let follower = *self.hosts.iter().find(|host| **host != full).expect("there are several hosts");
+        lock(&self.world).host(full).limit_disk(0);
+        self.begin(&[full], &[]);
+        let fill = async {
+            for number in 0.. {
+                self.write(follower, &format!("{number:.<500}")).await;
+            }
+        };
+        let has_moved = |world: &World| world.leader().is_some_and(|leader| leader != full);
+        tokio::select! {
+            biased;
+            () = self.reach("handed over", TRANSFERRED_MILLIS_MAX, has_moved) => {}
+            () = fill => {}
+        }
+        self.write(follower, "served").await;
+        self.expect_stable_leader().await;
+        lock(&self.world).host(full).disk.set_capacity(None);
     }
 
     /// The leader stays while all disks slow down together, and while they recover.

@@ -57,10 +57,11 @@ enum Fault {
     BrokenLink(LinkFault),
     PreferredCrashes,
     PriorityZero,
+    FullLeader,
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 23] = [
+const FAULTS: [(Fault, u64); 24] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -84,6 +85,7 @@ const FAULTS: [(Fault, u64); 23] = [
     (Fault::PriorityZero, 2),
     (Fault::RollbackUnderLeader, 3),
     (Fault::BrokenLink(LinkFault::LosesLarge), 3),
+    (Fault::FullLeader, 3),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -117,6 +119,8 @@ impl Fault {
             Fault::SnapshotInTransit | Fault::SnapshotOfBadMemory => {
                 Settings { snapshot_count: 5, snapshot_log_bytes: 1 << 10, ..Settings::default() }
             }
+            // The default segments are small, so a few writes use up the preallocated space.
+            Fault::FullLeader => Settings { verify_interval, ..Settings::default() },
             _ => random,
         }
     }
@@ -159,6 +163,7 @@ impl Scenario {
             Fault::BrokenLink(fault) => self.break_link_of_preferred(fault).await,
             Fault::PreferredCrashes => self.crash_preferred_leader().await,
             Fault::PriorityZero => self.elect_priority_zero().await,
+            Fault::FullLeader => self.fill_disk_of_leader().await,
         }
         self.converge().await;
     }
