@@ -29,6 +29,9 @@ const FAILURE_DELAY: Duration = Duration::from_secs(1);
 /// How often a member looks for tokens that are in use, and have ended or need a renewal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A token is 32 random bytes in hexadecimal.
+const TOKEN_DIGITS: usize = 64;
+
 /// Tokens in one renewal. Further ones wait for the next.
 const RENEWED_TOKENS_MAX: Threshold = Threshold { normal: 10_000, tiny: 1 };
 
@@ -118,13 +121,18 @@ fn is_held_by_client(login: &Arc<Login>) -> bool {
     Arc::strong_count(login) > 1
 }
 
+/// Returns whether a token looks like those from [`Session::issue_token`].
+fn is_well_formed(token: &[u8]) -> bool {
+    token.len() == TOKEN_DIGITS && token.iter().all(u8::is_ascii_hexdigit)
+}
+
 impl Session<'_> {
     /// Returns this caller with the login that `credentials` prove, instead of its previous one.
     ///
     /// Fails only if this member cannot decide: it is overloaded, or cannot catch up with a leader.
     pub async fn log_in(&self, credentials: Credentials<'_>) -> std::result::Result<Caller, Error> {
         let login = match credentials {
-            Credentials::Token(token) => self.token_login(&Sha256::digest(token).into()).await?,
+            Credentials::Token(token) => self.token_login(token).await?,
             Credentials::Password { user, password, last } => {
                 let user = str::from_utf8(user).ok().filter(|user| is_valid_name(user)).unwrap_or_default();
                 // A longer password is wrong in any case, and must not take memory in the queue.
@@ -169,12 +177,19 @@ impl Session<'_> {
         }
     }
 
-    async fn token_login(&self, hash: &TokenHash) -> std::result::Result<Arc<Login>, Error> {
-        if let Some(login) = self.find_token(hash) {
+    async fn token_login(&self, token: &[u8]) -> std::result::Result<Arc<Login>, Error> {
+        let hash = Sha256::digest(token).into();
+        if let Some(login) = self.find_token(&hash) {
             return Ok(login);
         }
-        self.catch_up_before_rejecting().await?;
-        Ok(self.find_token(hash).unwrap_or_else(Login::invalid))
+        // For example, a proxy has passed on its own token. No member can have issued that.
+        if !is_well_formed(token) {
+            return Ok(Login::invalid());
+        }
+        // Another member may just have issued the token. That holds even if authentication is off
+        // here, because this member may have been down when an operator enabled it.
+        self.service.caught_up().await?;
+        Ok(self.find_token(&hash).unwrap_or_else(Login::invalid))
     }
 
     fn find_token(&self, hash: &TokenHash) -> Option<Arc<Login>> {
@@ -220,7 +235,7 @@ impl Session<'_> {
         Proof::Login { auth_version }
     }
 
-    /// Catches up, because another member may just have issued the token or changed the password.
+    /// Catches up, because another member may just have changed the password.
     async fn catch_up_before_rejecting(&self) -> std::result::Result<(), Error> {
         // If credentials are ignored anyway, a login must also succeed on a member without a
         // quorum. Leader 0 means that no leader is known.

@@ -135,11 +135,12 @@ async fn member_catches_up_before_it_rejects_a_token() {
         let caller = service.session(&anonymous).log_in(Credentials::Token(token.as_bytes())).await?;
         Ok::<_, Error>(service.session(&caller).authorize(Requirement::Root).await?)
     };
+    let new = "1".repeat(TOKEN_DIGITS);
     let catch_up = |member: &Member, barrier| {
-        member.issue("new");
+        member.issue(&new);
         member.commit(barrier);
     };
-    assert_eq!(member.serve(request("new"), catch_up).await, Ok(()));
+    assert_eq!(member.serve(request(&new), catch_up).await, Ok(()));
     let denied = Err(ApplyError::Denied(Denial::InvalidCredentials).into());
     assert_eq!(member.serve(request("wrong"), Member::commit).await, denied);
     let no_leader = |_: &Member, barrier| match barrier {
@@ -147,6 +148,24 @@ async fn member_catches_up_before_it_rejects_a_token() {
         other => panic!("{other:?}"),
     };
     assert_eq!(member.serve(request("unknown"), no_leader).await, Err(Error::NotApplied(Rejection::NoLeader)));
+}
+
+/// The member was down when authentication was enabled, and knows no leader yet.
+#[tokio::test]
+async fn token_is_valid_at_member_that_missed_auth() {
+    let mut member = Member::start();
+    let (service, anonymous) = (member.service.clone(), caller());
+    let session = service.session(&anonymous);
+    let foreign = session.log_in(Credentials::Token(b"from a proxy"));
+    member.serve(foreign, |_, request| panic!("a foreign token needs no leader: {request:?}")).await.unwrap();
+
+    let token = raftkv_base::hex(&random_bytes());
+    let login = member.serve(session.log_in(Credentials::Token(token.as_bytes())), |member, barrier| {
+        member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
+        member.issue(&token);
+        member.commit(barrier);
+    });
+    assert_eq!(login.await.unwrap().user(), Some(ROOT));
 }
 
 /// The password is changed while the read waits at its barrier.
