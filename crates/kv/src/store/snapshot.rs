@@ -506,8 +506,10 @@ impl<R: Read> HashedReader<R> {
         while bytes.len() < len {
             let start = bytes.len();
             let step = (len - start).min(STEP_BYTES.get());
-            // Double the buffer, but not beyond `len`.
-            bytes.reserve_exact(step.max(start.min(len - start)));
+            if bytes.capacity() < start + step {
+                // Double the buffer, but not beyond `len`.
+                bytes.reserve_exact(step.max(start.min(len - start)));
+            }
             bytes.resize(start + step, 0);
             self.fill(&mut bytes[start..])?;
         }
