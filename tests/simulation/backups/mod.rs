@@ -20,7 +20,6 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftkv_backup::testing::{MemoryTarget, Outage};
 use raftkv_backup::{Name, Policy};
-use raftkv_base::rare_paths::set_threshold_seed;
 
 use self::faults::Fault;
 use self::files::Coverage;
@@ -31,7 +30,7 @@ use crate::checkers::recovery::check_recovery;
 use crate::reached::count_exempt;
 use crate::run::{RunResult, bootstrap_cluster, run_scenario};
 use crate::workloads::clients::{self, ClientLoad};
-use crate::workloads::{operations, users};
+use crate::workloads::operations;
 use crate::world::faults::{Parameters, pick};
 use crate::world::settings::Settings;
 use crate::world::{Millis, Shared, lock, run_for};
@@ -77,8 +76,6 @@ struct Scenario {
 pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     let mut rng = Rng::with_seed(seed);
     let parameters = parameters(&mut rng);
-    set_threshold_seed(None);
-    users::HAS_USERS.set(false);
     timeline::start();
     let settings = Settings { shared: POLICY.to_settings(true), ..Settings::default() };
     let result = run_scenario(rng.u64(..), settings, keep_events, async |world| {
