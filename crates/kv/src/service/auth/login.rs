@@ -188,7 +188,10 @@ impl Session<'_> {
         }
         // Another member may just have issued the token. That holds even if authentication is off
         // here, because this member may have been down when an operator enabled it.
-        self.service.caught_up().await?;
+        let caught_up = self.service.caught_up().await;
+        if !self.ignores_credentials() {
+            caught_up?;
+        }
         Ok(self.find_token(&hash).unwrap_or_else(Login::invalid))
     }
 

@@ -10,7 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 use crate::command::{AuthChange, Envelope, Identity, PasswordHash, ROOT};
-use crate::store::TOKEN_TTL_MILLIS;
+use crate::store::{Results, TOKEN_TTL_MILLIS};
 use crate::testing::{Member, caller};
 use crate::{ApplyError, Denial, KeyRange, Requirement};
 
@@ -42,6 +42,14 @@ impl Member {
 
     fn has_token(&self, token: &str) -> bool {
         self.service.log.read_stale(|state| state.auth().tokens().get(&Sha256::digest(token).into()).is_some())
+    }
+}
+
+/// Rejects a read barrier, as a member without a quorum does.
+fn no_leader(_: &Member, barrier: Request<Results>) {
+    match barrier {
+        Request::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
+        other => panic!("{other:?}"),
     }
 }
 
@@ -136,18 +144,15 @@ async fn member_catches_up_before_it_rejects_a_token() {
         Ok::<_, Error>(service.session(&caller).authorize(Requirement::Root).await?)
     };
     let new = "1".repeat(TOKEN_DIGITS);
+    let unknown = "2".repeat(TOKEN_DIGITS);
     let catch_up = |member: &Member, barrier| {
         member.issue(&new);
         member.commit(barrier);
     };
     assert_eq!(member.serve(request(&new), catch_up).await, Ok(()));
     let denied = Err(ApplyError::Denied(Denial::InvalidCredentials).into());
-    assert_eq!(member.serve(request("wrong"), Member::commit).await, denied);
-    let no_leader = |_: &Member, barrier| match barrier {
-        Request::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
-        other => panic!("{other:?}"),
-    };
-    assert_eq!(member.serve(request("unknown"), no_leader).await, Err(Error::NotApplied(Rejection::NoLeader)));
+    assert_eq!(member.serve(request(&unknown), Member::commit).await, denied);
+    assert_eq!(member.serve(request(&unknown), no_leader).await, Err(Error::NotApplied(Rejection::NoLeader)));
 }
 
 /// The member was down when authentication was enabled, and knows no leader yet.
@@ -160,6 +165,9 @@ async fn token_is_valid_at_member_that_missed_auth() {
     member.serve(foreign, |_, request| panic!("a foreign token needs no leader: {request:?}")).await.unwrap();
 
     let token = raftkv_base::hex(&random_bytes());
+    let without_quorum = member.serve(session.log_in(Credentials::Token(token.as_bytes())), no_leader).await;
+    assert_eq!(without_quorum.unwrap().user(), None);
+
     let login = member.serve(session.log_in(Credentials::Token(token.as_bytes())), |member, barrier| {
         member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
         member.issue(&token);
