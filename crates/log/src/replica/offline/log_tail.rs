@@ -43,7 +43,10 @@ impl LogTail {
     ///
     /// Fails on a disk error, or if the member compacts its log meanwhile.
     pub fn read(data_dir: &Path, entries_max: u64) -> Result<Self, wal::Error> {
-        let (log, _corruption) = Recovered::read(Arc::new(RealDisk), &data_dir.join(LOG_DIR))?;
+        let (log, failure) = Recovered::read(Arc::new(RealDisk), &data_dir.join(LOG_DIR))?;
+        if let Some(error @ wal::Error::Disk(_)) = failure {
+            return Err(error);
+        }
         let last_skipped = log.entries.last().unwrap_or(BOOTSTRAP.index).saturating_sub(entries_max);
         let mut entries = Vec::new();
         if log.compacted.is_none() && BOOTSTRAP.index > last_skipped {
