@@ -145,6 +145,11 @@ fn prompt_returns_while_a_request_waits() {
     assert_eq!(demo.ask("thaw 1"), "> member 1 is up");
     assert_eq!(demo.after("get missing stale at 1: "), "nothing");
     assert_eq!(demo.ask("thaw 1"), "> error: member 1 is already running");
+
+    // The write waits for an election, and the rest of its line waits for the write.
+    let frozen = demo.ask("freeze leader");
+    let other = if frozen == "> member 1 is frozen" { 2 } else { 1 };
+    assert_eq!(demo.ask(&format!("put x 1 at {other}; status")), "> done");
     demo.quit();
 }
 

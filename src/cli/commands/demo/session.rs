@@ -50,8 +50,10 @@ impl Session {
         while let Some(line) = self.next_line(&mut exits).await? {
             // A line that is copied from the lab begins with the prompt.
             let line = line.trim_start().trim_start_matches(PROMPT);
-            for command in split_line(line) {
-                match self.execute(command).await {
+            let commands = Vec::from_iter(split_line(line));
+            for (position, command) in commands.iter().enumerate() {
+                let ends_line = position + 1 == commands.len();
+                match self.execute(command, ends_line).await {
                     Ok(Next::Print(text)) => self.terminal.print(&text)?,
                     Ok(Next::Continue) => {}
                     Ok(Next::Quit) => return Ok(()),
@@ -86,12 +88,12 @@ impl Session {
         }
     }
 
-    async fn execute(&mut self, command: &str) -> Result<Next, String> {
+    async fn execute(&mut self, command: &str, ends_line: bool) -> Result<Next, String> {
         let (name, arguments) = split_command(command);
         let states = IDS.map(|id| (id, self.network.faults().process(id))).into();
         let members = Members { states, leader: leader(&self.network).await };
         match Command::parse(name, &arguments, &members)? {
-            Command::Request(request, target) => self.request(command, request, target).await,
+            Command::Request(request, target) => self.request(command, request, target, ends_line).await,
             Command::Network(change) => self.change_network(change).map(Next::Print),
             Command::Process(action, id) => {
                 let member = self.members.iter_mut().find(|member| member.id == id).expect("the parser has found it");
@@ -120,7 +122,13 @@ impl Session {
         format!("member {id} is {}", self.network.faults().describe(id))
     }
 
-    async fn request(&mut self, command: &str, request: Request, target: Target) -> Result<Next, String> {
+    async fn request(
+        &mut self,
+        command: &str,
+        request: Request,
+        target: Target,
+        ends_line: bool,
+    ) -> Result<Next, String> {
         if self.background.len() >= BACKGROUND_REQUESTS_MAX {
             return Err(format!("{BACKGROUND_REQUESTS_MAX} requests are waiting; try again when they have ended"));
         }
@@ -128,7 +136,8 @@ impl Session {
         let mut response = Box::pin(async move { send(&url, request).await.unwrap_or_else(|error| error.to_string()) });
         let next = if target.is_background {
             Next::Continue
-        } else if !self.terminal.is_interactive {
+        } else if !self.terminal.is_interactive || !ends_line {
+            // As in the lab, the next command must see the effect of this one.
             return Ok(Next::Print(response.await));
         } else if let Ok(text) = timeout(FOREGROUND_TIME_MAX, &mut response).await {
             return Ok(Next::Print(text));
