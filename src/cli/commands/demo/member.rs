@@ -4,10 +4,13 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 use std::{env, io};
 
 use raftkv_base::blocking;
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::net::TcpStream;
+use tokio::time::sleep;
 
 use super::IDS;
 use super::faults::ProcessFault;
@@ -16,6 +19,9 @@ use crate::cli::process_group::ProcessGroup;
 
 /// Three times the default, so that a person can follow an election.
 const ELECTION_TICKS: u64 = 30;
+
+/// How often the demo checks whether a new process listens.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub struct Member {
     pub id: u64,
@@ -56,7 +62,11 @@ impl Member {
         command.env_clear();
 
         let proxy = listen(proxy, move |socket| network.clone().relay(socket, id)).await?;
-        let (group, child) = ProcessGroup::spawn(command)?;
+        let (group, mut child) = ProcessGroup::spawn(command)?;
+        // The console would blame a member that has no fault and refuses connections.
+        while TcpStream::connect(client).await.is_err() && child.try_wait()?.is_none() {
+            sleep(START_POLL_INTERVAL).await;
+        }
         self.process = Some(Process { group, child, proxy });
         self.set_fault(None);
         Ok(())
