@@ -27,7 +27,7 @@ impl Members {
     /// Returns the ID of the member that `word` names.
     pub fn find(&self, word: &str) -> Result<u64, String> {
         if word == "leader" {
-            return self.leader.ok_or("there is no leader at the moment; name a member by its ID".to_owned());
+            return self.leader.ok_or("no leader is known at the moment; name a member by its ID".to_owned());
         }
         if let Ok(id) = word.parse()
             && self.states.contains_key(&id)
