@@ -113,7 +113,7 @@ TABLES = {
 }
 # Both pages show this table in full.
 MAINTENANCE_ROWS = [
-    Row(f"Overwrites rejected, out of {OVERWRITES:,}, with a {QUOTA_MIB} MiB quota", "space", "rejected", COST),
+    Row(f"Overwrites rejected, out of {OVERWRITES:,}, with a {QUOTA_MIB} MiB quota and default compaction", "space", "rejected", COST),
     Row("Rejoin after a lost disk, with the same command", "rejoin", "time", TIME, "s"),
     Row("Disk bytes per write and member, at 10 per second", "wear", "update-10-written", COST, "kB"),
     Row("Disk bytes per lease renewal, at the same rate", "wear", "renew-10-written", COST, "kB"),
