@@ -21,7 +21,7 @@ CODE_OR_LINK = re.compile(
 
 
 def git(*arguments):
-    return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True).strip()
+    return subprocess.check_output(["git", "-c", f"safe.directory={ROOT}", *arguments], cwd=ROOT, text=True).strip()
 
 
 def files(pattern):
