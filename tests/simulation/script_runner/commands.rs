@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_demo_language::{
@@ -436,7 +437,16 @@ impl Cluster {
 
     fn get_stale(&mut self, id: u64, key: String) -> Result<JoinHandle<String>, String> {
         let service = self.service(id).ok_or("the member is down")?;
+        let world = self.world.clone();
         Ok(self.send(async move {
+            // A stale read needs none of the member's tasks, so a freeze would not stop it.
+            let began = Instant::now();
+            while lock(&world).hosts[&id].process.as_ref().is_some_and(|process| process.gate.is_frozen()) {
+                if began.elapsed() > lock(&world).hosts[&id].settings.request_timeout {
+                    return "no response".to_owned();
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
             match service.session(&caller()).get(key.as_bytes(), None, Consistency::Stale).await {
                 Ok(read) => without_padding(read.value.as_ref().map(|found| &found.value[..])),
                 Err(error) => error.value.to_string(),
@@ -754,9 +764,11 @@ fn padded(value: &str, bytes: &str) -> Result<Bytes, String> {
     Ok(value.into())
 }
 
-/// Returns a value without its padding.
+/// Returns a value without its padding. Up to three dots at its end count as text.
 pub fn without_padding(value: Option<&[u8]>) -> String {
-    value.map_or("nothing".to_owned(), |value| String::from_utf8_lossy(value).trim_end_matches('.').to_owned())
+    let Some(value) = value else { return "nothing".to_owned() };
+    let text = String::from_utf8_lossy(value);
+    if text.ends_with("....") { text.trim_end_matches('.').to_owned() } else { text.into_owned() }
 }
 
 /// Parses a number that is small enough for the simulation to calculate with.
