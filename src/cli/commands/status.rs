@@ -29,6 +29,7 @@ const COLUMNS: &[&str] = &[
     "status/term",
     "status/revision",
     "status/keys",
+    "version",
     "error",
 ];
 
@@ -78,15 +79,19 @@ async fn print_rows(client: &Client, out: &mut Printer, problems: &mut Vec<Strin
     let mut requests = Vec::new();
     for index in 0..client.endpoints().len() {
         let client = client.clone();
-        requests.push(tokio::spawn(async move { client.status(index).await }));
+        requests.push(tokio::spawn(async move {
+            let status = client.status(index).await?;
+            let version = client.version(index).await?;
+            Ok::<_, raftkv_client::Error>((status, version))
+        }));
     }
 
     let mut statuses = Vec::new();
     for (endpoint, request) in client.endpoints().iter().zip(requests) {
         match request.await.expect("a request does not panic") {
-            Ok(status) => {
+            Ok((status, version)) => {
                 let plain = format!("{endpoint}\t{}", summarize(&status));
-                out.row(&json!({ "endpoint": endpoint, "status": status }), COLUMNS, &plain)?;
+                out.row(&json!({ "endpoint": endpoint, "status": status, "version": version }), COLUMNS, &plain)?;
                 if status["leader"] == 0 {
                     problems.push(format!("{endpoint} has no leader"));
                 }

@@ -131,6 +131,7 @@ fn status_and_member_list_name_dead_members() {
                 .filter(|(found, _, why)| *found == Some(code) && problems.iter().all(|problem| why.contains(problem)))
         });
         assert_eq!(column(&table, "ID"), ["1"]);
+        assert_eq!(column(&table, "VERSION"), [env!("CARGO_PKG_VERSION")]);
     };
     wait_for_status(0, &[]);
     cluster.nodes[2].kill();
