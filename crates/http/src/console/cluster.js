@@ -141,7 +141,7 @@ function members(cluster, version, report) {
       'small.muted',
       {},
       `Each cell is ${count(shown.step, 'log entry', 'log entries')}, colored by its term, or gray if that is unknown. `,
-      'An outlined entry is stored on this member. A filled one is committed: a majority has stored it.',
+      'An outlined entry is stored on this member. A filled one is committed: no leader can replace it.',
     ),
   );
 }
