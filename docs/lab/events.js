@@ -14,6 +14,8 @@ const NEW_ROLES = {
   leader: 'becomes the leader',
 };
 const TITLES = { start: 'Start', rewind: 'Back in time', wait: 'Time passes' };
+/** `campaign` delivers pre-votes while this rule is in force. */
+const RULES = { 'holds back pre-votes': 'lets only the members that the script picks campaign' };
 /** A shorter pause between two steps is not mentioned. */
 const PAUSE_MILLIS_MIN = 50;
 
@@ -79,8 +81,9 @@ function entriesOnlyIn(log, other) {
 
 /** Lists the faults of the network, and the requests so far. */
 export function describeSurroundings({ network, clients }) {
+  const rules = network.rules.map((rule) => RULES[rule] ?? rule);
   const cutLinks = new Set(network.cut.map((link) => link.toSorted().join('–')));
-  const faults = cutLinks.size > 0 ? [`blocks ${[...cutLinks].join(', ')}`, ...network.rules] : network.rules;
+  const faults = cutLinks.size > 0 ? [`blocks ${[...cutLinks].join(', ')}`, ...rules] : rules;
   const requests = Array.from(clients.values(), ({ request, response }) =>
     h('li', {}, h('b', {}, 'Client '), h('code', {}, request), response === null ? ' is waiting…' : ` → ${response}`),
   );

@@ -34,7 +34,7 @@ function drawEntry(index, member, earlier, entries) {
 function abbreviate(holds) {
   return holds
     .replace(' = ', '=')
-    .replace(' of member', '')
+    .replace(/^profile of member \d+$/, 'setup')
     .replace(/^\w+ (\d+) .*(learner|voter)$/, '$2 $1');
 }
 

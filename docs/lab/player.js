@@ -25,7 +25,9 @@ class Player {
     this.extent = extent(steps);
     // The question is a step of its own, in which nothing changes.
     this.questionPosition = steps.findIndex((step) => step.answer);
-    const { after } = steps[this.questionPosition - 1];
+    // If the answer goes back in time, the question is about that earlier state.
+    const answerStart = steps[this.questionPosition];
+    const { after } = answerStart.kind === 'rewind' ? answerStart : steps[this.questionPosition - 1];
     this.steps = steps.toSpliced(this.questionPosition, 0, { kind: 'question', messages: [], before: after, after });
     this.question = buildQuestion(experiment, {
       onAnswer: () => this.unlockAnswer(),
@@ -149,9 +151,9 @@ class Player {
       this.text.replaceChildren(this.question);
       return;
     }
-    const passage = this.experiment.passages.findLast(({ number }) => number <= step.number);
+    const passage = this.experiment.passages.find(({ number }) => number === step.number);
     const paragraphs = passage.paragraphs.map((paragraph) => h('p', {}, contentOf(paragraph)));
-    const prose = h('div.lab-prose', { 'data-new': passage.number === step.number }, paragraphs);
+    const prose = h('div.lab-prose', {}, paragraphs);
     const lists = [describeMessages(step), describeChanges(step), describeSurroundings(step.after)];
     this.text.replaceChildren(describeTitle(step), prose, ...lists);
   }

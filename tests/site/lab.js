@@ -63,7 +63,12 @@ async function answerQuestion(player) {
 /** A script's tables come from status requests, so they check both the observer and the player. */
 async function playExperiment(player, name) {
   const shown = await player.evaluate(stepThrough);
+  const questionLogs = await player.locator('.lab-logs').textContent();
   await answerQuestion(player);
+  if (await player.getByText('Back in time').isVisible()) {
+    const rewoundLogs = await player.locator('.lab-logs').textContent();
+    assert.equal(rewoundLogs, questionLogs, 'the question shows the logs that it asks about');
+  }
   shown.push(...(await player.evaluate(stepThrough)));
 
   const firstIndex = Number(await player.locator('thead th').nth(2).textContent());
