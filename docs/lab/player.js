@@ -99,7 +99,7 @@ class Player {
   seek(wanted) {
     this.pause();
     const position = Math.max(0, Math.min(wanted, this.limit));
-    if (position !== this.position) this.show(position);
+    if (position !== this.position) this.goTo(position);
   }
 
   togglePlaying() {
@@ -113,7 +113,7 @@ class Player {
     const words = passage?.paragraphs.flatMap((paragraph) => paragraph.textContent.split(/\s+/)) ?? [];
     const millis = STEP_MILLIS + WORD_MILLIS * words.length;
     this.timer = position < this.limit ? setTimeout(() => this.playNext(), millis) : null;
-    this.show(position);
+    this.goTo(position);
   }
 
   pause() {
@@ -122,18 +122,22 @@ class Player {
     this.updateControls();
   }
 
+  /** Shows a step, and scrolls to its text, which on a phone is below the diagram. */
+  goTo(position) {
+    const wasQuestion = this.position === this.questionPosition;
+    this.show(position);
+    if (wasQuestion) this.diagram.scrollIntoView({ block: 'nearest' });
+    this.text.querySelector('.lab-question, .lab-prose').scrollIntoView({ block: 'nearest' });
+  }
+
   show(position) {
     const step = this.steps[position];
     const isAnimated = position === this.position + 1 && step.messages.length > 0 && !reducedMotion.matches;
-    const wasQuestion = this.position === this.questionPosition;
     this.position = position;
     this.updateControls();
     this.showText(step);
     if (isAnimated) this.fly(step);
     else this.draw(step, { isInFlight: false });
-    // On a phone, the question and the diagram do not fit on one screen.
-    if (step.kind === 'question') this.question.scrollIntoView({ block: 'nearest' });
-    else if (wasQuestion) this.diagram.scrollIntoView({ block: 'nearest' });
   }
 
   updateControls() {

@@ -123,6 +123,18 @@ async function playAndPause(page, player) {
   assert(await player.getByText('Question:').isVisible(), 'playing stops at the question');
 }
 
+async function usePhone(page, player) {
+  await page.setViewportSize({ width: 375, height: 740 });
+  await page.reload();
+  await player.getByRole('slider').fill('8');
+  const diagram = await player.locator('.lab-diagram').boundingBox();
+  const caption = await player.locator('.lab-prose').boundingBox();
+  const controls = await player.locator('.lab-controls').boundingBox();
+  const captionEnd = caption.y + caption.height;
+  assert(captionEnd <= controls.y, 'the caption is above the controls');
+  assert(captionEnd - diagram.y + controls.height <= 740, 'the step fits on the screen');
+}
+
 story(async ({ page, open, check }) => {
   const player = (number) => page.locator(`[aria-label="Player for experiment ${number}"]`);
   await page.emulateMedia({ reducedMotion: 'reduce' });
@@ -141,6 +153,6 @@ story(async ({ page, open, check }) => {
   await player(5).getByRole('slider').fill('7');
   await check('lab');
 
-  await page.reload();
+  await usePhone(page, player(5));
   await playAndPause(page, player(1));
 });
