@@ -6,6 +6,8 @@ const { assert, story } = require('./browser.js');
 const SEARCHES = [
   ['--quota-bytes', 'docs/configuration.html'],
   ['restore', 'docs/backup.html'],
+  ['enable TLS', 'docs/security.html'],
+  ['distributed lock', 'docs/http-api.html'],
   ['MULTI', 'docs/redis.html'],
   ['raftkv_requests_total', 'docs/monitoring.html'],
   ['belongs to another cluster', 'docs/configuration.html'],
