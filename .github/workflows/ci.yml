@@ -47,6 +47,7 @@ jobs:
       - run: rustup default "$RUST_VERSION"
       - run: .ci/install-tools system age bsdutils e2fsprogs etcd-client iproute2 jq nginx redis-server redis-tools zsh
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= cargo test --locked --no-fail-fast
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" CI= scripts/slow-tests
 
   macos:
     runs-on: macos-15
@@ -57,3 +58,4 @@ jobs:
       # Some tests simulate machines with loopback addresses, and macOS has only 127.0.0.1.
       - run: for address in 127.0.0.{2..9} 127.0.{1,2}.{1..9}; do sudo ifconfig lo0 alias "$address" up; done
       - run: CI='' cargo test --locked --no-fail-fast
+      - run: CI='' scripts/slow-tests zsh

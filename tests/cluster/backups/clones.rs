@@ -40,6 +40,7 @@ fn wait_second_writer(node: &Node) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clone_is_reported_and_keeps_to_its_own_files() {
     for is_original_ahead in [true, false] {
         let (cluster, target, mut copy) = clone_machine();

@@ -49,6 +49,7 @@ fn fill_target(cluster: &mut Cluster, shell: &Shell) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lost_file_costs_only_the_moments_that_need_it() {
     let mut cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);

@@ -129,6 +129,7 @@ fn bench_without_duration_ends_when_server_dies() {
 
 /// The server restarts while `--preload` writes the keys. `bench` writes the failed keys again.
 #[test]
+#[ignore = "slow"]
 fn preload_continues_after_server_restart() {
     let mut cluster = Cluster::start(1);
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);

@@ -183,6 +183,7 @@ fn start_corrupt(sample: &Sample, dir: &Path, file: &str, corruption: Corruption
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_directory_is_recovered_or_rejected() {
     let root = tempfile::tempdir().unwrap();
     let sample = sample(root.path());

@@ -48,6 +48,7 @@ fn documented_commands_print_what_is_shown() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn documented_commands_work_in_zsh() {
     if require_program("zsh") {
         run_pages(Shell::Zsh);
@@ -60,6 +61,7 @@ fn tutorial_service_survives_failover_and_undo() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tutorial_works_in_zsh() {
     run_alone(Shell::Zsh, TUTORIAL, &["zsh", "jq", "python3"]);
 }
@@ -70,6 +72,7 @@ fn small_clusters_recover_and_move_between_sites() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn small_clusters_work_in_zsh() {
     run_alone(Shell::Zsh, SMALL_CLUSTERS, &["zsh", "jq"]);
 }

@@ -111,6 +111,7 @@ fn check_kills_while_joining(keeps_advertise_peer: bool) {
 
 /// The leader dies while a machine joins, and clients write.
 #[test]
+#[ignore = "slow"]
 fn machine_joins_while_leaders_die() {
     let mut cluster = Cluster::start(3);
     let stop = AtomicBool::new(false);
@@ -138,6 +139,7 @@ fn machine_joins_while_leaders_die() {
 
 /// Each machine starts without waiting for the previous one to become a voter.
 #[test]
+#[ignore = "slow"]
 fn ten_machines_join_one_after_another() {
     // With the default tick, eleven idle members take about half a core from the other tests.
     const SLOW_TICK: &str = "--tick=250ms";

@@ -71,6 +71,7 @@ fn cluster_grows_to_three_and_shrinks_to_one() {
 
 /// The cluster goes from 3 to 5 to 1 to 3 members under load. Each removed member is the leader.
 #[test]
+#[ignore = "slow"]
 fn membership_changes_under_load_lose_no_write() {
     let mut cluster = Cluster::start(3);
     let stop = AtomicBool::new(false);

@@ -81,6 +81,7 @@ fn small_cluster_survives_the_loss_of_any_disk() {
 
 /// By itself, the small member would keep 32 MiB of history, and a large one 64 MiB.
 #[test]
+#[ignore = "slow"]
 fn small_leader_changes_neither_history_nor_quota() {
     let mut cluster = with_small_voter();
     let limits = ["--quota-bytes 96MiB", "--history-bytes 48MiB"]

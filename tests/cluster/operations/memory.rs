@@ -14,8 +14,8 @@ const LIMIT_BYTES: u64 = 256 << 20;
 /// The resident code of a release build. That of a debug build takes 25 MiB more.
 const RELEASE_CODE_BYTES: u64 = 16 << 20;
 
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
+#[ignore = "slow; needs /proc"]
 fn full_store_stays_within_256_mib() {
     let mut cluster = Cluster::with_flags(3, &["--memory-bytes=256MiB"]);
     cluster.start_all();
@@ -87,8 +87,8 @@ fn wait_defragmented(node: &Node, store_mebibytes: u64) {
 }
 
 /// There is no snapshot, so each restart replays all writes.
-#[cfg_attr(not(target_os = "linux"), ignore = "macOS compresses memory, which then is not resident")]
 #[test]
+#[ignore = "slow; macOS compresses memory, which then is not resident"]
 fn memory_shrinks_after_deletions_and_their_replay() {
     let flags = ["--snapshot-log-bytes=1GiB", "--worker-threads=4"];
     let mut cluster = Cluster::with_flags(1, &[&flags[..], &["--memory-bytes=256MiB"]].concat());
@@ -112,8 +112,8 @@ fn memory_shrinks_after_deletions_and_their_replay() {
 }
 
 /// The history records the name of each deleted key, while readers still see the key.
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
+#[ignore = "slow; needs /proc"]
 fn deleting_long_keys_copies_them_only_once() {
     let mut cluster = Cluster::with_flags(1, &["--memory-bytes=256MiB", "--snapshot-count=100000"]);
     cluster.start_all();
@@ -131,6 +131,7 @@ fn deleting_long_keys_copies_them_only_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn voter_without_memory_stops_growing_writes() {
     let mut cluster = Cluster::with_flags(3, &["--quota-bytes=1GiB"]);
     cluster.nodes[2].set_flags(&["--quota-bytes=1GiB", "--memory-bytes=128MiB", "--leader-priority=0"]);

@@ -69,6 +69,7 @@ fn single_node_restarts_from_snapshot() {
 /// The node takes the next snapshot of a large state only after the log has grown by four times its
 /// size. Neither `--snapshot-count` nor a restart triggers it earlier.
 #[test]
+#[ignore = "slow"]
 fn large_state_delays_the_next_snapshot() {
     const BY_COUNT: &[&str] = &["--snapshot-count", "50"];
     let mut cluster = Cluster::with_flags(1, BY_COUNT);
@@ -114,6 +115,7 @@ fn large_state_delays_the_next_snapshot() {
 /// All members apply the same entries. Without an offset they would all take a snapshot at the same
 /// index and slow down the same writes.
 #[test]
+#[ignore = "slow"]
 fn members_take_large_snapshots_in_turn() {
     let mut cluster = Cluster::with_flags(3, &[SMALL, &["--snapshot-log-bytes", "4MiB"]].concat());
     cluster.start_all();
@@ -142,6 +144,7 @@ fn lagging_follower_catches_up_by_snapshot() {
 
 /// The follower keeps taking its own snapshots, even while it installs the leader's.
 #[test]
+#[ignore = "slow"]
 fn follower_installs_snapshot_while_taking_its_own() {
     check_catch_up_by_snapshot(&[SMALL, &["--snapshot-interval", "100ms"]].concat());
 }
@@ -254,6 +257,7 @@ fn node_with_corrupt_snapshot_refuses_to_start() {
 /// A workload that only overwrites does not fill the disk: the node reuses log segments and deletes
 /// old snapshots.
 #[test]
+#[ignore = "slow"]
 fn overwrites_keep_disk_use_bounded() {
     let mut cluster = Cluster::with_flags(1, &["--snapshot-log-bytes", "4MiB", "--history-bytes", "32MiB"]);
     cluster.start_all();
@@ -278,6 +282,7 @@ fn overwrites_keep_disk_use_bounded() {
 /// Sender and receiver stream a snapshot of 256 MiB between files. Neither holds it in memory in
 /// addition to the state.
 #[test]
+#[ignore = "slow"]
 fn large_snapshot_transfer_needs_little_memory() {
     const VALUES: u64 = 256;
     if !require_path("/proc/self/status") {
@@ -308,6 +313,7 @@ fn large_snapshot_transfer_needs_little_memory() {
 /// The log has 160 MiB, the state 3 MiB. A start reads the whole log but does not keep it in
 /// memory.
 #[test]
+#[ignore = "slow"]
 fn start_with_long_log_needs_little_memory() {
     if !require_path("/proc/self/status") {
         return;

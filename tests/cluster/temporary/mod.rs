@@ -65,6 +65,7 @@ fn is_empty(dir: &TempDir) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn fifty_members_share_nothing_and_clean_up() {
     let tmp = TempDir::new().unwrap();
     let processes = Vec::from_iter((0..50).map(|_| Temporary::spawn(&mut raftkv(&["--temporary"]), &tmp)));

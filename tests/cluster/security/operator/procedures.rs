@@ -30,6 +30,7 @@ fn tls(shell: &Shell, dir: Option<&str>) -> Option<ClientSettings> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn plain_cluster_is_secured_without_downtime() {
     let mut cluster = Cluster::start(3);
     let plain = Shell::new(&cluster);
@@ -58,6 +59,7 @@ fn plain_cluster_is_secured_without_downtime() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn secret_is_changed_without_downtime() {
     let mut cluster = Cluster::start_secured(3, &[]);
     let root = Shell::root(&cluster);

@@ -78,6 +78,7 @@ fn log_has_audit_lines_and_no_credentials() {
 
 /// All clients have the attacker's address, so only the user name and the connection tell them apart.
 #[test]
+#[ignore = "slow"]
 fn wrong_passwords_do_not_stop_working_clients() {
     if !require_open_files() {
         return;

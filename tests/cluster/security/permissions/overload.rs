@@ -75,8 +75,8 @@ fn flood_at_each_stage(secured: &Secured, connections: usize) {
     }
 }
 
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
+#[ignore = "slow; needs /proc"]
 fn user_writes_while_memory_is_used_up() {
     if require_open_files() {
         let secured = Secured::start(1, &["--client-memory-bytes=16MiB"]);
@@ -98,8 +98,8 @@ fn user_writes_while_connections_are_used_up() {
 }
 
 /// Compares the charges with the memory that the process really takes.
-#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 #[test]
+#[ignore = "slow; needs /proc"]
 fn idle_connection_is_charged_what_it_takes() {
     const CONNECTIONS: u64 = 1500;
     if !require_open_files() {

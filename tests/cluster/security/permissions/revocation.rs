@@ -122,6 +122,7 @@ const BACKUPS: &[Kind] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn every_loss_of_access_ends_every_wait() {
     let secured = Secured::start(2, &[]);
     let root = secured.client(0, ROOT).with_token();
@@ -141,6 +142,7 @@ fn every_loss_of_access_ends_every_wait() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_loss_of_access_ends_every_download() {
     let secured = Secured::start(2, &[]);
     let root = secured.client(0, ROOT).with_token();

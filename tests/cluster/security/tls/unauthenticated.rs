@@ -50,6 +50,7 @@ fn tls_client_is_told_about_plain_port() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_handshakes_lock_out_no_client_or_peer() {
     if !require_open_files() {
         return;
