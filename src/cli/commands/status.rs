@@ -82,7 +82,7 @@ async fn print_rows(client: &Client, out: &mut Printer, problems: &mut Vec<Strin
         requests.push(tokio::spawn(async move {
             let status = client.status(index).await?;
             let version = client.version(index).await?;
-            Ok::<_, raftkv_client::Error>((status, version))
+            Ok::<_, Error>((status, version))
         }));
     }
 
