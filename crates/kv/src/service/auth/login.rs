@@ -186,12 +186,7 @@ impl Session<'_> {
         if !is_well_formed(token) {
             return Ok(Login::invalid());
         }
-        // Another member may just have issued the token. That holds even if authentication is off
-        // here, because this member may have been down when an operator enabled it.
-        let caught_up = self.service.caught_up().await;
-        if !self.ignores_credentials() {
-            caught_up?;
-        }
+        self.catch_up_before_rejecting().await?;
         Ok(self.find_token(&hash).unwrap_or_else(Login::invalid))
     }
 
@@ -217,7 +212,11 @@ impl Session<'_> {
         if !skips_hash && self.service.logins.passwords.verify(attempt, stored).await? {
             return Ok(self.accept(attempt.user, auth_version));
         }
-        self.catch_up_before_rejecting().await?;
+        // Many clients log in on each connection. If their password is ignored anyway, they must not
+        // wait for a leader. Leader 0 means that no leader is known.
+        if !self.ignores_credentials() || self.service.leadership().leader != 0 {
+            self.catch_up_before_rejecting().await?;
+        }
         let (auth_version, user) = look_up();
         let current = user.as_ref().and_then(|user| user.password.as_ref());
         if current != stored && self.service.logins.passwords.verify(attempt, current).await? {
@@ -238,16 +237,13 @@ impl Session<'_> {
         Proof::Login { auth_version }
     }
 
-    /// Catches up, because another member may just have changed the password.
+    /// Catches up, because another member may just have issued the token or changed the password.
+    ///
+    /// That holds even if authentication is off here, because this member may have been down when
+    /// an operator enabled it. If it stays off, the login succeeds even without a quorum.
     async fn catch_up_before_rejecting(&self) -> std::result::Result<(), Error> {
-        // If credentials are ignored anyway, a login must also succeed on a member without a
-        // quorum. Leader 0 means that no leader is known.
-        let are_ignored = self.ignores_credentials();
-        if are_ignored && self.service.leadership().leader == 0 {
-            return Ok(());
-        }
         let caught_up = self.service.caught_up().await;
-        if are_ignored { Ok(()) } else { caught_up }
+        if self.ignores_credentials() { Ok(()) } else { caught_up }
     }
 
     fn ignores_credentials(&self) -> bool {
