@@ -90,7 +90,7 @@ async fn print_rows(client: &Client, out: &mut Printer, problems: &mut Vec<Strin
     for (endpoint, request) in client.endpoints().iter().zip(requests) {
         match request.await.expect("a request does not panic") {
             Ok((status, version)) => {
-                let plain = format!("{endpoint}\t{}", summarize(&status));
+                let plain = format!("{endpoint}\t{}\tversion {version}", summarize(&status));
                 out.row(&json!({ "endpoint": endpoint, "status": status, "version": version }), COLUMNS, &plain)?;
                 if status["leader"] == 0 {
                     problems.push(format!("{endpoint} has no leader"));
