@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_demo_language::{
@@ -437,15 +436,12 @@ impl Cluster {
 
     fn get_stale(&mut self, id: u64, key: String) -> Result<JoinHandle<String>, String> {
         let service = self.service(id).ok_or("the member is down")?;
-        let world = self.world.clone();
+        let gate = lock(&self.world).hosts[&id].process.as_ref().ok_or("the member is down")?.gate.clone();
+        let request_timeout = lock(&self.world).hosts[&id].settings.request_timeout;
         Ok(self.send(async move {
             // A stale read needs none of the member's tasks, so a freeze would not stop it.
-            let began = Instant::now();
-            while lock(&world).hosts[&id].process.as_ref().is_some_and(|process| process.gate.is_frozen()) {
-                if began.elapsed() > lock(&world).hosts[&id].settings.request_timeout {
-                    return "no response".to_owned();
-                }
-                tokio::time::sleep(Duration::from_millis(10)).await;
+            if tokio::time::timeout(request_timeout, gate.until_thawed()).await.is_err() {
+                return "no response".to_owned();
             }
             match service.session(&caller()).get(key.as_bytes(), None, Consistency::Stale).await {
                 Ok(read) => without_padding(read.value.as_ref().map(|found| &found.value[..])),

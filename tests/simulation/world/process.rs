@@ -149,6 +149,13 @@ impl Gate {
         self.thaw.notify_waiters();
     }
 
+    /// Waits while the process is frozen.
+    pub async fn until_thawed(&self) {
+        while self.is_frozen() {
+            self.thaw.notified().await;
+        }
+    }
+
     /// Counts a turn of a task. Returns whether there were too many at this time.
     fn is_looping(&self) -> bool {
         let now = Instant::now();
