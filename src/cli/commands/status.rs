@@ -33,6 +33,9 @@ const COLUMNS: &[&str] = &[
     "error",
 ];
 
+/// What a leader postpones while it lacks a voter's settings.
+const SUSPENDED: &str = "expires no backup, lowers no history limit, and demotes no dead voter";
+
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
@@ -190,24 +193,19 @@ fn report_set_aside(statuses: &[Value]) {
 /// A *shared setting*, such as the quota, has one value for the cluster, which follows from the
 /// flags of all voters.
 fn report_settings(status: &Value, problems: &mut Vec<String>) {
-    // What a leader postpones while it lacks a voter's settings. This ends two messages below.
-    const SUSPENDED: &str = "expires no backup, lowers no history limit, and demotes no dead voter";
     // Version 0.1 has no shared settings.
     let Some(json) = status.get("settings") else { return };
     let Ok(settings) = Vec::<SettingStatus>::deserialize(json) else {
         problems.push(format!("unknown settings {json}"));
         return;
     };
-    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
-    warn(format_args!("settings in effect: {values}"));
+    warn(describe_settings(status, &settings));
     if let Some(quota) = settings.iter().find(|setting| setting.name == QUOTA_BYTES)
         && status["is_full"] == true
     {
         problems.push(format!("the store is full, and rejects new values: {}", quota.describe()));
     }
-    if let Some(outdated) = status.get("upgrade_waits_for") {
-        let members = Vec::from_iter(elements(outdated).map(|id| format!("member {id}"))).join(" and ");
-        warn(format_args!("the upgrade waits for {members}; until then, an upgraded leader {SUSPENDED}"));
+    if status.get("upgrade_waits_for").is_some() {
         return;
     }
     for disagreement in settings.iter().filter_map(SettingStatus::describe_disagreement) {
@@ -229,6 +227,20 @@ fn report_settings(status: &Value, problems: &mut Vec<String>) {
     for member in elements(&status["members"]).filter(|member| member["is_too_small"] == true) {
         problems.push(format!("member {} has too little memory for the data, and stays a learner", member["id"]));
     }
+}
+
+/// Returns the settings in effect, or why the cluster has none.
+fn describe_settings(status: &Value, settings: &[SettingStatus]) -> String {
+    // During an upgrade, a member reports only its own values, which do not bind an old leader.
+    if let Some(outdated) = status.get("upgrade_waits_for") {
+        let members = Vec::from_iter(elements(outdated).map(|id| format!("member {id}"))).join(" and ");
+        return format!(
+            "the upgrade waits for {members}; until then, each member follows its own flags: an old leader applies \
+             its --backup-retention, and an upgraded one {SUSPENDED}"
+        );
+    }
+    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
+    format!("settings in effect: {values}")
 }
 
 /// Adds failing backups to `problems`, and prints what they can restore to stderr.
@@ -296,4 +308,19 @@ async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<
         }
     }
     Ok(problems)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_during_an_upgrade_are_not_in_effect() {
+        let own = json!([{ "name": "backup-retention", "value": "30d" }]);
+        let settings = Vec::<SettingStatus>::deserialize(own).unwrap();
+        assert_eq!(describe_settings(&json!({}), &settings), "settings in effect: --backup-retention 30d");
+
+        let text = describe_settings(&json!({ "upgrade_waits_for": [2, 3] }), &settings);
+        assert!(text.starts_with("the upgrade waits for member 2 and member 3;") && !text.contains("30d"), "{text}");
+    }
 }
