@@ -1,6 +1,5 @@
-//! A data directory as a value. It can be read from disk, written back as sparse files, and stored
-//! in the repository as text without the zeros. `formats` stores directories, and `corruption`
-//! copies them.
+//! A data directory as a value. It can be read from disk, compared, and written back as sparse
+//! files.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -9,7 +8,7 @@ use std::path::Path;
 
 /// Zeros are skipped in blocks of this size first, because nearly all of a segment is zeros.
 const BLOCK_BYTES: usize = 4096;
-/// Bytes in one line of text.
+/// The length of a *line*, the unit in which a file's content is kept.
 const LINE_BYTES: usize = 32;
 
 /// A file's size and its nonzero lines, by offset.
@@ -89,52 +88,18 @@ impl Directory {
             }
         }
     }
-
-    pub fn to_text(&self) -> String {
-        let mut text = String::new();
-        for (name, content) in &self.files {
-            text += &format!("file {name} {}\n", content.size_bytes);
-            for (at, line) in &content.lines {
-                let hex: String = line.iter().map(|byte| format!("{byte:02x}")).collect();
-                text += &format!("{at:08x} {hex}\n");
-            }
-        }
-        text
-    }
-
-    pub fn from_text(text: &str) -> Self {
-        let mut directory = Directory::default();
-        let mut name = String::new();
-        for line in text.lines() {
-            if let Some(file) = line.strip_prefix("file ") {
-                let (path, size_bytes) = file.split_once(' ').unwrap();
-                name = path.to_owned();
-                let content = Content { size_bytes: size_bytes.parse().unwrap(), lines: BTreeMap::new() };
-                directory.files.insert(name.clone(), content);
-            } else {
-                let (at, hex) = line.split_once(' ').unwrap();
-                let byte = |nth: usize| u8::from_str_radix(&hex[2 * nth..2 * nth + 2], 16).unwrap();
-                let line = (0..hex.len() / 2).map(byte).collect();
-                let file = directory.files.get_mut(&name).unwrap();
-                file.lines.insert(u64::from_str_radix(at, 16).unwrap(), line);
-            }
-        }
-        directory
-    }
 }
 
 #[test]
-fn directory_survives_text_round_trip() {
+fn directory_survives_a_round_trip() {
     let mut bytes = vec![0; 3 * BLOCK_BYTES + 7];
     (bytes[5], bytes[BLOCK_BYTES + 100], bytes[3 * BLOCK_BYTES + 6]) = (1, 2, 3);
     let mut directory = Directory::default();
     directory.files.insert("LOCK".to_owned(), Content::of(b""));
     directory.files.insert("wal/x".to_owned(), Content::of(&bytes));
     assert_eq!(directory.files["wal/x"].used_bytes(), bytes.len() as u64);
-    let again = Directory::from_text(&directory.to_text());
-    assert_eq!(again, directory);
     let root = tempfile::tempdir().unwrap();
-    again.write(&root.path().join("data"));
+    directory.write(&root.path().join("data"));
     assert_eq!(fs::read(root.path().join("data/wal/x")).unwrap(), bytes);
     assert_eq!(Directory::read(&root.path().join("data")), directory);
 }

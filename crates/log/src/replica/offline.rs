@@ -37,7 +37,7 @@ use crate::wal::locked_disk::{Durability, LockedDisk};
 use crate::wal::mark::{Mark, Marked, Remedy};
 use crate::wal::set_aside::{self, OLD_CLUSTER};
 pub use crate::wal::snapshot::Trailer;
-use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
+use crate::wal::snapshot::{BackupMeta, Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Recovered};
 
 /// The size of the first log segment of a new cluster.
@@ -219,7 +219,9 @@ pub fn restore<S: StateMachine, E: From<StartError>>(
     let mut state = applier.into_state();
     prepare(&mut state)?;
 
-    new_cluster.bootstrap(own, &meta, &state, Vec::new()).map_err(StartError::from)?;
+    let BackupMeta { index, term, command_format, removed, .. } = meta;
+    let from = Meta { index, term, command_format, removed, ..Meta::default() };
+    new_cluster.bootstrap(own, &from, &state, Vec::new()).map_err(StartError::from)?;
     dir.check_path().map_err(StartError::from)?;
     Ok(state)
 }
@@ -251,6 +253,8 @@ pub struct SnapshotFile {
     pub cluster_id: Option<ClusterId>,
     /// The command format that the cluster used.
     pub command_format: u32,
+    /// Whether version 0.2 wrote the file.
+    pub is_from_0_2: bool,
     /// The bytes that [`StateMachine::snapshot`] wrote. They are verified as they are read.
     pub data: Box<dyn io::Read>,
 }
@@ -264,9 +268,10 @@ pub fn open_snapshot(file: &Path, trailer: Trailer) -> Result<SnapshotFile, wal:
     let (meta, mut data) = open(file, trailer)?;
     SeenRequests::read(&mut data).map_err(wal::Error::SnapshotData)?;
     Ok(SnapshotFile {
-        position: meta.position(),
+        position: LogPosition { term: meta.term, index: meta.index },
         cluster_id: meta.cluster_id,
         command_format: meta.command_format,
+        is_from_0_2: meta.is_from_0_2,
         data: Box::new(data),
     })
 }
@@ -294,9 +299,8 @@ pub fn verify_snapshot_stream(
     SnapshotReader::verify_stream(file, file_bytes, trailer)
 }
 
-fn open(file: &Path, trailer: Trailer) -> Result<(Meta, SnapshotReader), wal::Error> {
-    let (meta, reader) = SnapshotReader::open(RealDisk.open(file)?, file)?;
-    Ok((meta, reader.with_trailer(trailer)))
+fn open(file: &Path, trailer: Trailer) -> Result<(BackupMeta, SnapshotReader), wal::Error> {
+    SnapshotReader::open_backup(RealDisk.open(file)?, file, trailer)
 }
 
 fn new_cluster_in(dir: &DataDir) -> NewCluster<'_> {

@@ -8,6 +8,7 @@
 //! All functions block on the disk. After startup, the node and the transport call them on blocking
 //! threads.
 
+mod backup_meta;
 mod format;
 mod meta;
 mod synced_appender;
@@ -19,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub use self::backup_meta::BackupMeta;
 use self::format::SnapshotWriter;
 pub use self::format::{MAGIC, SnapshotReader, Trailer};
 pub use self::meta::Meta;

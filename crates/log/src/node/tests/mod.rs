@@ -7,7 +7,6 @@ mod first_start;
 mod integrity;
 mod leader;
 mod peer_events;
-mod recorded;
 mod replacement;
 mod requests;
 mod slow_link;

@@ -5,7 +5,6 @@ mod forwarding;
 mod joining;
 mod messages;
 mod peers;
-mod recorded;
 mod rejections;
 mod snapshots;
 

@@ -10,7 +10,9 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use raftkv_base::rare_paths::Threshold;
+use serde::de::DeserializeOwned;
 
+use super::backup_meta::BackupMeta;
 use super::meta::Meta;
 use super::synced_appender::Destination;
 use crate::wal::disk::{DiskError, DiskFile};
@@ -23,9 +25,10 @@ const META_BYTES_MAX: usize = 4 << 20;
 
 /// The first bytes of every snapshot and backup.
 pub const MAGIC: [u8; 8] = *b"raftkvS\n";
-const VERSION: u32 = 5;
-/// The version of a file whose metadata has no cluster size. Release 0.1 reads only this one.
-const VERSION_WITHOUT_SIZE: u32 = 4;
+const VERSION: u32 = 6;
+/// The versions of the backups and of the snapshots that raftkv 0.2 wrote. They differ from
+/// [`VERSION`] only in their metadata.
+const VERSIONS_OF_0_2: [u32; 2] = [4, 5];
 /// The header before its CRC: magic at offset 0, version u32 at 8, salt u64 at 12, and the length
 /// of the metadata, a u32, at 20.
 const CHECKED_BYTES: usize = 24;
@@ -75,7 +78,6 @@ pub struct SnapshotWriter<'a> {
 
 impl<'a> SnapshotWriter<'a> {
     pub fn begin(out: &'a mut dyn Destination, meta: &Meta, salt: u64) -> Result<Self, Error> {
-        let version = if meta.size.is_some() { VERSION } else { VERSION_WITHOUT_SIZE };
         let meta = serde_json::to_vec(meta).map_err(|error| Error::SnapshotData(error.into()))?;
         if meta.len() > META_BYTES_MAX {
             let why = format!("its metadata has {} bytes, but at most {META_BYTES_MAX} are allowed", meta.len());
@@ -84,7 +86,7 @@ impl<'a> SnapshotWriter<'a> {
 
         let mut header = Vec::with_capacity(HEADER_BYTES + meta.len());
         header.extend_from_slice(&MAGIC);
-        header.extend_from_slice(&version.to_le_bytes());
+        header.extend_from_slice(&VERSION.to_le_bytes());
         header.extend_from_slice(&salt.to_le_bytes());
         header.extend_from_slice(&(meta.len() as u32).to_le_bytes());
         let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &meta);
@@ -197,6 +199,13 @@ fn block_crc(salt: u64, number: u64, len: u32, bytes: &[u8]) -> u32 {
 /// Fills a buffer with the bytes at an offset.
 type ReadAt = Box<dyn FnMut(u64, &mut [u8]) -> Result<(), Error> + Send>;
 
+/// The start of a file. Its checksum is verified, but its version is not.
+struct Header {
+    version: u32,
+    /// The metadata, as JSON.
+    meta: Vec<u8>,
+}
+
 /// Reads the data of a snapshot file.
 ///
 /// Each block is verified before its data is returned. Reading reaches the end only if the file is
@@ -224,25 +233,56 @@ impl SnapshotReader {
         self.file_bytes
     }
 
-    /// Opens a file and reads its metadata.
+    /// Opens a member's snapshot and reads its metadata.
     pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
+        let (header, reader) = SnapshotReader::begin_file(file, path)?;
+        if header.version != VERSION {
+            return Err(Error::OtherFormat { file: reader.path, version: header.version });
+        }
+        let meta: Meta = reader.parse_meta(&header)?;
+        meta.check().map_err(|why| reader.corrupt(HEADER_BYTES as u64, why))?;
+        Ok((meta, reader))
+    }
+
+    /// Opens a backup, or a snapshot that serves as one. It may be from version 0.2.
+    pub fn open_backup(
+        file: Box<dyn DiskFile>,
+        path: &Path,
+        trailer: Trailer,
+    ) -> Result<(BackupMeta, SnapshotReader), Error> {
+        let (header, reader) = SnapshotReader::begin_file(file, path)?;
+        Ok((reader.backup_meta(&header)?, SnapshotReader { trailer, ..reader }))
+    }
+
+    /// Verifies a backup that can only be read in order.
+    pub fn verify_stream(mut file: impl Read + Send + 'static, file_bytes: u64, trailer: Trailer) -> Result<(), Error> {
+        let read_next: ReadAt = Box::new(move |_, buffer| file.read_exact(buffer).map_err(Error::SnapshotData));
+        let (header, reader) = SnapshotReader::begin(read_next, file_bytes, Path::new("the snapshot"))?;
+        reader.backup_meta(&header)?;
+        SnapshotReader { trailer, ..reader }.verify()
+    }
+
+    fn backup_meta(&self, header: &Header) -> Result<BackupMeta, Error> {
+        let is_from_0_2 = VERSIONS_OF_0_2.contains(&header.version);
+        if header.version != VERSION && !is_from_0_2 {
+            return Err(Error::OtherFormat { file: self.path.clone(), version: header.version });
+        }
+        let meta = BackupMeta { is_from_0_2, ..self.parse_meta(header)? };
+        meta.check().map_err(|why| self.corrupt(HEADER_BYTES as u64, why))?;
+        Ok(meta)
+    }
+
+    fn parse_meta<M: DeserializeOwned>(&self, header: &Header) -> Result<M, Error> {
+        serde_json::from_slice(&header.meta)
+            .map_err(|error| self.corrupt(HEADER_BYTES as u64, format!("the metadata is invalid: {error}")))
+    }
+
+    fn begin_file(file: Box<dyn DiskFile>, path: &Path) -> Result<(Header, SnapshotReader), Error> {
         let file_bytes = file.size()?;
         SnapshotReader::begin(Box::new(move |offset, buffer| Ok(file.read_at(offset, buffer)?)), file_bytes, path)
     }
 
-    /// Sets what may follow the end block. By default, nothing may.
-    pub fn with_trailer(self, trailer: Trailer) -> Self {
-        SnapshotReader { trailer, ..self }
-    }
-
-    /// Verifies a file that can only be read in order.
-    pub fn verify_stream(mut file: impl Read + Send + 'static, file_bytes: u64, trailer: Trailer) -> Result<(), Error> {
-        let read_next: ReadAt = Box::new(move |_, buffer| file.read_exact(buffer).map_err(Error::SnapshotData));
-        let (_, reader) = SnapshotReader::begin(read_next, file_bytes, Path::new("the snapshot"))?;
-        reader.with_trailer(trailer).verify()
-    }
-
-    fn begin(read_at: ReadAt, file_bytes: u64, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
+    fn begin(read_at: ReadAt, file_bytes: u64, path: &Path) -> Result<(Header, SnapshotReader), Error> {
         let mut reader = SnapshotReader {
             read_at,
             path: path.to_owned(),
@@ -274,15 +314,8 @@ impl SnapshotReader {
         if crc32c::crc32c_append(crc32c::crc32c(checked), &meta) != u32_at(crc, 0) {
             return Err(reader.corrupt(0, "the header checksum does not match"));
         }
-        if version != VERSION && version != VERSION_WITHOUT_SIZE {
-            return Err(Error::OtherFormat { file: reader.path, version });
-        }
-
-        let meta: Meta = serde_json::from_slice(&meta)
-            .map_err(|error| reader.corrupt(HEADER_BYTES as u64, format!("the metadata is invalid: {error}")))?;
-        meta.check().map_err(|why| reader.corrupt(HEADER_BYTES as u64, why))?;
         reader.salt = salt;
-        Ok((meta, reader))
+        Ok((Header { version, meta }, reader))
     }
 
     /// Verifies the rest of the file.

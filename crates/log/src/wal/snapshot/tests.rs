@@ -106,7 +106,7 @@ fn snapshot_encoding_matches_golden_bytes() {
 }
 
 const GOLDEN: &str = concat!(
-    r"raftkvS\n\x04\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x001\x01\x00\x00Ivt\xef",
+    r"raftkvS\n\x06\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x001\x01\x00\x00\x84\x80\rU",
     r#"{\"index\":3,\"term\":2,\"log_hash\":0,"#,
     r#"\"cluster_id\":null,\"voters\":[1],\"voters_outgoing\":[],\"learners\":[],"#,
     r#"\"learners_next\":[],\"auto_leave\":false,\"members\":[],\"initial_members\":[],"#,
@@ -288,10 +288,7 @@ fn other_format_and_invalid_meta_are_rejected() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
     let mut other = file_of(5, 1);
-    other[8] = 9;
-    let end = 28 + u32::from_le_bytes(other[20..24].try_into().unwrap()) as usize;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&other[..24]), &other[28..end]);
-    other[24..28].copy_from_slice(&crc.to_le_bytes());
+    set_version(&mut other, 9);
     disk.set_content(&path(5, 1), other);
     assert!(matches!(snapshots.newest(position(1, 1), 9, |_| Some(1)), Err(Error::OtherFormat { version: 9, .. })));
 
@@ -309,6 +306,29 @@ fn other_format_and_invalid_meta_are_rejected() {
     }
     disk.set_content(&path(6, 1), file_of(5, 1));
     assert!(read(&snapshots, 6, 1).unwrap_err().contains("renamed"));
+}
+
+#[test]
+fn file_of_0_2_is_a_backup_but_no_snapshot() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/formats/0.2.backup");
+    let mut bytes = std::fs::read(file).unwrap();
+    let disk = MemoryDisk::new();
+    let path = Path::new("/file");
+    for (version, expected) in [(3, None), (4, Some(true)), (5, Some(true)), (6, Some(false)), (7, None)] {
+        set_version(&mut bytes, version);
+        disk.set_content(path, bytes.clone());
+        let backup = SnapshotReader::open_backup(disk.open(path).unwrap(), path, Trailer::Forbidden);
+        assert_eq!(backup.ok().map(|(meta, _)| meta.is_from_0_2), expected, "version {version}");
+        let snapshot = SnapshotReader::open(disk.open(path).unwrap(), path);
+        assert_eq!(matches!(snapshot, Err(Error::OtherFormat { .. })), version != 6, "version {version}");
+    }
+}
+
+fn set_version(file: &mut [u8], version: u8) {
+    file[8] = version;
+    let end = 28 + u32::from_le_bytes(file[20..24].try_into().unwrap()) as usize;
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&file[..24]), &file[28..end]);
+    file[24..28].copy_from_slice(&crc.to_le_bytes());
 }
 
 #[test]
