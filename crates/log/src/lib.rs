@@ -120,6 +120,7 @@
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolchain, such as aarch64 or x86_64");
 
+mod advice;
 mod channel;
 mod clock;
 mod cluster;

@@ -46,6 +46,7 @@ use crate::settings::{DEAD_VOTER_TIMEOUT, Setting};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal;
+use crate::wal::disk::RealDisk;
 use crate::wal::disk::{DiskError, replace_file};
 use crate::wal::identity::{Identity, Lock};
 use crate::wal::locked_disk::LockedDisk;
@@ -181,6 +182,7 @@ impl<S: StateMachine> Prepared<S> {
     /// Panics outside of a Tokio runtime with I/O and timers enabled.
     pub async fn new(mut options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
         options.validate()?;
+        wal::reject_directory_of_0_2(&RealDisk, &options.data_dir)?;
         let lock = lock(&options).await?;
         let data_dir = DataDir {
             disk: Arc::new(LockedDisk::new(lock, &options.data_dir, options.durability).map_err(wal::Error::from)?),

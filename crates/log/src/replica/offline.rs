@@ -5,7 +5,7 @@
 //! operator can bootstrap a new cluster from those entries, committed or not, and accept that newer
 //! writes may be lost.
 //!
-//! All functions here block on the disk.
+//! All functions here block on the disk. They refuse a data directory of version 0.2.
 //!
 //! A *mark* is a file that keeps members from starting with an unsafe or half-written directory.
 
@@ -342,12 +342,12 @@ pub fn contents(data_dir: &Path) -> Result<Contents, wal::Error> {
 ///
 /// Fails if no state can be recovered, or if the state machine cannot read it.
 pub fn salvage<S: StateMachine>(data_dir: &Path) -> Result<Salvaged<S>, StartError> {
-    real_dir(data_dir).salvage()
+    real_dir(data_dir)?.salvage()
 }
 
 /// Returns whether `path` is a data directory that a running process has locked.
 ///
-/// This misses a member of version 0.1, and a directory on NFS.
+/// This misses a directory on NFS.
 pub fn is_in_use(path: &Path) -> bool {
     path.join(IDENTITY).exists() && Lock::is_held(path)
 }
@@ -358,7 +358,7 @@ pub fn is_in_use(path: &Path) -> bool {
 ///
 /// Fails on a disk error.
 pub fn marked(data_dir: &Path) -> Result<Option<Marked>, wal::Error> {
-    real_dir(data_dir).marked()
+    real_dir(data_dir)?.marked()
 }
 
 /// Removes the marks of a data directory, so that a member can start with it again.
@@ -383,16 +383,18 @@ fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
 
 /// Locks a directory and holds it open, so that a volume that is mounted later stays unchanged.
 fn locked_dir(path: &Path) -> Result<DataDir, wal::Error> {
+    let dir = real_dir(path)?;
     let disk = LockedDisk::new(Lock::take(path)?, path, Durability::Durable)?;
-    Ok(DataDir { disk: Arc::new(disk), ..real_dir(path) })
+    Ok(DataDir { disk: Arc::new(disk), ..dir })
 }
 
 /// Returns a directory for reading. Its member may be running.
-fn real_dir(path: &Path) -> DataDir {
+fn real_dir(path: &Path) -> Result<DataDir, wal::Error> {
+    wal::reject_directory_of_0_2(&RealDisk, path)?;
     let disk = Arc::new(RealDisk);
     let path = path.to_owned();
     let policy = Policy::default();
-    DataDir { disk, path, segment_bytes: SEGMENT_BYTES, policy, memory_probe: None, metrics: Arc::default() }
+    Ok(DataDir { disk, path, segment_bytes: SEGMENT_BYTES, policy, memory_probe: None, metrics: Arc::default() })
 }
 
 fn disk_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> wal::Error {

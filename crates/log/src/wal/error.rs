@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use super::disk::DiskError;
 use super::mark::{Mark, Marked};
+use crate::advice::MOVE_FROM_0_2;
 
 /// What an operator can do about lost or corrupt files.
 const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, the next start sets the files \
@@ -41,6 +42,12 @@ pub enum Error {
     Corrupt { file: PathBuf, offset: u64, why: String },
     #[error("{} has format {version}, which this version does not read; use the version that wrote it", file.display())]
     OtherFormat { file: PathBuf, version: u32 },
+    #[error(
+        "{} was written by raftkv 0.2, whose data directories this version neither reads nor changes. Start the \
+         members with 0.2, and {MOVE_FROM_0_2}",
+        file.display()
+    )]
+    From0_2 { file: PathBuf },
     #[error("{} is missing, but {} has data; {REPLACE_OR_RESTORE}", identity.display(), data.display())]
     IdentityMissing { identity: PathBuf, data: PathBuf },
     #[error("{0}")]
@@ -88,6 +95,7 @@ impl Error {
             | Error::DirectoryReplaced { .. }
             | Error::ForeignFiles { .. }
             | Error::OtherFormat { .. }
+            | Error::From0_2 { .. }
             | Error::Marked(_)
             | Error::LogMissing { .. }
             | Error::IncomingCorrupt { .. }

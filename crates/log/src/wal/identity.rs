@@ -21,7 +21,7 @@ use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 const LOCK: &str = "LOCK";
 /// The name of the identity file within a data directory.
 pub const IDENTITY: &str = "identity";
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 const TITLE: &str = "raftkv identity, format ";
 
 /// The name of the log directory within a data directory.
@@ -44,8 +44,8 @@ impl Lock {
     pub fn take(data_dir: &Path) -> Result<Lock, Error> {
         create_private_dir(data_dir).map_err(failed("create data directory", data_dir))?;
         let dir = File::open(data_dir).map_err(failed("open", data_dir))?;
-        // Lock both the directory and the file. The directory's lock survives `rm DIR/*`. But
-        // version 0.1 locks only the file, and NFS cannot lock a directory.
+        // Lock both the directory and the file. The directory's lock survives `rm DIR/*`. But NFS
+        // cannot lock a directory.
         if let Err(TryLockError::WouldBlock) = dir.try_lock() {
             return Err(Error::Locked(data_dir.to_owned()));
         }
@@ -60,7 +60,7 @@ impl Lock {
 
     /// Returns whether a process holds the lock on a data directory. This creates no files.
     ///
-    /// It checks only the lock on the directory itself, which version 0.1 and NFS lack.
+    /// It checks only the lock on the directory itself, which NFS lacks.
     pub fn is_held(data_dir: &Path) -> bool {
         let Ok(dir) = File::open(data_dir) else { return false };
         matches!(dir.try_lock_shared(), Err(TryLockError::WouldBlock))
@@ -240,14 +240,14 @@ mod tests {
     use super::super::disk_memory::MemoryDisk;
     use super::*;
 
-    const TEXT: &str = "raftkv identity, format 5\n\
+    const TEXT: &str = "raftkv identity, format 6\n\
                         bootstrap-hash 00000000000000c1\n\
                         member 3\n\
                         directory-id 0123456789abcdef\n\
                         cluster-id 00000000000000a7\n\
                         replaces 0000000000000000\n\
                         log 1\n\
-                        crc32c 9cfbcc24\n";
+                        crc32c 01ca4e12\n";
 
     fn identity() -> Identity {
         let directory_id = 0x0123_4567_89ab_cdef;

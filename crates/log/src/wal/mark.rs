@@ -42,7 +42,7 @@ pub enum Mark {
     DataLost,
     /// A file is corrupt or missing.
     Corrupt,
-    /// Another data directory has replaced the member, or a leader of version 0.1 has evicted it.
+    /// Another data directory has replaced the member.
     Evicted,
 }
 

@@ -20,7 +20,7 @@
 //!    and `entries` returns the entries.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
-//!    [`set_aside`] keeps the bad ones.
+//!    [`set_aside`] keeps the bad ones. `from_0_2` refuses the directories of that version.
 
 pub mod disk;
 #[cfg(any(test, feature = "testing"))]
@@ -29,6 +29,7 @@ pub mod disk_memory;
 mod entries;
 mod error;
 mod frame_reader;
+mod from_0_2;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/wal/fuzzing.rs"]
 pub mod fuzzing;
@@ -59,6 +60,7 @@ use raft::eraftpb::{Entry, HardState};
 use self::disk::Disk;
 pub use self::entries::Entries;
 pub use self::error::Error;
+pub use self::from_0_2::reject_directory_of_0_2;
 pub use self::log::Wal;
 use self::replay::Replay;
 pub use self::scrubber::{ScrubError, Scrubber};

@@ -35,7 +35,7 @@ const ZERO_AHEAD_BYTES_MIN: u64 = 16 << 10;
 const ZERO_AHEAD_BYTES_MAX: u64 = 1 << 20;
 
 const MAGIC: [u8; 8] = *b"raftkvW\n";
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 /// Offset of the checksum. It covers the other bytes of the header.
 const CRC_AT: usize = 12;
 const CRC_END: usize = CRC_AT + 4;
@@ -317,7 +317,7 @@ mod tests {
 
     const GOLDEN: [&str; 7] = [
         "726166746b76570a",
-        "040000004d66f691",
+        "05000000f1dd3aa2",
         "0200000000000000",
         "175a000000000000",
         "0900000000000000",
