@@ -76,8 +76,7 @@ pub struct ClusterView {
     /// Whether the reporting member loses its data when it stops.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
-    /// What the cluster needs from a new member's memory. Version 0.1 requires nothing.
-    #[serde(default)]
+    /// What the cluster needs from a new member's memory.
     pub requirements: Requirements,
 }
 
@@ -127,6 +126,9 @@ pub enum DiscoveryError {
     /// previous store.
     #[error("the server at {0} does not know the peer protocol")]
     OtherProgram(PeerUrl),
+    /// A process runs a version of raftkv with another peer protocol. It may have data.
+    #[error("{0}")]
+    OtherVersion(String),
     /// A process and the requester do not accept each other's certificates. It may have data.
     #[error("{0}")]
     Untrusted(String),

@@ -165,7 +165,7 @@ pub use replica::{
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(test, feature = "testing"))]
 pub use test_cluster::TestCluster;
-pub use transport::discover;
+pub use transport::{VersionedReport, discover};
 pub use wal::disk::DiskError;
 #[doc(hidden)]
 pub use wal::disk::drop_from_page_cache;

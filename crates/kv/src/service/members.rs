@@ -8,7 +8,7 @@ use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Se
 use crate::store::Requirement;
 use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
-use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection};
+use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport};
 
 /// The requests that this member sends to its peers on behalf of clients. Any user can cause them,
 /// so concurrent clients share one request of each kind.
@@ -70,9 +70,9 @@ impl<'a> Session<'a> {
     }
 
     /// Returns what a new member needs to find the cluster. It needs no quorum.
-    pub async fn discovery_report(&self) -> Result<Report> {
+    pub async fn discovery_report(&self) -> Result<VersionedReport> {
         self.authorize(Requirement::User).await?;
-        self.now(self.service.log.report().await.map_err(Error::NotApplied)).split()
+        self.now(self.service.log.report().await.map(VersionedReport::from).map_err(Error::NotApplied)).split()
     }
 
     /// Returns the operations that change the members, if the caller has the role `root`.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use raftkv_net::{DialError, Tls, explain, is_other_protocol};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
@@ -17,6 +17,7 @@ use super::dial::{dial_url, drive, handshake};
 use super::exchange::{describe_failure, read_response};
 use super::handshake::{discovery_request, invitation, join_request};
 use super::rejection::needs_tls;
+use super::versioned_report::parse_report;
 use crate::channel::{Change, ChangeFailure, Conflict, JoinRequest};
 use crate::cluster::{Member, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
@@ -30,13 +31,14 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Fails if the connection fails, or if no valid report arrives within 2 s.
 pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
-    exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await
+    let body = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
+    parse_report(url, body)
 }
 
 /// Tells a process that is starting at `url` where this member's cluster is.
 pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
     let Some(cluster_id) = own.cluster_id else { return };
-    if let Err(error) = exchange::<Report>(tls, invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
+    if let Err(error) = exchange::<IgnoredAny>(tls, invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
         tracing::debug!(%error, "an invited machine is not up yet");
     }
 }

@@ -28,7 +28,9 @@ use crate::cluster::{
 /// Each request and response names its own version, and the newest that its sender speaks. A member
 /// uses the newest version that both speak, and the oldest of its own until it has heard from the
 /// peer.
-pub const VERSIONS: RangeInclusive<u64> = 6..=6;
+pub const VERSIONS: RangeInclusive<u64> = 7..=7;
+/// The only version that raftkv 0.2 speaks.
+pub const VERSION_OF_0_2: u64 = 6;
 
 pub const STREAM: &str = "/raft/stream/message";
 pub const REVERSE: &str = "/raft/reverse";
@@ -252,6 +254,9 @@ impl LocalIdentity {
     ///
     /// The caller still has to check the sender's directory ID and boot number.
     pub fn check_response(&self, headers: &HeaderMap, peer: u64) -> Result<Responder, PeerRejection> {
+        if decimal(headers, &PROTOCOL).is_some_and(|version| !VERSIONS.contains(&version)) {
+            return Err(PeerRejection::Version);
+        }
         if hex(headers, &BOOTSTRAP_HASH) != Some(self.bootstrap_hash) {
             return Err(PeerRejection::BootstrapMismatch);
         }
@@ -464,5 +469,7 @@ mod tests {
         assert_eq!(receiver.check_response(&HeaderMap::new(), 2), Err(PeerRejection::BootstrapMismatch));
         headers.remove(BOOT);
         assert_eq!(receiver.check_response(&headers, 2), Err(PeerRejection::WrongReceiver));
+        headers.insert(PROTOCOL, VERSION_OF_0_2.into());
+        assert_eq!(receiver.check_response(&headers, 2), Err(PeerRejection::Version));
     }
 }

@@ -12,6 +12,7 @@ use hyper::HeaderMap;
 use parking_lot::Mutex;
 
 use super::handshake;
+use super::rejection::{PeerRejection, RequestError};
 use crate::cluster::PeerUrl;
 
 /// Further URLs are ignored until the next [`InboundPeers::take`]. Their members will connect
@@ -23,9 +24,12 @@ const URLS_MAX: usize = 64;
 pub struct InboundPeers(Arc<Mutex<BTreeSet<PeerUrl>>>);
 
 impl InboundPeers {
-    /// Records the sender of a request if it belongs to an established cluster.
+    /// Records the sender of a request if it belongs to an established cluster. A cluster with
+    /// another protocol version counts, because it has data, too.
     pub(super) fn record(&self, headers: &HeaderMap) {
-        if handshake::check_host_and_version(headers).is_ok() && handshake::cluster_id(headers).is_some() {
+        let checked = handshake::check_host_and_version(headers);
+        let is_member = matches!(checked, Ok(()) | Err(RequestError::Rejected(PeerRejection::Version)));
+        if is_member && handshake::cluster_id(headers).is_some() {
             let mut urls = self.0.lock();
             let capacity = URLS_MAX - urls.len();
             urls.extend(handshake::urls(headers).into_iter().flatten().take(capacity));

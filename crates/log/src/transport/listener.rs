@@ -33,6 +33,7 @@ use super::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
 use super::shared::Shared;
 use super::stream::send::MessageStream;
 use super::supervisor::Supervisor;
+use super::versioned_report::VersionedReport;
 use super::{IO_TIMEOUT, reverse};
 use crate::discovery::{ClusterView, Report};
 
@@ -161,7 +162,7 @@ async fn route(
         // response are no secret: every error response has them, too.
         PROBING => return Ok(json(&Probe::new(shared))),
         // A joining member does not know the cluster yet, so it cannot send the handshake headers.
-        DISCOVERY => return Ok(json(&Report::Member(view(shared).await?))),
+        DISCOVERY => return Ok(json(&VersionedReport::from(Report::Member(view(shared).await?)))),
         JOIN => {
             check_host_and_version(request.headers())?;
             return join(shared, request.into_body()).await;

@@ -27,7 +27,8 @@
 //!
 //! # Reading order
 //!
-//! 1. Formats, without I/O: `header`, `frame`, `propose`, `rejection`, `handshake`.
+//! 1. Formats, without I/O: `header`, `frame`, `propose`, `rejection`, `handshake`,
+//!    `versioned_report`.
 //! 2. State: `events`, `outbox`, `snapshot/progress`, `reverse_slot`, `peer`,
 //!    `known_peers`, `inbound_peers`, `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
@@ -68,6 +69,7 @@ mod supervisor;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod versioned_report;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -93,6 +95,7 @@ use self::shared::Shared;
 pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
 pub use self::startup_port::{StartupPort, record_inbound_peer};
 use self::supervisor::Supervisor;
+pub use self::versioned_report::VersionedReport;
 use crate::channel::{Rejection, RequestId};
 use crate::cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
 use crate::metrics::Metrics;

@@ -8,6 +8,7 @@ use hyper::{Method, StatusCode};
 use strum::VariantArray;
 
 use super::frame::FrameError;
+use crate::advice::MOVE_FROM_0_2;
 
 /// The header that carries the error token.
 pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-rejection");
@@ -38,7 +39,7 @@ pub enum PeerRejection {
     #[error("another member is listening at this address")]
     WrongReceiver,
     /// The receiver does not support the sender's protocol version.
-    #[error("the members speak different versions of the peer protocol")]
+    #[error("the members speak different versions of the peer protocol; to move from raftkv 0.2, {MOVE_FROM_0_2}")]
     Version,
     /// The receiver has a different directory ID on record for the sender.
     #[error("the sender's ID belongs to another data directory")]

@@ -24,6 +24,7 @@ use super::IO_TIMEOUT;
 use super::handshake::DISCOVERY;
 use super::inbound_peers::InboundPeers;
 use super::rejection::NEEDS_TLS_RESPONSE;
+use super::versioned_report::VersionedReport;
 use crate::discovery::Report;
 
 /// Bounds the memory of stalled TLS handshakes.
@@ -81,7 +82,8 @@ impl Reporter {
     fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         self.inbound_peers.record(request.headers());
         if request.uri().path() == DISCOVERY {
-            return Response::new(serde_json::to_vec(&*self.report.borrow()).expect("a report is plain data").into());
+            let report = VersionedReport::from(self.report.borrow().clone());
+            return Response::new(serde_json::to_vec(&report).expect("a report is plain data").into());
         }
         let mut response = Response::new("this member is starting\n".into());
         *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;

@@ -141,6 +141,10 @@ impl Startup {
                     let why = format!("this member was restored, but {error}; stop all members of the previous store");
                     return wait(OtherCluster, why);
                 }
+                // Its report is unreadable, so its cluster may be working.
+                Err(error @ DiscoveryError::OtherVersion(_)) => {
+                    return wait(OtherCluster, format!("this member was restored, but {error}"));
+                }
                 // The peer may be restored, too. After both have listened for peers, the member
                 // with the lower URL starts first.
                 Ok(Report::Loading { .. })
@@ -543,7 +547,9 @@ fn join_hint(survey: &Survey) -> &'static str {
                 return ". If only one of a member's two ports has TLS, join through the peer URL";
             }
             // These errors explain themselves.
-            Err(DiscoveryError::Untrusted(_) | DiscoveryError::NeedsTls(_)) => return "",
+            Err(DiscoveryError::Untrusted(_) | DiscoveryError::NeedsTls(_) | DiscoveryError::OtherVersion(_)) => {
+                return "";
+            }
         }
     }
     ". A member on another machine must advertise a peer URL other than loopback"

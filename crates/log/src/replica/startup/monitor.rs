@@ -16,7 +16,7 @@ use super::environment::Environment;
 use super::survey::{Survey, has_run_at};
 use crate::channel::{Directory, JoinRequest};
 use crate::cluster::{ClusterId, PeerUrl, format_urls};
-use crate::discovery::ClusterView;
+use crate::discovery::{ClusterView, DiscoveryError};
 use crate::transport::Event;
 
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
@@ -146,7 +146,8 @@ impl Monitor {
     }
 }
 
-/// Logs a warning for each URL that belongs to another cluster, unless it is already in `warned`.
+/// Logs a warning for each URL that belongs to another cluster or runs an incompatible version,
+/// unless it is already in `warned`.
 fn warn_of_other_clusters(own: &ClusterView, survey: &Survey, warned: &mut BTreeSet<PeerUrl>) {
     for (url, view) in survey.views() {
         if view.cluster_id.is_some() && !own.is_same_cluster(view) && !warned.contains(url) {
@@ -155,6 +156,13 @@ fn warn_of_other_clusters(own: &ClusterView, survey: &Survey, warned: &mut BTree
                 "{url} belongs to another cluster. Check which of the two is current before you stop or \
                  delete anything"
             );
+        }
+    }
+    for (url, response) in &survey.responses {
+        if let Err(error @ DiscoveryError::OtherVersion(_)) = response
+            && warned.insert(url.clone())
+        {
+            warn!("{error}");
         }
     }
     warned.retain(|url| survey.responses.contains_key(url));
