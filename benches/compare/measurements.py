@@ -786,9 +786,12 @@ def undo(bench):
             collect(writes, name, values | ({"lost": seconds_lost(bench, cluster, target)} if flags else {}))
             bench.stop()
         source = bench.start_filled(Raftkv)
+        saved = HOME / "import.backup"
+        saved.unlink(missing_ok=True)
+        timed(bench, "raftkv", source, "backup", str(saved))
         for program in [name for name in ("raftkv", "previous") if bench.programs.get(name)]:
             cluster = bench.start(Raftkv, 3, f"import-{program}")
-            collect(copies, f"import by {program}", {"time": timed(bench, program, cluster, "import", url_of(source))})
+            collect(copies, f"import by {program}", {"time": timed(bench, program, cluster, "import", str(saved))})
             cluster.stop()
         revision = str(source.status(source.leader())["revision"])
         source.leader().request("/v1/kv?all=true", method="DELETE")
@@ -797,7 +800,7 @@ def undo(bench):
     metrics = [*LATENCIES[:3], COSTS[0], COSTS[4], ("writes lost with all members", "lost", "s")]
     return ("Three members, 64 clients, with backups to a directory on the same disk:\n\n"
             + pages.compare(metrics, writes)
-            + f"\nA revert of {KEYS:,} deleted keys, beside their import from another cluster:\n\n"
+            + f"\nA revert of {KEYS:,} deleted keys, beside their import from a backup:\n\n"
             + pages.compare([("time", "time", "s")], {"raftkv": copies.pop("raftkv"), **copies})), writes
 
 

@@ -62,7 +62,7 @@ enum Command {
 impl Cert {
     pub fn run(self) -> Result<()> {
         let missing = || CommandError::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
-        let secrets = read_secrets(self.secret_file.as_deref(), SECRET_VARIABLE)?.ok_or_else(missing)?;
+        let secrets = read_secrets(self.secret_file.as_deref())?.ok_or_else(missing)?;
         self.local.run(|out| match self.command {
             Command::Ca => {
                 let pem = secrets.client_ca_pem()?;

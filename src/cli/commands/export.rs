@@ -11,8 +11,7 @@ use crate::cli::source::{self, MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
 All keys are from one revision. Bytes that are not UTF-8 are in the fields key_base64 and value_base64. `raftkv import`
-and `raftkv revert --from` read the output. The fields export_start and export_end in the first and the last line show
-them that it is complete.
+and `raftkv revert --from` read the output. The field export_end in the last line shows them that it is complete.
 
 With --format etcd, the output is a snapshot of the whole store, including leases, users and roles. That requires the
 role root. The command says what etcd cannot represent, and prints the etcdutl command that restores the snapshot.
@@ -94,9 +93,9 @@ impl Export {
 
         // The last line names the ranges of which the export has all keys.
         let complete = if self.source.from.is_some() {
-            let source = self.source.read(client, at, &ranges).await?.reject_truncated()?;
+            let source = self.source.read(client, at, &ranges).await?.reject_incomplete()?;
             print(source.entries)?;
-            intersect(&ranges, &source.complete)
+            intersect(&ranges, source.scope.ranges())
         } else {
             source::list(client, at, &ranges, print).await.map_err(CommandError::suggest_backups)?;
             ranges.clone()

@@ -30,13 +30,12 @@ pub struct Get {
 }
 
 impl Request for Get {
-    // A closed pipe is no error. `reject_truncated` is unrelated: it checks the `--from` file.
     const ALLOWS_TRUNCATION: bool = true;
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         if self.prefix {
             let ranges = [Range::Prefix(self.key.clone().into())];
-            let contents = self.source.read(client, self.at.as_ref(), &ranges).await?.reject_truncated()?;
+            let contents = self.source.read(client, self.at.as_ref(), &ranges).await?.reject_incomplete()?;
             if contents.entries.is_empty() {
                 keys::warn_no_match(self.key.as_bytes(), false);
             }
@@ -44,7 +43,7 @@ impl Request for Get {
         }
         let found = if self.source.from.is_some() {
             let range = Range::Key(self.key.clone().into());
-            let mut contents = self.source.read(client, self.at.as_ref(), &[range]).await?.reject_truncated()?;
+            let mut contents = self.source.read(client, self.at.as_ref(), &[range]).await?.reject_incomplete()?;
             contents.entries.pop().map(|entry| Found { value: entry.value.into(), revision: entry.mod_revision })
         } else if let Some(at) = &self.at {
             client.get_at(&self.key, &at.text).await.map_err(CommandError::suggest_backups)?

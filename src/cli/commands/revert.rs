@@ -54,6 +54,7 @@ impl Request for Revert {
         let ranges = self.keys.ranges()?;
         self.source.select_own_backups(client).await?;
         let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
+        self.completeness.check(&source)?;
 
         // A range without keys on either side is probably a typo.
         let mut empty = Vec::new();
@@ -69,7 +70,6 @@ impl Request for Revert {
             // To repeat the revert, the user needs the revision: `--to 10m` moves with the clock.
             warn(format_args!("reverting to revision {}", source.revision));
         }
-        let source = self.completeness.apply(source);
         let reconcile = Reconcile {
             client,
             ranges: &ranges,

@@ -25,7 +25,7 @@ use self::difference::{Difference, compare};
 use super::confirm::Confirmation;
 use super::error::{CommandError, Result, warn};
 use super::printer::{Printer, escape_line};
-use super::source::{Contents, TRUNCATED};
+use super::source::Contents;
 
 /// The server's limits on a transaction. A single value may exceed the size.
 pub const TXN_KEYS_MAX: Threshold = Threshold { normal: 128, tiny: 3 };
@@ -34,7 +34,7 @@ const TXN_BYTES_MAX: Threshold = Threshold { normal: 4_000_000, tiny: 1000 };
 // The reasons for which a key is skipped.
 const HAS_LEASE: &str = "it has a lease or a TTL; see --include-leased";
 const NEEDS_DELETE: &str = "the source lacks it; add --delete";
-const UNPROVEN: &str = "the source lacks it, but may be incomplete or have only other prefixes; see --assume-complete";
+const UNPROVEN: &str = "the source lacks it, but is incomplete or has only other prefixes";
 const CHANGED: &str = "another client has changed it meanwhile";
 const TOO_LARGE: &str = "the cluster rejects the size of the key or the value; see --max-value-bytes";
 const FORBIDDEN: &str = "the user lacks the permission to write it";
@@ -105,7 +105,7 @@ pub struct Plan<'a> {
     writes: Vec<Difference<'a>>,
     /// Keys that are left alone because they have a lease or a TTL.
     leased: Vec<Difference<'a>>,
-    /// Keys that only the cluster has, if they are not deleted.
+    /// Keys that a complete source lacks, if they are not deleted.
     extra: Vec<Difference<'a>>,
     /// Keys that would be deleted if the source were known to be complete.
     unproven: Vec<Difference<'a>>,
@@ -114,9 +114,7 @@ pub struct Plan<'a> {
     /// Keys that `--exclude` names.
     excluded: Vec<Difference<'a>>,
     /// The cluster's revision at the comparison.
-    pub revision: u64,
-    /// Where the cluster's history begins.
-    pub oldest_revision: u64,
+    revision: u64,
 }
 
 /// How many keys were created, updated and deleted.
@@ -146,7 +144,6 @@ impl<'a> Reconcile<'a> {
         let mut plan = self.compare().await?;
         let limits = read_limits(self.client, &self.ranges[0], self.history_revision.unwrap_or(plan.revision)).await?;
         self.options.check_excludes(plan.writes.iter().chain(&plan.excluded).map(Difference::key))?;
-        plan.oldest_revision = limits.oldest.revision;
         plan.oversized = plan.writes.extract_if(.., |write| !write.fits(limits.value_bytes_max)).collect();
 
         let is_dry_run = self.options.dry_run;
@@ -154,9 +151,6 @@ impl<'a> Reconcile<'a> {
         report::print(out, &plan.leased, Some(HAS_LEASE), is_dry_run)?;
         report::print(out, &plan.oversized, Some(TOO_LARGE), is_dry_run)?;
         report::print(out, &plan.unproven, Some(UNPROVEN), is_dry_run)?;
-        if self.source.is_truncated {
-            warn(format_args!("warning: {TRUNCATED}"));
-        }
         warn_if_source_may_be_compacted(self.history_revision, &plan.writes, &limits);
         let leased = plan.writes.iter().filter(|write| write.has_lease()).count();
         if leased > 0 {
@@ -170,7 +164,7 @@ impl<'a> Reconcile<'a> {
         if is_dry_run {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
             summarize(out, "dry run: ", Counts::of(&plan.writes), plan.leased.len(), plan.revision)?;
-            self.check_complete(&plan)?;
+            plan.check_proven()?;
             check_equal(plan.oversized.len(), "they cannot be written")?;
             return Ok(None);
         }
@@ -185,27 +179,18 @@ impl<'a> Reconcile<'a> {
                 plan.excluded.push(difference);
             } else if difference.has_lease() && !self.options.include_leased {
                 plan.leased.push(difference);
+            } else if difference.is_deletion() && !self.source.scope.contains(difference.key()) {
+                // The source says nothing about this key. That matters only to a deletion.
+                if self.deletes {
+                    plan.unproven.push(difference);
+                }
             } else if difference.is_deletion() && !self.deletes {
                 plan.extra.push(difference);
-            } else if difference.is_deletion()
-                && !self.source.complete.iter().any(|range| range.contains(difference.key()))
-            {
-                plan.unproven.push(difference);
             } else {
                 plan.writes.push(difference);
             }
         }
         Ok(plan)
-    }
-
-    /// Fails if an incomplete source keeps the command from doing all of its work.
-    fn check_complete(&self, plan: &Plan<'_>) -> Result<()> {
-        if self.source.is_truncated {
-            let advice = "export the keys again, or add --assume-complete if the file has all keys that you want";
-            return Err(CommandError::Failed(format!("the source is truncated, so keys may be missing; {advice}")));
-        }
-        let advice = "only a complete export of a range deletes keys in it, unless you add --assume-complete";
-        check_equal(plan.unproven.len(), advice)
     }
 
     /// Fails at the first batch with keys that the user may not write, and prints those keys.
@@ -287,15 +272,10 @@ impl<'a> Reconcile<'a> {
         report::print(out, &rest.extra, Some(NEEDS_DELETE), false)?;
         summarize(out, "", counts, rest.leased.len(), rest.revision)?;
 
-        self.check_complete(&rest)?;
+        rest.check_proven()?;
         let has_only_extra = differing == rest.extra.len();
-        let advice = if !has_only_extra {
-            "try again, or leave keys out with --exclude"
-        } else if self.source.complete.is_empty() {
-            "add --delete and --assume-complete to delete them"
-        } else {
-            "add --delete to delete them"
-        };
+        let advice =
+            if has_only_extra { "add --delete to delete them" } else { "try again, or leave keys out with --exclude" };
         check_equal(differing, advice)
     }
 }
@@ -303,6 +283,12 @@ impl<'a> Reconcile<'a> {
 impl Plan<'_> {
     pub fn has_deletions(&self) -> bool {
         self.writes.iter().any(Difference::is_deletion)
+    }
+
+    /// Fails if the source is not complete for a key that the command should delete.
+    fn check_proven(&self) -> Result<()> {
+        let advice = "only a complete export of a range deletes keys in it. Select fewer keys, or use `raftkv del`";
+        check_equal(self.unproven.len(), advice)
     }
 }
 
@@ -323,12 +309,12 @@ impl Counts {
         }
     }
 
-    pub fn total(self) -> usize {
+    fn total(self) -> usize {
         self.created + self.updated + self.deleted
     }
 
     /// Returns the failure for an error that follows these writes.
-    pub fn interrupted(self, error: Error) -> CommandError {
+    fn interrupted(self, error: Error) -> CommandError {
         match self.total() {
             0 => error.into(),
             keys => CommandError::Partial { done: format!("the command wrote {}", counted(keys, "key")), error },

@@ -1,10 +1,9 @@
-//! Reads keys from a source: the cluster or its history, backups, a data directory, etcd, or a file
-//! of JSON lines.
+//! Reads keys from a source: the cluster or its history, backups, a data directory, a snapshot of
+//! etcd, or a file of JSON lines.
 //!
 //! `get`, `export`, `import`, `revert` and `undo` share this. A *moment* selects a past state by a
 //! revision, a time, or a duration ago.
 
-mod etcd;
 pub mod json_lines;
 pub mod revision;
 
@@ -20,12 +19,12 @@ use raftkv_backup::fetch::{Archived, Fetch};
 use raftkv_backup::{Identities, LocalBackup, Location, TimelineId, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_etcd_proto::mvccpb;
 use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
 use raftkv_kv::{KeyValue, Moment, PastChange};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 
-pub use self::etcd::EtcdSource;
 use super::error::{CommandError, Result, warn};
 use super::keys;
 use crate::config::kind::Declare;
@@ -33,36 +32,54 @@ use crate::config::kind::Declare;
 /// The number of keys that one request lists.
 pub const PAGE_KEYS: Threshold = Threshold { normal: 10_000, tiny: 2 };
 
-pub const TRUNCATED: &str = "the source is an incomplete export: it was truncated, or its last line was removed";
-
 /// The keys of a source within some ranges.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Contents {
     /// In key order.
     pub entries: Vec<Entry>,
     /// The source's revision, or 0 if it has none.
     pub revision: u64,
-    /// Whether the source is a running etcd or its snapshot.
+    /// Whether the source is a snapshot of etcd.
     pub is_etcd: bool,
-    /// The ranges of which the source provably has all keys. Elsewhere, a key that it lacks may
-    /// have existed.
-    pub complete: Vec<Range>,
-    /// Whether the source is an export that lacks its last line.
-    pub is_truncated: bool,
+    pub scope: Scope,
+}
+
+/// Where a source provably has all keys. Elsewhere, a key that it lacks may have existed.
+#[derive(Debug)]
+pub enum Scope {
+    /// The source has all keys of these ranges.
+    Complete(Vec<Range>),
+    /// The source is JSON lines, but not a complete export, for this reason.
+    Incomplete(String),
+}
+
+impl Scope {
+    /// Returns the ranges of which the source has all keys.
+    pub fn ranges(&self) -> &[Range] {
+        match self {
+            Scope::Complete(ranges) => ranges,
+            Scope::Incomplete(_) => &[],
+        }
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.ranges().iter().any(|range| range.contains(key))
+    }
 }
 
 impl Contents {
     /// Returns the contents of a source that is a whole store.
     fn whole(entries: Vec<Entry>, revision: u64) -> Self {
-        Contents { entries, revision, complete: vec![Range::Prefix(Vec::new())], ..Contents::default() }
+        Contents { entries, revision, is_etcd: false, scope: Scope::Complete(vec![Range::Prefix(Vec::new())]) }
     }
 
-    /// Fails if the source is a truncated export.
-    pub fn reject_truncated(self) -> Result<Self> {
-        if self.is_truncated {
-            Err(CommandError::File(format!("{TRUNCATED}; export the keys again")))
-        } else {
-            Ok(self)
+    /// Fails if the source is not complete.
+    pub fn reject_incomplete(self) -> Result<Self> {
+        match &self.scope {
+            Scope::Complete(_) => Ok(self),
+            Scope::Incomplete(why) => {
+                Err(CommandError::File(format!("the source is not a complete export: {why}; export the keys again")))
+            }
         }
     }
 
@@ -91,23 +108,25 @@ impl MomentArg {
     }
 }
 
-// The flag of the commands that delete the keys that a source lacks.
+// The flag of the commands that write the keys of a source.
 #[derive(Debug, Args)]
 pub struct Completeness {
-    /// Let a file of JSON lines delete keys, although it cannot prove that it is complete
-    ///
-    /// Only an unfiltered export can prove that, and only for the keys that were selected for it.
+    /// Accept JSON lines that are not a complete export, such as a filtered one. They delete no
+    /// keys
     #[arg(long)]
-    assume_complete: bool,
+    allow_incomplete: bool,
 }
 
 impl Completeness {
-    /// Declares a source complete if the flag is set.
-    pub fn apply(&self, source: Contents) -> Contents {
-        if !self.assume_complete {
-            return source;
+    /// Fails if the source is not complete, unless the flag is set.
+    pub fn check(&self, source: &Contents) -> Result<()> {
+        match &source.scope {
+            Scope::Incomplete(why) if !self.allow_incomplete => Err(CommandError::Usage(format!(
+                "the source is not a complete export: {why}. Export the keys again, or add --allow-incomplete to \
+                 write the keys that it has"
+            ))),
+            Scope::Incomplete(_) | Scope::Complete(_) => Ok(()),
         }
-        Contents { is_etcd: source.is_etcd, ..Contents::whole(source.entries, source.revision) }
     }
 }
 
@@ -218,7 +237,7 @@ impl BackupAccess {
             Ok(Contents::of(&load_backup(&local)?, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
             let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
-            let entries = keys.into_iter().map(etcd::entry).collect();
+            let entries = keys.into_iter().map(etcd_entry).collect();
             Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) })
         } else {
             json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
@@ -370,5 +389,17 @@ pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> Entry {
         mod_revision: revisions.modify,
         version: revisions.version,
         lease: revisions.lease,
+    }
+}
+
+/// Converts a key of a snapshot of etcd.
+fn etcd_entry(kv: mvccpb::KeyValue) -> Entry {
+    Entry {
+        key: kv.key.into(),
+        value: kv.value.into(),
+        create_revision: kv.create_revision.cast_unsigned(),
+        mod_revision: kv.mod_revision.cast_unsigned(),
+        version: kv.version.cast_unsigned(),
+        lease: kv.lease.cast_unsigned(),
     }
 }

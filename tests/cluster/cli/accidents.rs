@@ -96,7 +96,8 @@ const COMMANDS: &[(&str, Needs, i32, Option<EmptySelection>)] = &[
 fn prepare(cluster: &Cluster) -> Shell {
     let shell = Shell::new(cluster);
     shell.write("secret", &"0123456789abcdef".repeat(4));
-    shell.write("keys.jsonl", r#"{"key":"imported","value":"v"}"#);
+    let end = r#"{"count":1,"checksum":"9fc15af96657815b","ranges":[{"key":"imported"}]}"#;
+    shell.write("keys.jsonl", &format!(r#"{{"key":"imported","value":"v","export_end":{end}}}"#));
     shell
 }
 

@@ -489,31 +489,12 @@ fn import_copies_all_keys_without_a_lease() {
     assert_eq!(request("PUT", from.port, "/v1/kv/n%2Fleased?ttl=1h", b"x").unwrap().status, 204);
     let client = |node: &Node| format!("http://127.0.0.1:{}", node.port);
     let endpoints = format!("--endpoints={}", client(to));
-    let printed = must_run(&["import", &client(from), "--prefix", "n/", &endpoints]);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, must_run(&["export", "--endpoints", &client(from)])).unwrap();
+    let printed = must_run(&["import", file.path().to_str().unwrap(), "--prefix", "n/", &endpoints]);
     assert!(printed.ends_with("201 created, 0 updated, 0 deleted, 1 with a lease left alone\n"), "{printed}");
     assert_eq!((to.must_get("n/0"), to.must_get("n/199")), (b"0".to_vec(), b"199".to_vec()));
     assert_eq!((to.must_get("n/large").len(), to.get("other").unwrap().status), (1_500_000, 404));
-}
-
-/// A controller resumes its watch after the migration. It must learn that it has to list again.
-#[test]
-fn import_compacts_the_revisions_of_its_source() {
-    let (from, mut to) = (Cluster::start(1), Cluster::start(1));
-    let (from, to) = (&from.nodes[0], &mut to.nodes[0]);
-    (0..10).for_each(|n| from.must_put("k", n.to_string()));
-    let seen = from.status().unwrap()["revision"].as_u64().unwrap();
-    for _ in 0..2 {
-        must_run(&["import", &format!("127.0.0.1:{}", from.port), &format!("--endpoints=127.0.0.1:{}", to.port)]);
-        to.kill();
-        to.start();
-        to.wait_ready();
-        let list = request("GET", to.port, "/v1/kv", b"").unwrap().json();
-        assert!(list["kvs"][0]["mod_revision"].as_u64().unwrap() > seen, "{list}");
-        let watch = request("GET", to.port, &format!("/v1/watch?revision={}&wait=1s", seen + 1), b"").unwrap();
-        assert_eq!((watch.status, watch.json()["code"].as_str()), (410, Some("compacted")));
-    }
-    let too_high = format!("/v1/compact?bump=true&revision={}", 1_u64 << 53);
-    assert_eq!(request("POST", to.port, &too_high, b"").unwrap().status, 400);
 }
 
 /// `etcdctl snapshot save` writes all blobs to a file, whose length must be 32 modulo 512.

@@ -43,11 +43,13 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     assert!(
         shell.must_run("import etcd.db").ends_with("21 created, 0 updated, 0 deleted, 1 with a lease left alone\n")
     );
-    assert!(shell.must_run(&format!("import {url} --delete")).contains("0 created, 0 updated, 0 deleted"));
+    assert!(shell.must_run("import etcd.db --delete").contains("0 created, 0 updated, 0 deleted"));
     assert_eq!(keys(&shell.must_run("export k/ --prefix"))["k/10"], "again");
-    assert_eq!(cluster.nodes[0].status().unwrap()["compacted"], 1_000_000_045);
 
-    assert!(shell.run("import etcd.db --dry-run").2.contains("does not carry over versions"));
+    let (_, _, warnings) = shell.run("import etcd.db --dry-run");
+    for part in ["does not carry over versions", "must list their keys again", "raftkv restore"] {
+        assert!(warnings.contains(part), "{warnings}");
+    }
 
     let mut restored = Cluster::new(3);
     shell.must_run(&format!("restore etcd.db --keep-revision --data-dir {}", restored.nodes[1].dir.display()));

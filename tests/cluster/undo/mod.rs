@@ -164,36 +164,33 @@ fn import_deletes_only_when_asked() {
         "delete\trevoked\n0 created, 0 updated, 1 deleted\n"
     );
     target.must_fail("import missing.jsonl", 3, &["missing.jsonl", "No such file"]);
+    target.must_fail("import http://10.0.0.7:2379", 2, &["only files", "etcdctl snapshot save"]);
 }
 
 #[test]
-fn truncated_export_deletes_nothing_and_exits_1() {
+fn truncated_export_needs_a_flag_and_deletes_nothing() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     fill(&cluster.nodes[0], "k/", 3);
     shell.write("cut", &String::from_iter(shell.must_run("export").split_inclusive('\n').take(2)));
-    shell.must_run("put k/0000 wrong");
     for line in ["revert --all --from cut --yes", "import cut --delete --yes"] {
-        shell.must_fail(line, 1, &["warning: the source is an incomplete export", "--assume-complete"]);
+        shell.must_run("put k/0000 wrong");
+        shell.must_fail(line, 2, &["not a complete export", "--allow-incomplete"]);
+        assert_eq!(shell.must_run("get k/0000"), "wrong");
+        shell.must_fail(&format!("{line} --allow-incomplete"), 1, &["only a complete export"]);
         assert_eq!(shell.must_run("list"), "k/0000\told\nk/0001\told\nk/0002\told\n");
     }
-    assert!(shell.must_run("revert --all --from cut --yes --assume-complete").starts_with("delete\tk/0002\n"));
 }
 
 #[test]
-fn import_keeps_the_history_unless_confirmed() {
+fn import_keeps_the_history() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     shell.must_run("put k old");
     shell.write("all.jsonl", &shell.must_run("export"));
     shell.must_run("put k new");
     shell.must_run("import all.jsonl");
-    shell.must_fail("import all.jsonl --raise-revision", 2, &["discarding the history"]);
-    shell.write("high.jsonl", &json!({ "key": "k", "value": "", "mod_revision": u64::MAX }).to_string());
-    shell.must_fail("import high.jsonl --raise-revision --yes", 3, &["leaves no room"]);
     assert_eq!(shell.must_run("get k --at 3"), "new");
-    shell.must_run("import all.jsonl --raise-revision --yes");
-    assert_eq!(revision(&cluster.nodes[0]), 1_000_000_002);
 }
 
 #[test]
@@ -257,7 +254,7 @@ fn large_undo_checks_permissions_before_it_writes() {
     root.must_run("role grant ann read k/ --prefix");
     let names = (0..200).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
     root.write("keys", &String::from_iter(names.map(|key| format!("{}\n", json!({ "key": key, "value": "" })))));
-    root.must_run("import keys");
+    root.must_run("import keys --allow-incomplete");
     root.must_run("del k/ --prefix");
     let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
     let (code, printed, why) = ann.run("undo 4 --prefix k/ --yes");
@@ -274,7 +271,7 @@ fn large_revert_checks_permissions_before_it_asks() {
     root.must_run("role grant ann read k/ --prefix");
     let names = (0..200).map(|n| format!("k/a{n}")).chain(["k/b".to_owned()]);
     root.write("keys", &String::from_iter(names.map(|key| format!("{}\n", json!({ "key": key, "value": "" })))));
-    root.must_run("import keys");
+    root.must_run("import keys --allow-incomplete");
 
     let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
     let revert = "revert k/ --prefix --to 1";
@@ -293,7 +290,7 @@ fn revert_skips_oversized_keys_and_exits_1() {
     let line = |key: &str, bytes: usize| json!({ "key": key, "value": "v".repeat(bytes) }).to_string();
     shell.write("file", &[line("small", 1), line("large", 2 << 20), line(&"k".repeat(5000), 1)].join("\n"));
     for flag in ["--dry-run", "--yes"] {
-        let (code, printed, _) = shell.run(&format!("revert --all --from file {flag}"));
+        let (code, printed, _) = shell.run(&format!("revert --all --from file --allow-incomplete {flag}"));
         assert_eq!((code, printed.matches("skip\t").count()), (Some(1), 2), "{printed}");
     }
     assert_eq!(shell.must_run("list"), "small\tv\n");

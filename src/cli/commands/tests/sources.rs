@@ -35,19 +35,20 @@ fn file_deletes_only_where_it_is_complete() {
         assert_eq!(lines.len(), NAMES.len());
         let filtered = [lines[0], lines[6]].concat();
         let both = &["a/new", "b/new"][..];
-        for (text, deleted) in [
-            (whole.clone(), both),
-            (export("b/ --prefix") + &export("a/ --prefix"), both),
-            (export("a/ --prefix"), &["a/new"]),
-            (export("a/ b/new"), &["b/new"]),
-            (lines[..4].concat(), &[]),
-            (lines[1..5].concat(), &[]),
-            (filtered.clone(), &[]),
-            (export_again(&filtered, ""), &[]),
-            (export_again(&whole, "a/ --prefix"), &["a/new"]),
-            (export_again(&whole, "c b/new"), &["b/new"]),
-            (export_again(&export("a/ --prefix"), ""), &["a/new"]),
-            (export_again(&export("a/"), "a/ b/ --prefix"), &[]),
+        for (text, is_complete, deleted) in [
+            (whole.clone(), true, both),
+            (export("b/ a/ --prefix"), true, both),
+            (export("a/ --prefix"), true, &["a/new"]),
+            (export("a/ b/new"), true, &["b/new"]),
+            (export("b/ --prefix") + &export("a/ --prefix"), false, &[]),
+            (lines[..4].concat(), false, &[]),
+            (lines[1..].concat(), false, &[]),
+            (lines[1..5].concat(), false, &[]),
+            (filtered.clone(), false, &[]),
+            (export_again(&whole, "a/ --prefix"), true, &["a/new"]),
+            (export_again(&whole, "c b/new"), true, &["b/new"]),
+            (export_again(&export("a/ --prefix"), ""), true, &["a/new"]),
+            (export_again(&export("a/"), "a/ b/ --prefix"), true, &[]),
         ] {
             fs::write(&file, &text).unwrap();
             fill(&member, "new");
@@ -62,11 +63,18 @@ fn file_deletes_only_where_it_is_complete() {
                 0 => member.run::<Revert>(&format!("--all --from {path} {flags}")),
                 _ => member.run::<Import>(&format!("{path} --delete {flags}")),
             };
+            let allow = if is_complete { "" } else { "--allow-incomplete" };
+            if !is_complete {
+                let before = member.keys();
+                run("--yes").expect(2, "--allow-incomplete");
+                assert_eq!(member.keys(), before, "{text}");
+            }
             for flag in ["--dry-run", "--yes"] {
-                assert_eq!(run(flag).expect(u8::from(!kept.is_empty()), "").skipped(), kept, "{text}");
+                let outcome = run(&format!("{flag} {allow}")).expect(u8::from(!kept.is_empty()), "");
+                assert_eq!(outcome.skipped(), kept, "{text}");
             }
             assert_eq!(member.keys(), expected, "{text}");
-            run("--yes --assume-complete").expect(0, &format!("0 created, 0 updated, {} deleted", kept.len()));
+            member.write(["a/new", "b/new"].map(delete));
         }
     });
 }
@@ -78,18 +86,26 @@ fn truncated_export_fails_without_a_deletion_too() {
     let path = file.path().display();
     fill(&member, "old");
     let whole = member.run::<Export>("").stdout;
-    let first = whole.lines().next().unwrap();
     member.write(NAMES.map(delete));
-    fs::write(&file, first).unwrap();
-    member.run::<Import>(&path.to_string()).expect(1, "truncated");
-    member.run::<Export>(&format!("--from {path}")).expect(3, "truncated");
-    member.run::<Get>(&format!("c --from {path}")).expect(3, "truncated");
-    member.run::<Get>(&format!("a --prefix --from {path}")).expect(3, "truncated");
-    // This is what jq would print.
-    fs::write(&file, first.parse::<Value>().unwrap().to_string()).unwrap();
-    member.run::<Import>(&path.to_string()).expect(0, "");
+    fs::write(&file, whole.lines().next().unwrap()).unwrap();
+    member.run::<Import>(&path.to_string()).expect(2, "no end marker");
+    member.run::<Export>(&format!("--from {path}")).expect(3, "no end marker");
+    member.run::<Get>(&format!("c --from {path}")).expect(3, "no end marker");
+    member.run::<Get>(&format!("a --prefix --from {path}")).expect(3, "no end marker");
     member.write([put("c", "new")]);
-    member.run::<Import>(&format!("{path} --assume-complete --yes")).expect(1, "add --delete");
+    member.run::<Import>(&format!("{path} --allow-incomplete")).expect(0, "1 created, 0 updated, 0 deleted");
+}
+
+#[test]
+fn import_lists_extra_keys_only_within_the_export() {
+    let member = Member::start();
+    let file = NamedTempFile::new().unwrap();
+    let path = file.path().display().to_string();
+    fill(&member, "old");
+    fs::write(&file, member.run::<Export>("a/ --prefix").stdout).unwrap();
+    member.run::<Import>(&path).expect(0, "0 created");
+    member.write([put("a/new", "new")]);
+    assert_eq!(member.run::<Import>(&path).expect(1, "add --delete").skipped(), ["a/new"]);
 }
 
 #[test]
@@ -100,18 +116,6 @@ fn export_reads_all_pages_at_one_revision() {
         let selection = "a b c --prefix";
         let expected = member.run::<Export>(selection).stdout;
         assert_eq!(member.run_disturbed::<Export>(selection, vec![delete("a/3"), put("c", "new")]).stdout, expected);
-    });
-}
-
-#[test]
-fn import_reads_all_pages_of_the_etcd_api() {
-    let [source, target] = [(); 2].map(|()| Member::start());
-    fill(&source, "old");
-    target.for_seeds(8, |_| {
-        target.write([put("extra", "new"), put("c", "new")]);
-        let url = &source.server.addresses().client_url;
-        target.run::<Import>(&format!("{url} --delete --yes")).expect(0, "6 created, 1 updated, 1 deleted");
-        assert_eq!(target.keys(), source.keys());
     });
 }
 

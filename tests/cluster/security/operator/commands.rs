@@ -1,4 +1,4 @@
-//! Tests the commands for secrets, certificates, users and roles, and `bench` and `import` with TLS.
+//! Tests the commands for secrets, certificates, users and roles, and `bench` with TLS.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -143,28 +143,4 @@ fn bench_uses_tls_and_credentials() {
         let wrong = shell.with("RAFTKV_PASSWORD", "wrong");
         wrong.must_fail(&format!("{bench} --cacert ca.crt --user bench"), 1, &["--user"]);
     }
-}
-
-#[test]
-fn import_has_credentials_for_source_and_target() {
-    let (from, to) = (Cluster::start_secured(1, &[]), Cluster::start_secured(1, &[]));
-    let (source, target) = (Shell::root(&from), Shell::root(&to));
-    source.must_run("put app/color blue");
-    source.add_user("ann", "app/");
-    source.must_run("cert user ann");
-    source.export_ca();
-    target.with("RAFTKV_NEW_PASSWORD", "of root").must_run("user passwd root");
-    let by_password = target.with("RAFTKV_USER", "root").with("RAFTKV_PASSWORD", "of root");
-
-    let (url, dir) = (from.nodes[0].endpoint(), source.dir.display());
-    let import = format!("import {url} --prefix app/ --from-cacert {dir}/ca.crt");
-    target.must_fail(&import, 3, &["cannot read the source", "--from-user"]);
-    let printed = target.must_run(&format!("{import} --from-cert {dir}/ann.crt --from-key {dir}/ann.key"));
-    assert_eq!(
-        (&*printed, &*target.must_run("get app/color")),
-        ("create\tapp/color\n1 created, 0 updated, 0 deleted\n", "blue")
-    );
-    source.must_run("put app/color red");
-    by_password.with("RAFTKV_FROM_PASSWORD", PASSWORD).must_run(&format!("{import} --from-user ann --yes"));
-    assert_eq!(target.must_run("get app/color"), "red");
 }

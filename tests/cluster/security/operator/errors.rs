@@ -50,7 +50,6 @@ fn empty_protective_variable_is_a_usage_error() {
         ("get k --user ann", "RAFTKV_PASSWORD"),
         ("user list", "RAFTKV_CACERT"),
         ("user add ann", "RAFTKV_NEW_PASSWORD"),
-        ("import a:1", "RAFTKV_FROM_TOKEN"),
     ] {
         for empty in ["", " \n"] {
             Shell::new(&cluster).with(variable, empty).must_fail(command, 2, &[variable]);
@@ -116,7 +115,6 @@ fn invalid_security_flag_exits_2_and_leaks_nothing() {
         ("get k --user ann:hidden", &["takes only a name", "RAFTKV_PASSWORD"]),
         ("get k --user ann", &["no password", "--password-file"]),
         ("get k --endpoints https://a,http://b", &["mixes https:// and http://"]),
-        ("import a:1 --from-user ann", &["--from-password-file", "RAFTKV_FROM_PASSWORD"]),
         ("user add ann", &["--new-password-file"]),
         ("auth token", &["--user"]),
         ("cert ca", &["--secret-file"]),
