@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use raftkv_base::counted;
-use raftkv_kv::backup::{BUMPED_REVISION_MAX, InvalidSnapshot, State, Store, read_revision, read_snapshot};
+use raftkv_kv::backup::{InvalidSnapshot, State, Store, read_revision, read_snapshot};
 use raftkv_kv::moment::Time;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
@@ -25,6 +25,10 @@ const REVISIONS_PER_SECOND: u128 = 100_000;
 
 /// The highest revision that clients in Lua can send, because lua-cjson rounds to 14 digits.
 const SHORT_REVISION_MAX: u64 = 10_u64.pow(14) - 1;
+
+/// The highest revision at which a new cluster may start. It leaves room for writes below 2^53,
+/// above which many JSON parsers lose precision.
+const BUMPED_REVISION_MAX: u64 = 1 << 52;
 
 /// How long a cluster may keep writing at the highest rate after an export to etcd.
 const EXPORT_MARGIN: Duration = Duration::from_secs(3600);

@@ -273,15 +273,4 @@ impl Client {
             Request::new(Method::GET, "/v1/browse").parameter("prefix", prefix).parameter("limit", &limit.to_string());
         self.send(request.optional("cursor", cursor)).await?.json()
     }
-
-    /// Raises the store's revision to at least `revision`, and compacts the history before it.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::Rejected`] if `revision` exceeds the server's limit for a bump.
-    /// - The [common errors](Error#common-errors).
-    pub async fn bump_revision(&self, revision: u64) -> Result<(), Error> {
-        let request = Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
-        self.send(request.parameter("bump", "true")).await.map(drop)
-    }
 }

@@ -8,8 +8,8 @@
 //! - **A migration** fills a [`StateBuilder`], or reads [`State::visit_versions`].
 
 pub use crate::command::{
-    Access, BUMPED_REVISION_MAX, Bounds, JournalChange, JournalPosition, KEY_BYTES_MAX, NAME_BYTES_MAX, PasswordHash,
-    ROOT, VALUE_BYTES_MAX, is_valid_name,
+    Access, Bounds, JournalChange, JournalPosition, KEY_BYTES_MAX, NAME_BYTES_MAX, PasswordHash, ROOT, VALUE_BYTES_MAX,
+    is_valid_name,
 };
 pub use crate::service::Error as ServiceError;
 pub use crate::service::backup_source::BackupSource;

@@ -48,10 +48,6 @@ pub const RANGE_COMPARES_MAX: usize = 16;
 /// Maximum nesting depth of transactions.
 pub const DEPTH_MAX: usize = 128;
 
-/// The highest revision that `Command::Bump` may reach. It leaves room for writes below 2^53, above
-/// which many JSON parsers lose precision.
-pub const BUMPED_REVISION_MAX: u64 = 1 << 52;
-
 /// A change of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
@@ -81,8 +77,6 @@ pub enum Command<'a> {
     Script(Box<Script<'a>>),
     /// Limits the size of the history.
     Settings { history_bytes_max: u64 },
-    /// Raises the store's revision to at least this one, and discards the history before it.
-    Bump { revision: u64 },
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, commands
     /// that take space are rejected.
     Alarm { member: Option<u64> },
@@ -351,7 +345,6 @@ impl<'a> Command<'a> {
             | Command::Revoke { .. }
             | Command::Renew { .. }
             | Command::Settings { .. }
-            | Command::Bump { .. }
             | Command::Alarm { .. }
             | Command::Auth(_)
             | Command::IssueToken(_)
@@ -373,7 +366,6 @@ impl<'a> Command<'a> {
     fn is_valid(&self) -> bool {
         match self {
             Command::Txn(_) | Command::Script(_) => is_valid_txn(self.blocks()),
-            Command::Bump { revision } => *revision <= BUMPED_REVISION_MAX,
             Command::Put { .. }
             | Command::Compact { .. }
             | Command::Grant { .. }
@@ -404,7 +396,7 @@ impl<'a> Command<'a> {
                     Space::Keeps
                 }
             }
-            Command::Compact { .. } | Command::Bump { .. } | Command::Revoke { .. } => Space::Frees,
+            Command::Compact { .. } | Command::Revoke { .. } => Space::Frees,
             Command::Renew { .. } | Command::Settings { .. } | Command::Alarm { .. } | Command::RecordBackup { .. } => {
                 Space::Keeps
             }
@@ -429,7 +421,6 @@ impl<'a> Command<'a> {
             | Command::Grant { .. }
             | Command::Revoke { .. }
             | Command::Settings { .. }
-            | Command::Bump { .. }
             | Command::Alarm { .. }
             | Command::Auth(_)
             | Command::IssueToken(_)

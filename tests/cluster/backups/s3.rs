@@ -191,9 +191,10 @@ fn write_changes(client: &Client, name: &str, stop: &AtomicBool) -> BTreeMap<u64
             };
             let revision = client.txn(&json!({ "then": [op] })).await.unwrap()["revision"].as_u64().unwrap();
             changes.insert(revision, (key, value));
-            // This compacts the history, because the store has reached that revision.
             if count % 50 == 0 {
-                client.bump_revision(revision).await.unwrap();
+                // The other client may have compacted a later revision.
+                let compacted = client.compact(revision).await;
+                assert!(matches!(compacted, Ok(()) | Err(raftkv_client::Error::Compacted(_))), "{compacted:?}");
             }
         }
     });

@@ -250,12 +250,6 @@ impl StoreModel {
                 self.compactions.insert(*revision);
                 Ok(Output::Compacted)
             }
-            Command::Bump { revision } => {
-                self.revision = self.revision.max(*revision);
-                self.compacted = self.compacted.max(*revision);
-                self.compactions.insert(*revision);
-                Ok(Output::Compacted)
-            }
             Command::Grant { lease, ttl_millis } => {
                 if self.leases.contains_key(lease) {
                     return Err(ApplyError::LeaseExists(*lease));

@@ -31,9 +31,6 @@ enum Step {
     },
     Txn(Vec<Block<'static>>),
     Batch(Vec<Vec<Block<'static>>>),
-    Bump {
-        back: u64,
-    },
     Compact {
         back: u64,
     },
@@ -195,7 +192,6 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (key(), value()).prop_map(|(key, value)| Step::Put { key, value }),
         8 => txn().prop_map(Step::Txn),
         2 => prop::collection::vec(txn(), 0..4).prop_map(Step::Batch),
-        1 => (0..9u64).prop_map(|back| Step::Bump { back }),
         1 => (0..9u64).prop_map(|back| Step::Compact { back }),
         2 => (0..4u64, 1..2000u64).prop_map(|(id, ttl)| Step::Grant { id, ttl }),
         1 => (0..5u64).prop_map(|id| Step::Revoke { id }),
@@ -226,7 +222,6 @@ fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
             let commands = txns.iter().cloned().map(Command::Txn).collect();
             return Some(Envelope { is_long: true, commands, ..Envelope::default() });
         }
-        Step::Bump { back } => Command::Bump { revision: (state.revision() + 3).saturating_sub(*back) },
         Step::Compact { back } => Command::Compact { revision: (state.revision() + 1).saturating_sub(*back) },
         Step::Grant { id, ttl } => Command::Grant { lease: *id, ttl_millis: *ttl },
         Step::Revoke { id } => Command::Revoke { lease: *id },

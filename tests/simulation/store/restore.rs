@@ -103,7 +103,6 @@ fn kind(command: &Command<'_>, before: &State) -> &'static str {
         Command::Txn(_) => "txn",
         Command::Script(_) => "script",
         Command::Compact { .. } => "compact",
-        Command::Bump { .. } => "bump",
         Command::Grant { .. } => "grant",
         Command::Revoke { lease } if is_ttl(lease) => "revoke a TTL",
         Command::Revoke { .. } => "revoke",

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::{Command, Identity, codec};
 
 /// The first byte of an encoded envelope. Lower formats were never released.
-pub const FORMAT: u8 = 11;
+pub const FORMAT: u8 = 13;
 
 /// Commands that run one after the other. Each succeeds or fails alone, at a revision of its own.
 ///

@@ -18,12 +18,12 @@ fn envelope_keeps_its_format() {
     let text = |byte| [1, 0, 0, 0, 0, 0, 0, 0, byte];
     let plain = Envelope::from(Command::Put { key: b"k", value: b"v" });
     let commands = [&1_u64.to_le_bytes()[..], &[0; 4], &text(b'k'), &text(b'v')].concat();
-    assert_eq!(plain.encode().unwrap(), [&[11, 0, 0, 0], &commands[..]].concat());
+    assert_eq!(plain.encode().unwrap(), [&[13, 0, 0, 0], &commands[..]].concat());
 
     let identity = Some(Identity { user: "u", proof: Proof::Login { auth_version: 9 }, has_open_access: true });
     let full = Envelope { identity, idempotency_key: Some(b"i"), is_long: true, ..plain };
     let identity = [&[1][..], &text(b'u'), &[3, 0, 0, 0], &9_u64.to_le_bytes(), &[1]].concat();
-    let bytes = [&[11][..], &identity, &[1], &text(b'i'), &[1], &commands].concat();
+    let bytes = [&[13][..], &identity, &[1], &text(b'i'), &[1], &commands].concat();
     assert_eq!(full.encode().unwrap(), bytes);
     assert_eq!(Envelope::decode(&bytes).unwrap().encode(), full.encode());
 }
@@ -104,7 +104,6 @@ fn every_command_keeps_its_number() {
         Command::Renew { leases: vec![1, 2] },
         Command::Script(Script { block, ..Script::default() }.into()),
         Command::Settings { history_bytes_max: 1 },
-        Command::Bump { revision: 1 },
         Command::Alarm { member: Some(1) },
         Command::Auth(AuthChange::Enable.into()),
         Command::IssueToken([7; 32]),
@@ -135,7 +134,7 @@ fn unknown_command_is_not_skipped() {
 fn invalid_envelope_is_not_encoded() {
     let commands = vec![Command::Alarm { member: None }; 2].into();
     let shared_key = Envelope { idempotency_key: Some(b"i"), commands, ..Envelope::default() };
-    for invalid in [shared_key, Command::Bump { revision: u64::MAX }.into(), Command::Txn(Vec::new()).into()] {
+    for invalid in [shared_key, Command::Txn(Vec::new()).into()] {
         assert_eq!((invalid.encode(), Envelope::decode(&forge(&invalid))), (None, Err(DecodeError::Unknown)));
     }
 }

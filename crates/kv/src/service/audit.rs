@@ -40,7 +40,7 @@ pub enum AuditEvent {
     Auth,
     /// A change of the members or the leader.
     Member,
-    /// A compaction, a bump or an alarm.
+    /// A compaction or an alarm.
     Maintenance,
     /// The download of a backup.
     Backup,
@@ -170,7 +170,7 @@ impl Drop for Audit {
 pub(super) fn event_of(command: &Command<'_>) -> Option<AuditEvent> {
     match command {
         Command::Auth(_) => Some(AuditEvent::Auth),
-        Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } => Some(AuditEvent::Maintenance),
+        Command::Compact { .. } | Command::Alarm { .. } => Some(AuditEvent::Maintenance),
         Command::Revoke { .. } => Some(AuditEvent::Lease),
         Command::IssueToken(_) | Command::RevokeToken(_) => Some(AuditEvent::Login),
         Command::Txn(_) | Command::Script(_) => deleted_ranges(command.blocks()).next().map(|_| AuditEvent::Delete),
@@ -370,7 +370,6 @@ impl fmt::Display for Action<'_> {
                 Command::Txn(_) | Command::Script(_) => Action(Requirement::Txn(command.blocks())).fmt(f),
                 Command::Auth(ref change) => change.fmt(f),
                 Command::Compact { revision } => write!(f, "compact the history before revision {revision}"),
-                Command::Bump { revision } => write!(f, "bump the revision to {revision}"),
                 Command::Alarm { member: Some(_) } => f.write_str("raise the NOSPACE alarm"),
                 Command::Alarm { member: None } => f.write_str("clear the NOSPACE alarm"),
                 Command::Grant { .. } | Command::Renew { .. } => f.write_str("change a lease"),

@@ -84,8 +84,8 @@ pub use self::session::{Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use self::writes::check_key;
 pub use crate::command::{
-    Access, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX,
-    KeyRange, LeaseOption, OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
+    Access, AuthChange, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, LeaseOption,
+    OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
 pub use crate::store::{
     ApplyError, AuthError, Author, Denial, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue, Moment,

@@ -92,12 +92,6 @@ impl Session<'_> {
         self.write(Command::Compact { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
-    /// Raises the store's revision to at least `revision`, and discards the history before it.
-    pub async fn bump(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
-        self.authorize(Requirement::Root).await?;
-        self.write(Command::Bump { revision }, idempotency_key).await.map(|done| done.map(drop))
-    }
-
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, all
     /// members reject writes that take space.
     pub async fn set_alarm(&self, member: Option<u64>) -> Result<()> {
@@ -112,8 +106,8 @@ impl Session<'_> {
         }
 
         let key = idempotency_key.map(|key| self.scoped_key(key));
-        // These commands may discard a million changes, so they start in a long envelope.
-        let is_long = matches!(command, Command::Compact { .. } | Command::Bump { .. });
+        // A compaction may discard a million changes, so it starts in a long envelope.
+        let is_long = matches!(command, Command::Compact { .. });
         let mut envelope = Envelope { idempotency_key: key.as_deref(), is_long, ..self.envelope([command].into()) };
 
         let mut committed = match self.service.reserve_write(&envelope) {

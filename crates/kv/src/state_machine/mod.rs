@@ -48,9 +48,8 @@ impl StateMachine for Store {
     type Command<'a> = Envelope<'a>;
     type Output = Results;
 
-    /// The newest command format that this version can apply. Format 12 only adds entries of the
-    /// log itself, so all envelopes still start with `command::FORMAT`, which is 11.
-    const FORMAT: u32 = 12;
+    /// The newest command format that this version can apply.
+    const FORMAT: u32 = FORMAT as u32;
     const SHARED_SETTINGS_FORMAT: u32 = 12;
 
     fn initial(index: u64) -> Self {

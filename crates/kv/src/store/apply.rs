@@ -179,7 +179,6 @@ impl State {
                 self.transact(now, command.blocks(), idempotency_key, work_limit)
             }
             Command::Compact { revision } => self.compact(revision, observer),
-            Command::Bump { revision } => self.bump(revision, observer),
             Command::Grant { lease, ttl_millis } => self.grant(term, lease, ttl_millis, identity.user),
             Command::Revoke { lease } => self.revoke(lease, work_limit),
             Command::Renew { ref leases } => {

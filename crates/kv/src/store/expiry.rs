@@ -206,7 +206,6 @@ fn add_named_leases(command: &Command<'_>, leases: &mut Vec<u64>) {
         Command::Put { .. }
         | Command::Compact { .. }
         | Command::Settings { .. }
-        | Command::Bump { .. }
         | Command::Alarm { .. }
         | Command::Auth(_)
         | Command::IssueToken(_)

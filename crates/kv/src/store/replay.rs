@@ -80,7 +80,6 @@ impl State {
             | Command::Compact { .. }
             | Command::Script(_)
             | Command::Settings { .. }
-            | Command::Bump { .. }
             | Command::Alarm { .. }
             | Command::IssueToken(_)
             | Command::RenewTokens(_)

@@ -55,7 +55,7 @@ pub enum Output {
         #[serde(skip)]
         keys: u64,
     },
-    /// A compaction or a bump has succeeded.
+    /// A compaction has succeeded.
     Compacted,
     /// A command has changed settings, users, tokens, the alarm or the backup record.
     SettingsChanged,

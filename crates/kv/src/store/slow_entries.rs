@@ -43,7 +43,6 @@ impl State {
             | Command::Renew { .. }
             | Command::Script(_)
             | Command::Settings { .. }
-            | Command::Bump { .. }
             | Command::Alarm { .. }
             | Command::IssueToken(_)
             | Command::RenewTokens(_)

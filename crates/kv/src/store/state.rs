@@ -311,22 +311,10 @@ impl State {
         self.journal = Journal::default();
         self.leases.begin_new_cluster();
         self.time_term = 0;
-        self.skip_to(revision);
-        self.history_start_millis = unix_millis;
-    }
-
-    /// Raises the store's revision to at least `revision`, and discards the history before it.
-    pub(super) fn bump(&mut self, revision: u64, observer: &dyn Observer) -> Result<Output, ApplyError> {
-        if revision > self.revision {
-            self.skip_to(revision);
-        }
-        if revision < self.next_compaction { Ok(Output::Compacted) } else { self.compact(revision, observer) }
-    }
-
-    fn skip_to(&mut self, revision: u64) {
         assert!(revision > self.revision, "revision {revision} does not follow {}", self.revision);
         self.revision = revision;
         self.forget_history();
+        self.history_start_millis = unix_millis;
     }
 
     /// Makes the current revision the only readable one.
@@ -549,7 +537,6 @@ pub fn added_bytes(command: &Command<'_>) -> u64 {
         | Command::Revoke { .. }
         | Command::Renew { .. }
         | Command::Settings { .. }
-        | Command::Bump { .. }
         | Command::Alarm { .. }
         | Command::Auth(_)
         | Command::IssueToken(_)

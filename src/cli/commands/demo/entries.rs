@@ -104,7 +104,6 @@ fn describe_command(command: &Command<'_>) -> Content {
         Command::Revoke { lease } => Content::new(format!("revoke lease {lease}")),
         Command::Renew { leases } => Content::new(format!("renew {}", counted(leases.len(), "lease"))),
         Command::Settings { .. } => Content::new("limit of the history").with_note("the cluster's own bookkeeping"),
-        Command::Bump { revision } => Content::new(format!("raise the revision to {revision}")),
         Command::Alarm { member: Some(_) } => Content::new("raise the NOSPACE alarm"),
         Command::Alarm { member: None } => Content::new("clear the NOSPACE alarm"),
         Command::Auth(_) => Content::new("change users or roles"),

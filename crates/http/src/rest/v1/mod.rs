@@ -26,7 +26,7 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use raftkv_api::Api;
-use raftkv_kv::{BUMPED_REVISION_MAX, Header, Session};
+use raftkv_kv::{Header, Session};
 use serde::Serialize;
 
 pub use self::events::SharedEvents;
@@ -172,21 +172,13 @@ async fn openapi(request: Request<'_>) -> HandlerResult {
     Ok(Success::new(StatusCode::OK, request.api.service.position(), Content::Json(OPENAPI.into())))
 }
 
-/// `POST /v1/compact`: discards the history before a revision. With `bump`, it first raises the
-/// store's revision to that number.
+/// `POST /v1/compact`: discards the history before a revision.
 async fn compact(mut request: Request<'_>) -> HandlerResult {
-    let bump = request.parameters.flag("bump")?;
     let revision = request.parameters.number("revision")?;
     let idempotency_key = request.headers.idempotency_key()?;
     request.reject_unused()?;
     let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
-    if bump && revision > BUMPED_REVISION_MAX {
-        return Err(ApiError::bad_request(format!("not applied: a bump is limited to revision {BUMPED_REVISION_MAX}")));
-    }
-    let kv = request.kv;
-    let idempotency_key = idempotency_key.as_deref();
-    let compacted =
-        if bump { kv.bump(revision, idempotency_key).await } else { kv.compact(revision, idempotency_key).await };
+    let compacted = request.kv.compact(revision, idempotency_key.as_deref()).await;
     Ok(Success::done(compacted.map_err(ApiError::write)?.header))
 }
 

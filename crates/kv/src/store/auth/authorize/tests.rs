@@ -164,9 +164,7 @@ fn anonymous_write_after_enable_is_denied() {
 fn only_root_manages_and_root_stays() {
     let mut state = State::with_app();
     let grant = Command::Auth(AuthChange::GrantRole { user: "app".into(), role: ROOT.into() }.into());
-    for command in
-        [grant, Command::Compact { revision: 1 }, Command::Bump { revision: 9 }, Command::Alarm { member: None }]
-    {
+    for command in [grant, Command::Compact { revision: 1 }, Command::Alarm { member: None }] {
         assert_eq!(state.run_as(APP, &command), FORBIDDEN);
     }
     let root = || ROOT.to_owned();
