@@ -29,9 +29,6 @@ pub enum CommandError {
     /// No endpoint has responded, so the endpoints may be wrong.
     #[error("{cause}{tip}")]
     Unreachable { cause: Box<CommandError>, tip: String },
-    /// The source of an import failed. Nothing was changed.
-    #[error("cannot read the source: {0}{hint}", hint = source_hint(.0))]
-    Source(Error),
     #[error("{0}")]
     Usage(String),
     /// Any other failure with the exit code 1.
@@ -87,8 +84,6 @@ impl CommandError {
             CommandError::Usage(_) | CommandError::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
             CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(..))
             | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_) | Error::Compacted(_))
-            | CommandError::Client(Error::AuthDisabled(_))
-            | CommandError::Source(_)
             | CommandError::File(_)
             | CommandError::Runtime(_) => NOT_APPLIED,
             // Printing can fail after a write was applied.
@@ -121,7 +116,6 @@ fn hint(error: &Error) -> &'static str {
         Error::Handshake(HandshakeFailure::Other, _)
         | Error::InvalidEndpoint(_)
         | Error::InvalidTls(_)
-        | Error::AuthDisabled(_)
         | Error::Forbidden(_)
         | Error::NotFound(_)
         | Error::Condition(_)
@@ -130,11 +124,6 @@ fn hint(error: &Error) -> &'static str {
         | Error::NotApplied(_)
         | Error::Unknown(_) => "",
     }
-}
-
-/// Like [`hint`], with the flags for the source of an import, such as `--from-cacert`.
-fn source_hint(error: &Error) -> String {
-    hint(error).replace("--", "--from-").replace("RAFTKV_", "RAFTKV_FROM_")
 }
 
 /// Flushes stdout after a write. A failure has the exit code 1, and not the 4 of a client command.

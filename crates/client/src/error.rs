@@ -29,9 +29,6 @@ pub enum Error {
     /// The credentials are missing or wrong. Nothing was changed.
     #[error("{0}")]
     Unauthenticated(String),
-    /// etcd has rejected a login, because its authentication is off.
-    #[error("{0}")]
-    AuthDisabled(String),
     /// The user lacks a permission. Nothing was changed.
     #[error("{0}")]
     Forbidden(String),
@@ -67,7 +64,6 @@ impl Error {
             Error::InvalidEndpoint(_)
             | Error::InvalidTls(_)
             | Error::Unauthenticated(_)
-            | Error::AuthDisabled(_)
             | Error::Forbidden(_)
             | Error::NotFound(_)
             | Error::Condition(_)

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Collected, Full};
+use http_body_util::{BodyExt, Full};
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::pool::{HttpVersion, Pool, is_https, parse_endpoints};
+use crate::pool::{Pool, is_https, parse_endpoints};
 use crate::request::{Request, Response, error_code, to_error};
 use crate::retry::{Attempts, Failure, LastErrors};
 
@@ -107,7 +107,7 @@ impl Client {
     fn build(endpoints: Vec<String>, tls: &ClientSettings) -> Result<Self, Error> {
         let tls = if is_https(&endpoints[0]) { Some(tls.config()?) } else { None };
         Ok(Client {
-            pool: Pool::new(tls, HttpVersion::Http1),
+            pool: Pool::new(tls),
             credentials: None,
             endpoints: endpoints.into(),
             current: Arc::default(),
@@ -252,7 +252,7 @@ impl Client {
         let response = async {
             let (headers, body) = self.open(endpoint, request, connect_by).await?;
             let body = read_body(request, body).await?;
-            Response::new(headers, body).map_err(Failure::Rejection)
+            Ok(Response { headers, body })
         };
         match timeout_at(deadline, response).await {
             Ok(outcome) => outcome,
@@ -279,7 +279,7 @@ impl Client {
             return Ok((head.headers, body));
         }
 
-        let body = read_body(request, body).await?.to_bytes();
+        let body = read_body(request, body).await?;
         let code = error_code(&head.headers);
         if code == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
@@ -337,8 +337,9 @@ impl Client {
 }
 
 /// Reads the whole body of the response to `request`.
-async fn read_body(request: &Request, body: Incoming) -> Result<Collected<Bytes>, Failure> {
-    body.collect().await.map_err(|error| Failure::Connection(request.lost(error.to_string())))
+async fn read_body(request: &Request, body: Incoming) -> Result<Bytes, Failure> {
+    let collected = body.collect().await.map_err(|error| Failure::Connection(request.lost(error.to_string())))?;
+    Ok(collected.to_bytes())
 }
 
 /// Returns a header value that debug output hides.

@@ -21,13 +21,6 @@ const DEFAULT_PORT: u16 = 9121;
 /// resend a lost SYN, which takes 1 s.
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The client uses HTTP/1 for the HTTP API, and HTTP/2 for gRPC.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HttpVersion {
-    Http1,
-    Http2,
-}
-
 /// Open connections. Either all of them use TLS, or none does.
 #[derive(Debug, Clone)]
 pub(crate) enum Pool {
@@ -36,11 +29,8 @@ pub(crate) enum Pool {
 }
 
 impl Pool {
-    pub fn new(tls: Option<ClientConfig>, version: HttpVersion) -> Self {
-        let is_http2 = version == HttpVersion::Http2;
-        let mut builder = legacy::Client::builder(TokioExecutor::new());
-        builder.http2_only(is_http2);
-
+    pub fn new(tls: Option<ClientConfig>) -> Self {
+        let builder = legacy::Client::builder(TokioExecutor::new());
         let mut tcp = HttpConnector::new();
         tcp.set_connect_timeout(Some(HOST_CONNECT_TIMEOUT));
         // Otherwise the first request would wait for the acknowledgment of the TLS handshake.
@@ -49,7 +39,7 @@ impl Pool {
         let Some(mut config) = tls else { return Pool::Plain(builder.build(tcp)) };
         // Lets the TCP connector accept `https://` URLs.
         tcp.enforce_http(false);
-        config.alpn_protocols = vec![if is_http2 { "h2" } else { "http/1.1" }.into()];
+        config.alpn_protocols = vec!["http/1.1".into()];
         let mut connector = HttpsConnector::from((tcp, config.clone()));
         connector.enforce_https();
         Pool::Tls(builder.build(connector), Box::new(config))

@@ -3,10 +3,9 @@
 use std::fmt::{Display, Write};
 
 use bytes::Bytes;
-use http_body_util::Collected;
 use hyper::header::{ETAG, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
-use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use raftkv_http_types::Range;
 use raftkv_tls::HandshakeFailure;
 use serde::de::DeserializeOwned;
@@ -34,20 +33,11 @@ pub(crate) struct Request {
 /// A successful response.
 #[derive(Debug)]
 pub(crate) struct Response {
-    headers: HeaderMap,
+    pub headers: HeaderMap,
     pub body: Bytes,
 }
 
 impl Response {
-    /// Returns the response, unless it has the status of a failed gRPC call.
-    pub fn new(headers: HeaderMap, body: Collected<Bytes>) -> Result<Self, Error> {
-        // A call that fails immediately has its status in the headers, and no trailers.
-        match grpc_error(body.trailers().unwrap_or(&headers)) {
-            Some(error) => Err(error),
-            None => Ok(Response { headers, body: body.to_bytes() }),
-        }
-    }
-
     /// Returns the revision of the key from `ETag`, or 0 without that header.
     pub fn revision(&self) -> u64 {
         let etag = self.headers.get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
@@ -172,43 +162,6 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
         StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Error::NotApplied(why),
         _ if status.is_server_error() => Error::NotApplied(why),
         _ => Error::Rejected(why),
-    }
-}
-
-/// Returns the error of a gRPC call, or `None` if `metadata` has no error status. All calls count
-/// as reads, so no outcome is unknown.
-fn grpc_error(metadata: &HeaderMap) -> Option<Error> {
-    const OK: &[u8] = b"0";
-    const INVALID_ARGUMENT: &[u8] = b"3";
-    const DEADLINE_EXCEEDED: &[u8] = b"4";
-    const PERMISSION_DENIED: &[u8] = b"7";
-    const RESOURCE_EXHAUSTED: &[u8] = b"8";
-    const FAILED_PRECONDITION: &[u8] = b"9";
-    const UNAVAILABLE: &[u8] = b"14";
-    const UNAUTHENTICATED: &[u8] = b"16";
-
-    let code = metadata.get("grpc-status")?;
-    let message = metadata.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
-    let why = percent_decode(message).decode_utf8_lossy().into_owned();
-    Some(match code.as_bytes() {
-        OK => return None,
-        FAILED_PRECONDITION if error_code(metadata) == Some("tls_required") => tls_required(),
-        INVALID_ARGUMENT | FAILED_PRECONDITION => from_etcd_message(why),
-        UNAUTHENTICATED => Error::Unauthenticated(why),
-        PERMISSION_DENIED => Error::Forbidden(why),
-        DEADLINE_EXCEEDED | RESOURCE_EXHAUSTED | UNAVAILABLE => Error::NotApplied(why),
-        _ => Error::Rejected(why),
-    })
-}
-
-/// Converts the errors that have no gRPC code of their own. etcd's client compares the text, too.
-fn from_etcd_message(message: String) -> Error {
-    if message.contains("user name is empty") || message.contains("authentication failed") {
-        Error::Unauthenticated(message)
-    } else if message.ends_with("authentication is not enabled") {
-        Error::AuthDisabled(message)
-    } else {
-        Error::Rejected(message)
     }
 }
 

@@ -10,7 +10,6 @@ use std::{fs, process, thread};
 use clap::Args;
 use raftkv_bench::{Arrivals, Consistency, Distribution, KEY_PREFIX, KEYS_MAX, Protocol, Report, Settings};
 use raftkv_client::{Client, Credentials, Range};
-use raftkv_etcd_proto::etcdserverpb::DeleteRangeRequest;
 use raftkv_log::ClientUrl;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
@@ -276,7 +275,7 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
 /// load itself would only count its failures.
 async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>> {
     if matches!(protocol, Protocol::Etcd | Protocol::EtcdJson) {
-        return Ok(client.etcd().await?.token().map(str::to_owned));
+        return Ok(client.etcd_token().await?);
     }
     let authorization = client.current_credentials().map(Credentials::authorization);
     if protocol == Protocol::Http && (authorization.is_some() || client.tls().is_some()) {
@@ -289,8 +288,7 @@ async fn delete_keys(client: Client, protocol: Protocol) -> Result<()> {
     match protocol {
         Protocol::Etcd | Protocol::EtcdJson => {
             let range_end = raftkv_kv::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();
-            let request = DeleteRangeRequest { key: KEY_PREFIX.into(), range_end: range_end.into(), prev_kv: false };
-            client.etcd().await?.delete_range(&request).await?;
+            client.etcd_delete_range(KEY_PREFIX.as_bytes(), &range_end).await?;
         }
         Protocol::Http | Protocol::Plain => {
             client.delete_range(&Range::Prefix(KEY_PREFIX.into())).await?;
