@@ -31,7 +31,7 @@ pub struct List {
 
     /// Print the names of one level, like the entries of a directory: keys with a further / appear
     /// as their prefix
-    #[arg(long, conflicts_with_all = ["count", "limit", "at", "print_revision"])]
+    #[arg(long, conflicts_with_all = ["count", "limit", "at"])]
     shallow: bool,
 
     /// Print at most this many keys
@@ -41,10 +41,6 @@ pub struct List {
     /// List the keys at a revision, an RFC 3339 time, or a duration ago such as 10m
     #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse, conflicts_with = "count")]
     at: Option<MomentArg>,
-
-    /// First print the revision of the list. A watch from the next revision misses no change
-    #[arg(long, conflicts_with = "count")]
-    print_revision: bool,
 
     /// Has no effect, because the argument is always a prefix
     #[arg(long = "prefix", hide = true)]
@@ -68,10 +64,6 @@ impl Request for List {
         let mut page = client.list(&range, self.keys_only, at, PAGE_KEYS.get(), None).await?;
         if page.count == 0 && !self.prefix.is_empty() {
             keys::warn_no_match(self.prefix.as_bytes(), false);
-        }
-        if self.print_revision {
-            out.result(&json!({ "revision": page.revision }), &format!("revision {}", page.revision))?;
-            out.flush()?;
         }
 
         // Show progress only for several pages, and only if it does not mix with the output.

@@ -71,13 +71,13 @@ fn watch_runs_a_command_for_one_key() {
 }
 
 #[test]
-fn list_tells_its_revision_and_reads_the_past() {
+fn list_reads_the_past() {
     let cluster = Cluster::start(1);
     let shell = Shell::new(&cluster);
     shell.must_run("put app/a old");
     shell.must_run("put app/a new");
-    assert_eq!(shell.must_run("list app/ --print-revision"), "revision 3\napp/a\tnew\n");
-    assert_eq!(shell.must_run("list app/ --print-revision --revision 2"), "revision 2\napp/a\told\n");
+    assert_eq!(shell.must_run("list app/"), "app/a\tnew\n");
+    assert_eq!(shell.must_run("list app/ --revision 2"), "app/a\told\n");
     shell.must_fail("put k v --ttl 4000d", 2, &["to 3660d"]);
 }
 
