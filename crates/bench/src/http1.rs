@@ -172,7 +172,7 @@ impl<'a> Connection<'a> {
             // A 1xx response precedes the final response to the same request.
             if !(100..200).contains(&response.status) {
                 let (operation, sent) = self.in_flight.pop_front().ok_or(RequestError::Malformed)?;
-                let outcome = response.outcome(self.context.settings.protocol, operation.kind, &self.input);
+                let outcome = response.outcome(self.context.settings.protocol, operation.kind);
                 self.context.record(self.source, operation, sent, now, outcome);
             }
             self.input.advance(response.length);

@@ -92,9 +92,8 @@ pub enum Protocol {
     Http,
     /// etcd's gRPC API.
     Etcd,
-    /// etcd's gateway, which translates HTTP and JSON to gRPC.
-    EtcdJson,
-    /// Any HTTP server that responds to raftkv's requests with 2xx.
+    /// Any HTTP server that responds to raftkv's requests with 2xx. Only `scripts/bench` needs it.
+    #[value(hide = true)]
     Plain,
 }
 

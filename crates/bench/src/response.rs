@@ -5,16 +5,15 @@ use super::Protocol;
 use super::source::OperationKind;
 use super::stats::{Outcome, RequestError, Success};
 
-/// raftkv sends about 12 headers, and etcd's gateway a few more.
+/// raftkv sends about 12 headers.
 const HEADERS_MAX: usize = 64;
-/// A value of 4 MiB in base64 and its headers fit.
+/// A value of 4 MiB and its headers fit.
 pub const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A complete response at the start of a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
     pub status: u16,
-    body_start: usize,
     /// Whether the server closes the connection after this response.
     pub closes_connection: bool,
     /// Head and body, in bytes.
@@ -56,20 +55,16 @@ impl Response {
             (_, Some(_) | None) => return Err(RequestError::Malformed),
         };
         let Some(body_length) = body_length else { return Ok(None) };
-        Ok(Some(Response { status, body_start: head_length, closes_connection, length: head_length + body_length }))
+        Ok(Some(Response { status, closes_connection, length: head_length + body_length }))
     }
 
-    /// Returns the outcome of the operation that this response is for. `input` is the buffer that
-    /// was parsed.
-    pub fn outcome(&self, protocol: Protocol, kind: OperationKind, input: &[u8]) -> Outcome {
+    /// Returns the outcome of the operation that this response is for.
+    pub fn outcome(&self, protocol: Protocol, kind: OperationKind) -> Outcome {
         use OperationKind::{Read, Write};
         match (protocol, kind, self.status) {
             (Protocol::Http, Write, 204) | (Protocol::Plain, Write, 200..300) => Ok(Success::Written),
             (Protocol::Http, Read, 200) | (Protocol::Plain, Read, 200..300) => Ok(Success::Found),
             (Protocol::Http, Read, 404) => Ok(Success::NotFound),
-            (Protocol::EtcdJson, Write, 200) => Ok(Success::Written),
-            (Protocol::EtcdJson, Read, 200) if has_kvs(&input[self.body_start..self.length]) => Ok(Success::Found),
-            (Protocol::EtcdJson, Read, 200) => Ok(Success::NotFound),
             (_, _, status) => Err(RequestError::Status(status)),
         }
     }
@@ -104,12 +99,6 @@ fn parse_decimal(text: &[u8]) -> Option<usize> {
         return None;
     }
     std::str::from_utf8(text).ok()?.parse().ok()
-}
-
-/// Returns whether a response of etcd's gateway has the field `kvs`. etcd omits it if the key does
-/// not exist.
-fn has_kvs(body: &[u8]) -> bool {
-    body.windows(6).any(|window| window == b"\"kvs\":")
 }
 
 #[cfg(test)]
@@ -174,19 +163,13 @@ mod tests {
     #[test]
     fn outcome_depends_on_the_protocol() {
         use OperationKind::{Read, Write};
-        let outcome = |protocol, kind, status, has_kvs| {
-            let body: &[u8] = if has_kvs { b"{\"kvs\":[]}" } else { b"{\"header\":{}}" };
-            let response = Response { status, body_start: 0, closes_connection: false, length: body.len() };
-            response.outcome(protocol, kind, body)
-        };
-        assert_eq!(outcome(Protocol::Http, Write, 204, false), Ok(Success::Written));
-        assert_eq!(outcome(Protocol::Http, Write, 200, false), Err(RequestError::Status(200)));
-        assert_eq!(outcome(Protocol::Http, Write, 404, false), Err(RequestError::Status(404)));
-        assert_eq!(outcome(Protocol::Http, Read, 404, false), Ok(Success::NotFound));
-        assert_eq!(outcome(Protocol::Plain, Read, 404, false), Err(RequestError::Status(404)));
-        assert_eq!(outcome(Protocol::Plain, Write, 201, false), Ok(Success::Written));
-        assert_eq!(outcome(Protocol::EtcdJson, Read, 200, true), Ok(Success::Found));
-        assert_eq!(outcome(Protocol::EtcdJson, Read, 200, false), Ok(Success::NotFound));
-        assert_eq!(outcome(Protocol::EtcdJson, Write, 503, false), Err(RequestError::Status(503)));
+        let outcome =
+            |protocol, kind, status| Response { status, closes_connection: false, length: 0 }.outcome(protocol, kind);
+        assert_eq!(outcome(Protocol::Http, Write, 204), Ok(Success::Written));
+        assert_eq!(outcome(Protocol::Http, Write, 200), Err(RequestError::Status(200)));
+        assert_eq!(outcome(Protocol::Http, Write, 404), Err(RequestError::Status(404)));
+        assert_eq!(outcome(Protocol::Http, Read, 404), Ok(Success::NotFound));
+        assert_eq!(outcome(Protocol::Plain, Read, 404), Err(RequestError::Status(404)));
+        assert_eq!(outcome(Protocol::Plain, Write, 201), Ok(Success::Written));
     }
 }

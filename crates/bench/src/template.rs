@@ -1,8 +1,6 @@
 //! Request templates. The generator encodes a request once, and copies it for each operation with
 //! the key filled in. For HTTP a template is a whole request, for gRPC it is the body.
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use prost::Message;
 use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
@@ -13,12 +11,10 @@ use super::{Consistency, Protocol};
 /// All keys of a load start with this.
 pub const KEY_PREFIX: &str = "_bench/";
 
-/// The length of the prefix and the digits. A multiple of three, so that its base64 needs no
-/// padding.
+/// The length of the prefix and the digits.
 const KEY_BYTES: usize = 18;
 const PREFIX: &[u8] = KEY_PREFIX.as_bytes();
 const DIGITS: usize = KEY_BYTES - PREFIX.len();
-const KEY_BASE64_BYTES: usize = KEY_BYTES / 3 * 4;
 
 /// The number of keys that fit into the digits.
 pub const KEYS_MAX: u64 = 10_u64.pow(DIGITS as u32);
@@ -37,7 +33,6 @@ pub struct Templates {
 struct Template {
     bytes: Vec<u8>,
     key_start: usize,
-    key_is_base64: bool,
 }
 
 impl Templates {
@@ -52,19 +47,8 @@ impl Templates {
                 let head = format!(" HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n", value.len());
                 let tail = format!("{query} HTTP/1.1\r\n{headers}\r\n");
                 Templates {
-                    write: Template::new(b"PUT /", &[head.as_bytes(), value].concat(), false),
-                    read: Template::new(b"GET /", tail.as_bytes(), false),
-                }
-            }
-            Protocol::EtcdJson => {
-                let write_tail = format!("\",\"value\":\"{}\"}}", BASE64_STANDARD.encode(value));
-                let read_tail = match consistency {
-                    Consistency::Linearizable => "\"}",
-                    Consistency::Stale => "\",\"serializable\":true}",
-                };
-                Templates {
-                    write: etcd_json("/v3/kv/put", headers, &write_tail),
-                    read: etcd_json("/v3/kv/range", headers, read_tail),
+                    write: Template::new(b"PUT /", &[head.as_bytes(), value].concat()),
+                    read: Template::new(b"GET /", tail.as_bytes()),
                 }
             }
             Protocol::Etcd => {
@@ -93,30 +77,15 @@ impl Templates {
             *digit = b'0' + (number % 10) as u8;
             number /= 10;
         }
-
-        if template.key_is_base64 {
-            let slot = &mut out[start..start + KEY_BASE64_BYTES];
-            BASE64_STANDARD.encode_slice(key, slot).expect("the slot has the length of the encoded key");
-        } else {
-            out[start..start + KEY_BYTES].copy_from_slice(&key);
-        }
+        out[start..start + KEY_BYTES].copy_from_slice(&key);
     }
 }
 
 impl Template {
     /// Returns a template with a slot for the key between `head` and `tail`.
-    fn new(head: &[u8], tail: &[u8], key_is_base64: bool) -> Self {
-        let slot = vec![b'.'; if key_is_base64 { KEY_BASE64_BYTES } else { KEY_BYTES }];
-        Template { bytes: [head, &slot, tail].concat(), key_start: head.len(), key_is_base64 }
+    fn new(head: &[u8], tail: &[u8]) -> Self {
+        Template { bytes: [head, &[b'.'; KEY_BYTES], tail].concat(), key_start: head.len() }
     }
-}
-
-/// Returns a request to etcd's gateway. Its JSON has keys and values in base64.
-fn etcd_json(path: &str, headers: &str, tail: &str) -> Template {
-    let open = "{\"key\":\"";
-    let length = open.len() + KEY_BASE64_BYTES + tail.len();
-    let head = format!("POST {path} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n{open}");
-    Template::new(head.as_bytes(), tail.as_bytes(), true)
 }
 
 /// Returns a gRPC body: the prefix (not compressed, length), and a message that begins with the
@@ -125,7 +94,7 @@ fn grpc(message: &impl Message) -> Template {
     let length = u32::try_from(message.encoded_len()).expect("a value has at most 4 MiB");
     let bytes = [&[0], &length.to_be_bytes()[..], &message.encode_to_vec()].concat();
     // In protobuf, one byte of tag and one byte of length precede the key.
-    Template { bytes, key_start: GRPC_PREFIX_BYTES + 2, key_is_base64: false }
+    Template { bytes, key_start: GRPC_PREFIX_BYTES + 2 }
 }
 
 #[cfg(test)]
@@ -149,21 +118,6 @@ mod tests {
         assert_eq!(read, b"GET /_bench/00000001234?consistency=stale HTTP/1.1\r\nHost: h:1\r\n\r\n");
         let read = request(Protocol::Plain, Consistency::Linearizable, OperationKind::Read, b"abc");
         assert_eq!(read, b"GET /_bench/00000001234 HTTP/1.1\r\nHost: h:1\r\n\r\n");
-    }
-
-    #[test]
-    fn etcd_json_content_length_matches_the_body() {
-        for (kind, consistency, expected) in [
-            (OperationKind::Write, Consistency::Linearizable, r#"{"key":"X2JlbmNoLzAwMDAwMDAxMjM0","value":"YWJj"}"#),
-            (OperationKind::Read, Consistency::Linearizable, r#"{"key":"X2JlbmNoLzAwMDAwMDAxMjM0"}"#),
-            (OperationKind::Read, Consistency::Stale, r#"{"key":"X2JlbmNoLzAwMDAwMDAxMjM0","serializable":true}"#),
-        ] {
-            let text = String::from_utf8(request(Protocol::EtcdJson, consistency, kind, b"abc")).unwrap();
-            let (head, body) = text.split_once("\r\n\r\n").unwrap();
-            assert_eq!(body, expected);
-            assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{head}");
-            assert_eq!(BASE64_STANDARD.decode("X2JlbmNoLzAwMDAwMDAxMjM0").unwrap(), b"_bench/00000001234");
-        }
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! `raftkv bench`. It does not read `RAFTKV_ENDPOINTS`. Otherwise a forgotten variable could put
 //! the load on a production cluster.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{fs, process, thread};
+use std::{process, thread};
 
 use clap::Args;
 use raftkv_bench::{Arrivals, Consistency, Distribution, KEY_PREFIX, KEYS_MAX, Protocol, Report, Settings};
@@ -83,8 +82,8 @@ pub struct Bench {
     #[arg(long, value_name = "N", value_parser = number(1..=100_000_000_u64), help_heading = "Load")]
     rate: Option<u64>,
 
-    /// Spacing of the requests in an open loop
-    #[arg(long, value_name = "SPACING", default_value = "poisson", help_heading = "Load")]
+    /// Spacing of the requests in an open loop. Tests use `fixed` for an exact count
+    #[arg(long, value_name = "SPACING", default_value = "poisson", hide = true)]
     arrivals: Arrivals,
 
     /// Number of load generator threads
@@ -144,18 +143,13 @@ pub struct Bench {
     #[arg(long, help_heading = "Operations")]
     keep_keys: bool,
 
-    /// Random seed; the same seed gives the same operations
-    #[arg(long, value_name = "N", default_value = "1", value_parser = number(0..=u64::MAX))]
-    #[arg(help_heading = "Operations")]
+    /// Random seed; the same seed gives the same operations. Only `scripts/bench` needs it
+    #[arg(long, value_name = "N", default_value = "1", value_parser = number(0..=u64::MAX), hide = true)]
     seed: u64,
 
     /// Format of the results on stdout
     #[arg(long, value_name = "FORMAT", default_value = "table", help_heading = "Output")]
     output: Format,
-
-    /// Write the results to FILE as JSON
-    #[arg(long, value_name = "FILE", help_heading = "Output")]
-    json: Option<PathBuf>,
 
     #[command(flatten, next_help_heading = "Security")]
     security: Security,
@@ -196,16 +190,11 @@ impl Bench {
         outcome
     }
 
-    /// Writes the results to stdout and to the file of `--json`. Fails if no operation succeeded.
+    /// Writes the results to stdout. Fails if no operation succeeded.
     fn print(&self, report: &Report) -> Result<()> {
-        let json = serde_json::to_string_pretty(report).expect("a report is serializable");
         match self.output {
             Format::Table => succeed(report.to_string().trim_end())?,
-            Format::Json => succeed(&json)?,
-        }
-        if let Some(path) = &self.json {
-            let failed = |error| CommandError::Failed(format!("write {}: {error}", path.display()));
-            fs::write(path, json + "\n").map_err(failed)?;
+            Format::Json => succeed(serde_json::to_string_pretty(report).expect("a report is serializable"))?,
         }
         if report.operations == 0 {
             let failures = raftkv_bench::failures_line(&report.failures);
@@ -274,7 +263,7 @@ fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
 /// It first tests TLS and the credentials with one request, which fails with a clear error. The
 /// load itself would only count its failures.
 async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>> {
-    if matches!(protocol, Protocol::Etcd | Protocol::EtcdJson) {
+    if protocol == Protocol::Etcd {
         return Ok(client.etcd_token().await?);
     }
     let authorization = client.current_credentials().map(Credentials::authorization);
@@ -286,7 +275,7 @@ async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>>
 
 async fn delete_keys(client: Client, protocol: Protocol) -> Result<()> {
     match protocol {
-        Protocol::Etcd | Protocol::EtcdJson => {
+        Protocol::Etcd => {
             let range_end = raftkv_kv::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();
             client.etcd_delete_range(KEY_PREFIX.as_bytes(), &range_end).await?;
         }
@@ -326,7 +315,7 @@ mod tests {
         assert_eq!((&settings.endpoints[..], settings.protocol), (&["127.0.0.1:9121".to_owned()][..], Protocol::Http));
         assert_eq!((settings.connections, settings.pipeline, settings.rate, settings.reads_percent), (64, 1, None, 0));
         assert_eq!((settings.value_bytes, settings.keys, settings.duration), (128, 100_000, Some(DURATION_DEFAULT)));
-        assert_eq!((flags.output, flags.json), (Format::Table, None));
+        assert_eq!(flags.output, Format::Table);
         assert_eq!(try_parse("--stop-after 5").unwrap().0.duration, None);
     }
 
@@ -334,7 +323,7 @@ mod tests {
     fn every_flag_is_parsed() {
         let line = "--protocol etcd --connections 4 --pipeline 16 --rate 1000 --arrivals fixed --threads 2 --duration 3s \
                     --warm-up 0s --stop-after 7 --timeout 5s --reads 90 --consistency stale --value-bytes 1KiB --keys \
-                    9 --distribution zipf --preload --seed 0 --output json --json a http://a:1/ http://[::1]:2";
+                    9 --distribution sequential --preload --seed 0 --output json http://a:1/ http://[::1]:2";
         for line in [line.to_owned(), line.replace("--", "-")] {
             let (settings, flags) = try_parse(&line).unwrap();
             assert_eq!(settings.endpoints, ["a:1", "[::1]:2"]);
@@ -349,8 +338,8 @@ mod tests {
             assert_eq!((settings.duration, settings.warm_up), (Some(Duration::from_secs(3)), Duration::ZERO));
             assert_eq!((settings.timeout, settings.reads_percent), (Duration::from_secs(5), 90));
             assert_eq!((settings.consistency, settings.value_bytes, settings.keys), (Consistency::Stale, 1024, 9));
-            assert_eq!((settings.distribution, settings.preload, settings.seed), (Distribution::Zipf, true, 0));
-            assert_eq!((flags.output, flags.json), (Format::Json, Some("a".into())));
+            assert_eq!((settings.distribution, settings.preload, settings.seed), (Distribution::Sequential, true, 0));
+            assert_eq!(flags.output, Format::Json);
         }
     }
 
@@ -372,11 +361,11 @@ mod tests {
             ("--consistency strong", ["'strong' for '--consistency", "linearizable, stale"]),
             ("--value-bytes 5MiB", ["'5MiB' for '--value-bytes", "to 4 MiB"]),
             ("--keys 0", ["'0' for '--keys", "from 1 to 100000000000"]),
-            ("--distribution normal", ["'normal' for '--distribution", "uniform, zipf, sequential"]),
+            ("--distribution normal", ["'normal' for '--distribution", "uniform, sequential"]),
             ("--seed x", ["'x' for '--seed", "an integer"]),
-            ("--protocol redis", ["'redis' for '--protocol", "http, etcd, etcd-json, plain"]),
+            ("--protocol redis", ["'redis' for '--protocol", "http, etcd]"]),
             ("--output xml", ["'xml' for '--output", "table, json"]),
-            ("--json", ["a value is required", "--json <FILE>"]),
+            ("--output", ["a value is required", "--output <FORMAT>"]),
             ("--preload=yes", ["unexpected value 'yes'", "--preload"]),
             ("127.0.0.1:9121", ["'127.0.0.1:9121' for '[ENDPOINT]", "use http://HOST:PORT"]),
             ("https://a:1 http://b:1", ["mixes https:// and http://", "use one scheme"]),

@@ -48,19 +48,16 @@ fn sequential_load_writes_each_key_once() {
 }
 
 #[test]
-fn open_loop_keeps_rate_and_saves_report() {
+fn open_loop_keeps_its_rate() {
     let cluster = Cluster::start(1);
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
-    let json = cluster.root.path().join("x.json");
     let rate = ["--rate", "200", "--arrivals", "fixed", "--connections", "2", "--warm-up", "0s", "--duration", "1s"];
-    let files = ["--json", json.to_str().unwrap(), "--reads", "100", "--keys", "9"];
-    let report = run_load(&[&rate[..], &files, &["--consistency", "stale", "--timeout", "60s", &url]].concat());
+    let reads = ["--reads", "100", "--keys", "9"];
+    let report = run_load(&[&rate[..], &reads, &["--consistency", "stale", "--timeout", "60s", &url]].concat());
     // Every request that was due is sent, even on a slow machine.
     assert_eq!((&report["operations"], &report["missing"]), (&200.into(), &200.into()), "{report}");
     assert!(report["writes"].is_null() && report["reads"]["corrected"].is_null(), "{report}");
     assert!(report["lateness"]["max_us"].as_f64().unwrap() <= report["reads"]["latency"]["max_us"].as_f64().unwrap());
-    let saved: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
-    assert_eq!(saved, report);
 }
 
 #[test]
