@@ -49,7 +49,7 @@ impl Client {
                 Ok((headers, body)) => {
                     let number = |name: &str| headers.get(name)?.to_str().ok()?.parse().ok();
                     let revision = number("x-raft-revision").unwrap_or(0);
-                    return Ok(Backup { revision, about_bytes: number("x-about-length"), body });
+                    return Ok(Backup { revision, about_bytes: number("x-estimated-length"), body });
                 }
                 Err(error @ (Error::Unauthenticated(_) | Error::Forbidden(_))) => return Err(error),
                 Err(error) => last = Some(error),

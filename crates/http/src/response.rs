@@ -96,7 +96,7 @@ static X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-bufferin
 static X_RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 static X_RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 static X_RAFT_REVISION: HeaderName = HeaderName::from_static("x-raft-revision");
-static X_ABOUT_LENGTH: HeaderName = HeaderName::from_static("x-about-length");
+static X_ESTIMATED_LENGTH: HeaderName = HeaderName::from_static("x-estimated-length");
 static X_RAFT_LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
 
 /// Builds a response in the request's header map. hyper reuses the map, which saves an allocation.
@@ -214,7 +214,7 @@ impl ResponseBuilder {
 
     /// Adds a stream's estimated size, for progress bars.
     pub fn estimated_length(self, bytes: u64) -> Self {
-        self.with(X_ABOUT_LENGTH.clone(), number(bytes))
+        self.with(X_ESTIMATED_LENGTH.clone(), number(bytes))
     }
 
     /// Streams a body. The headers stop proxies from buffering it, which nginx does by default and

@@ -49,7 +49,7 @@ fn sample_store(to: &mut Registry, api: &Api) {
 }
 
 fn sample_log(to: &mut Registry, log: &log::Metrics) {
-    let timed_out = |reason| log.proposals_unresolved.get(&Reason { reason }).map_or(0, |count| count.get());
+    let timed_out = |reason| log.proposals_timed_out.get(&Reason { reason }).map_or(0, |count| count.get());
     counter(to, "server_leader_changes_seen", "New leaders that this member has seen", log.raft_leader_changes.get());
     gauge(to, "server_proposals_committed_total", "Highest index known committed", log.raft_commit_index.get());
     gauge(to, "server_proposals_pending", "Writes that wait for their outcome", log.proposals_pending.get());

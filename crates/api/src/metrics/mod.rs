@@ -63,11 +63,11 @@ impl Metrics {
             defragmentations: add(to, "memory_defragmentations", "Completed passes of the active defragmentation"),
             client_connections: add(to, "client_connections", "Open client connections"),
             plain_connections: PlainConnections {
-                open: add(to, "tls_plain_connections", "Open plain connections that --allow-plain permits"),
+                open: add(to, "tls_plaintext_connections", "Open plaintext connections that --allow-plain permits"),
                 accepted: add(
                     to,
-                    "tls_plain_connections_accepted",
-                    "Plain connections that --allow-plain has permitted",
+                    "tls_plaintext_connections_accepted",
+                    "Plaintext connections that --allow-plain has permitted",
                 ),
             },
             certificate_expiry: add(

@@ -89,7 +89,7 @@ async fn log_and_store_appear_under_the_names_of_etcd() {
     log.peer_received_bytes.get_or_create(&peer).inc_by(3);
     log.peer_dropped_messages.get_or_create(&peer).inc_by(4);
     for (reason, count) in [("rejected", 1), ("unknown", 2), ("read", 4)] {
-        log.proposals_unresolved.get_or_create(&Reason { reason }).inc_by(count);
+        log.proposals_timed_out.get_or_create(&Reason { reason }).inc_by(count);
     }
     let metrics = server.ask(get("metrics")).await;
     let expected = r#"etcd_server_version{server_version="3.7.0"} 1

@@ -431,7 +431,7 @@ impl<A: Send + 'static> Node<A> {
         self.proposals.expire(self.now, why);
         let reads = self.reads.expire(self.now);
         if reads > 0 {
-            self.metrics.proposals_unresolved.get_or_create(&Reason { reason: "read" }).inc_by(reads);
+            self.metrics.proposals_timed_out.get_or_create(&Reason { reason: "read" }).inc_by(reads);
         }
     }
 

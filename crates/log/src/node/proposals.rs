@@ -244,7 +244,7 @@ impl<A> Proposals<A> {
         let Expired { rejected, unknown } = self.pending.expire(now, why);
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
-                self.metrics.proposals_unresolved.get_or_create(&Reason { reason }).inc_by(count);
+                self.metrics.proposals_timed_out.get_or_create(&Reason { reason }).inc_by(count);
             }
         }
         self.metrics.proposals_pending.set(self.pending.len() as i64);

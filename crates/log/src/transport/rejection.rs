@@ -160,11 +160,11 @@ impl RequestError {
             RequestError::Method(_) => "method",
             RequestError::Malformed(_) => "malformed",
             RequestError::TooLarge => "too-large",
-            RequestError::SnapshotCorrupt => "snapshot-damaged",
+            RequestError::SnapshotCorrupt => "snapshot-corrupt",
             RequestError::SnapshotMismatch => "snapshot-mismatch",
             RequestError::SnapshotNotStored => "snapshot-not-stored",
             RequestError::Busy => "busy",
-            RequestError::Timeout => "unanswered",
+            RequestError::Timeout => "timeout",
         }
     }
 

@@ -114,8 +114,8 @@ fn running_cluster_is_secured_in_two_rounds() {
     let node = &cluster.nodes[0];
     let list = request("GET", node.port, "/v1/members", b"").unwrap().json();
     assert_eq!(list["members"][0]["client_urls"], json!([format!("http://127.0.0.1:{}", node.port)]));
-    assert!(root.metric(node, r#"raftkv_tls_plain_connections_accepted_total{port="client"}"#) > Some(0));
-    let open = || root.metric(node, r#"raftkv_tls_plain_connections{port="peer"}"#);
+    assert!(root.metric(node, r#"raftkv_tls_plaintext_connections_accepted_total{port="client"}"#) > Some(0));
+    let open = || root.metric(node, r#"raftkv_tls_plaintext_connections{port="peer"}"#);
     wait_for("all members use TLS", || (open() == Some(0)).then_some(()));
 
     for node in &mut cluster.nodes {

@@ -351,7 +351,7 @@ async fn snapshot_corrupt_in_transit_is_rejected() {
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
     one.event("the rejection", |event| matches!(event, Event::SnapshotRejected).then_some(())).await;
     assert_eq!(sent(&mut one).await, (2, false));
-    assert_eq!(two.rejected_total("snapshot-damaged"), 1);
+    assert_eq!(two.rejected_total("snapshot-corrupt"), 1);
     assert!(files.has_no_received_file());
     while let Ok(event) = two.events.try_recv() {
         assert!(!matches!(event, Event::Snapshot { .. }), "{event:?}");
