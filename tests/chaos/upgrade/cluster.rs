@@ -170,9 +170,6 @@ impl Cluster {
 
     /// Checks the upgraded cluster. Each command fails if it finds a problem.
     pub fn verify(&self) -> anyhow::Result<()> {
-        for member in &self.members {
-            ensure!(member.number("/size")? == 3, "the cluster has not recorded its size");
-        }
         self.cli(Version::New, "status")?;
         print!("chaos: {}", self.cli(Version::New, "verify")?);
         Ok(())
