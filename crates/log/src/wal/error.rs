@@ -44,7 +44,7 @@ pub enum Error {
     OtherFormat { file: PathBuf, version: u32 },
     #[error(
         "{} was written by raftkv 0.2, whose data directories this version neither reads nor changes. Start the \
-         members with 0.2, and {MOVE_FROM_0_2}",
+         old members again, and {MOVE_FROM_0_2}",
         file.display()
     )]
     From0_2 { file: PathBuf },
