@@ -51,13 +51,6 @@ fn defaults_match_the_log_library() {
 }
 
 #[test]
-fn priority_and_dead_voter_timeout_accept_zero() {
-    let config = serve("--leader-priority 0 --dead-voter-timeout 0").unwrap();
-    let options = config.log_options(1 << 30, Default::default());
-    assert_eq!((options.leader_priority, options.dead_voter_timeout), (0, Duration::ZERO));
-}
-
-#[test]
 fn join_takes_a_boolean_or_a_list() {
     for (flags, urls) in [
         ("", None),

@@ -108,16 +108,6 @@ pub struct Config {
     #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true, help_heading = "Membership")]
     pub auto_rejoin: bool,
 
-    /// Demote a voter that is silent for this long, once a new member has taken its place; 0
-    /// disables it
-    ///
-    /// It becomes a learner, and votes again when it has returned and caught up. An outage alone
-    /// never changes who votes. The longest value among the voters applies, and at least two
-    /// election timeouts.
-    #[arg(long, value_name = "TIME", default_value = "5m", help_heading = "Membership")]
-    #[arg(value_parser = duration(ranges::DEAD_VOTER_TIMEOUT))]
-    pub dead_voter_timeout: Duration,
-
     /// Preference for this member as the leader, 0 to 255. The healthy voter with the highest value
     /// leads
     ///
@@ -460,7 +450,6 @@ impl Config {
             election_ticks: self.election_ticks,
             request_timeout: self.request_timeout,
             leader_priority: self.leader_priority,
-            dead_voter_timeout: self.dead_voter_timeout,
             settings: MemberSettings::new(),
             snapshots: SnapshotPolicy {
                 writes: self.snapshot_count,

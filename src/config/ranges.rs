@@ -12,7 +12,6 @@ use super::{Config, MEMORY_BYTES_MIN, VALUE_BYTES_MAX};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 
-pub const DEAD_VOTER_TIMEOUT: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(7 * DAY_SECONDS);
 /// The WAL also keeps a spare segment of the same size.
 pub const WAL_SEGMENT_BYTES: RangeInclusive<u64> = SEGMENT_BYTES_MIN..=1 << 30;
 pub const MEMORY_BYTES: RangeInclusive<u64> = MEMORY_BYTES_MIN..=1 << 50;
@@ -40,7 +39,6 @@ pub const BACKUP_KEEP: RangeInclusive<usize> = 1..=100_000;
 
 /// Checks each numeric setting. The error names the first one that is out of its range.
 pub fn check(config: &Config) -> Result<(), String> {
-    within("dead-voter-timeout", config.dead_voter_timeout, DEAD_VOTER_TIMEOUT)?;
     within("wal-segment-bytes", config.wal_segment_bytes, WAL_SEGMENT_BYTES)?;
     within("memory-bytes", config.memory_bytes, MEMORY_BYTES)?;
     within("quota-bytes", config.quota_bytes, QUOTA_BYTES)?;

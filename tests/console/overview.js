@@ -173,7 +173,7 @@ story(async ({ page, see, click, check }) => {
   await see(/member 99 failed: its log differs.* is repaired/);
   await see('The cluster is healthy');
 
-  await see('--dead-voter-timeout');
+  await see('--history-bytes');
   Object.assign(status.settings[0], { capped_by: 99, disagreement: { 98: '2GiB', 99: '1GiB' } });
   await see('Capped by the memory of member 99');
   await see(/2GiB on member 98, 1GiB on member 99/);

@@ -149,7 +149,7 @@ pub fn bootstrap_cluster(world: &mut World, parameters: &Parameters) {
         world.host(id).tick = Duration::from_millis(100 - parameters.skew + skew);
     }
     world.oracle.bootstrapped(1..=parameters.initial_members);
-    world.oracle.automation = Some(Automation::new(parameters.initial_members as usize));
+    world.oracle.automation = Some(Automation::default());
     faults::reset_faults(world, parameters);
     for id in 1..=parameters.initial_members {
         let pause = world.rng.u64(0..300);

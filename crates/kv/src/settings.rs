@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use raftkv_log::settings::{DEAD_VOTER_TIMEOUT, MemberSettings, QUOTA_BYTES, Setting, SharedSettings, UNLIMITED};
+pub use raftkv_log::settings::{MemberSettings, QUOTA_BYTES, Setting, SharedSettings, UNLIMITED};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -28,7 +28,7 @@ pub const BACKUP_ALLOW_PLAINTEXT: &str = "backup-allow-plaintext";
 /// A setting's name, and the function that formats its values.
 type Definition = (&'static str, fn(u64) -> String);
 
-const GENERAL: &[Definition] = &[(QUOTA_BYTES, bytes), (HISTORY_BYTES, bytes), (DEAD_VOTER_TIMEOUT, duration)];
+const GENERAL: &[Definition] = &[(QUOTA_BYTES, bytes), (HISTORY_BYTES, bytes)];
 
 const BACKUPS: &[Definition] = &[
     (BACKUP_TO, |value| if value == 0 { "none" } else { "set" }.to_owned()),
@@ -145,7 +145,6 @@ fn duration(millis: u64) -> String {
     const DAY_MILLIS: u64 = 24 * 3600 * 1000;
     match millis {
         0 => "none".to_owned(),
-        UNLIMITED => "off".to_owned(),
         // humantime would use months of 30.44 days.
         _ if millis.is_multiple_of(DAY_MILLIS) => format!("{}d", millis / DAY_MILLIS),
         _ => humantime::format_duration(Duration::from_millis(millis)).to_string(),

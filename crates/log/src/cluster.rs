@@ -326,7 +326,7 @@ pub struct Profile {
     pub addresses: BTreeMap<String, String>,
     /// The newest command format that the member can apply, or 0 if unknown.
     pub command_format: u32,
-    /// Its values for the [shared settings](crate::settings). Version 0.1 has none.
+    /// Its values for the [shared settings](crate::settings).
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: MemberSettings,
 }

@@ -19,18 +19,12 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How many milliseconds a voter may be unreachable before the leader demotes it in favor of a new
-/// member.
-pub const DEAD_VOTER_TIMEOUT: &str = "dead-voter-timeout";
-
 /// The limit for [`StateMachine::size_bytes`](crate::StateMachine::size_bytes), which the service
 /// enforces. The log keeps a member from joining or voting if its cap is too low for the state.
 pub const QUOTA_BYTES: &str = "quota-bytes";
 
 /// The value that stands for "never" or "no limit".
 pub const UNLIMITED: u64 = u64::MAX;
-
-pub(crate) const DEAD_VOTER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Two caps count as equal if they differ by less than 1/20, because machines of the same type
 /// report slightly different amounts of memory.
@@ -64,18 +58,12 @@ impl Setting {
     pub fn millis(duration: Duration) -> Self {
         Setting::new(duration.as_millis().try_into().unwrap_or(UNLIMITED))
     }
-
-    /// Returns a timeout in milliseconds. Zero means that it never expires.
-    pub fn timeout(duration: Duration) -> Self {
-        if duration.is_zero() { Setting::new(UNLIMITED) } else { Setting::millis(duration) }
-    }
 }
 
 /// The settings of the current voters, as one member knows them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SharedSettings {
-    /// The settings of each voter, by ID. They are empty for a voter that has never announced them,
-    /// and for all voters until every member's version shares its settings.
+    /// The settings of each voter, by ID. They are empty for a voter that has never announced them.
     ///
     /// A learner that replaces a voter's lost disk counts as a voter here.
     pub voters: BTreeMap<u64, MemberSettings>,

@@ -30,13 +30,6 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// until every member supports them, including members that are down.
     const FORMAT: u32 = 1;
 
-    /// The first command format whose members share their [settings](crate::settings) and demote
-    /// dead voters. Both wait until every member supports this format.
-    ///
-    /// For a rolling upgrade from version 0.1 of this crate, raise [`FORMAT`](Self::FORMAT), and
-    /// set this constant to the new value for good.
-    const SHARED_SETTINGS_FORMAT: u32 = 1;
-
     /// Returns the state of a new cluster, the same on every member. The first entry to be applied
     /// is at `index + 1`.
     fn initial(index: u64) -> Self;

@@ -30,10 +30,6 @@ pub struct NodeStatus {
     pub position: Position,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
-    /// The cluster size: the leader demotes a dead voter only if this many voters remain. `None`
-    /// during an upgrade from 0.1.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub size: Option<usize>,
     /// The members that are not known to run this version, while the cluster uses an older format.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub upgrade_waits_for: Vec<u64>,
@@ -153,9 +149,6 @@ pub struct MemberStatus {
     /// Whether the member stays a learner until an operator promotes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stays_learner: bool,
-    /// Whether the member was a dead voter, and is a learner until it has caught up.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_demoted: bool,
     /// Whether the member is a learner whose memory is too small for the data, so that it cannot
     /// vote.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -221,7 +214,7 @@ pub struct Position {
     /// The members that a leader has heard from within the last election timeout.
     pub followers: Vec<u64>,
     /// The largest state that its memory can hold now, from
-    /// [`Handle::report_capacity`](crate::Handle::report_capacity). Version 0.1 does not report it.
+    /// [`Handle::report_capacity`](crate::Handle::report_capacity).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity_bytes: Option<u64>,
 }

@@ -33,9 +33,6 @@ const COLUMNS: &[&str] = &[
     "error",
 ];
 
-/// What a leader postpones while it lacks a voter's settings.
-const SUSPENDED: &str = "expires no backup, lowers no history limit, and demotes no dead voter";
-
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
@@ -64,6 +61,7 @@ impl Request for ShowStatus {
             problems.push("the endpoints belong to different clusters".to_owned());
         } else if let Some(newest) = newest(&statuses) {
             report_settings(newest, &mut problems);
+            report_upgrade(newest);
             match unreachable_members(client, &statuses).await {
                 Ok(unreachable) => problems.extend(unreachable),
                 Err(error) => problems.push(error.to_string()),
@@ -114,10 +112,9 @@ async fn print_rows(client: &Client, out: &mut Printer, problems: &mut Vec<Strin
     Ok(statuses)
 }
 
-/// Returns the status that has applied the most, preferably from a member that reports its
-/// settings.
+/// Returns the status that has applied the most.
 fn newest(statuses: &[Value]) -> Option<&Value> {
-    statuses.iter().max_by_key(|status| (status["settings"].is_array(), status["applied"].as_u64()))
+    statuses.iter().max_by_key(|status| status["applied"].as_u64())
 }
 
 /// Returns the elements of an array that may be absent.
@@ -139,7 +136,7 @@ fn report_memory(statuses: &[Value], problems: &mut Vec<String>) {
     const MIB: u64 = 1 << 20;
     let mebibytes = |bytes: u64| (bytes + MIB / 2) / MIB;
     for status in statuses {
-        // Version 0.1 and embedded members do not report it.
+        // Embedded members do not report it.
         let Ok(memory) = MemoryStatus::deserialize(&status["memory"]) else { continue };
         let id = &status["id"];
         let used = mebibytes(memory.used_bytes);
@@ -193,26 +190,26 @@ fn report_set_aside(statuses: &[Value]) {
 /// A *shared setting*, such as the quota, has one value for the cluster, which follows from the
 /// flags of all voters.
 fn report_settings(status: &Value, problems: &mut Vec<String>) {
-    // Version 0.1 has no shared settings.
-    let Some(json) = status.get("settings") else { return };
+    let json = &status["settings"];
     let Ok(settings) = Vec::<SettingStatus>::deserialize(json) else {
         problems.push(format!("unknown settings {json}"));
         return;
     };
-    warn(describe_settings(status, &settings));
+    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
+    warn(format_args!("settings in effect: {values}"));
     if let Some(quota) = settings.iter().find(|setting| setting.name == QUOTA_BYTES)
         && status["is_full"] == true
     {
         problems.push(format!("the store is full, and rejects new values: {}", quota.describe()));
     }
-    if status.get("upgrade_waits_for").is_some() {
-        return;
-    }
     for disagreement in settings.iter().filter_map(SettingStatus::describe_disagreement) {
         warn(format_args!("{disagreement}"));
     }
     for id in BTreeSet::from_iter(settings.iter().flat_map(|setting| &setting.waits_for)) {
-        warn(format_args!("the settings of member {id} are unknown; until it starts, the leader {SUSPENDED}"));
+        warn(format_args!(
+            "the settings of member {id} are unknown; until it starts, the leader expires no backup, and lowers no \
+             history limit"
+        ));
     }
 
     // A leader without --backup-to takes no backups. The members that have the flag report this as
@@ -229,18 +226,12 @@ fn report_settings(status: &Value, problems: &mut Vec<String>) {
     }
 }
 
-/// Returns the settings in effect, or why the cluster has none.
-fn describe_settings(status: &Value, settings: &[SettingStatus]) -> String {
-    // During an upgrade, a member reports only its own values, which do not bind an old leader.
-    if let Some(outdated) = status.get("upgrade_waits_for") {
-        let members = Vec::from_iter(elements(outdated).map(|id| format!("member {id}"))).join(" and ");
-        return format!(
-            "the upgrade waits for {members}; until then, each member follows its own flags: an old leader applies \
-             its --backup-retention, and an upgraded one {SUSPENDED}"
-        );
+/// Prints the members that keep the cluster from using the newest formats to stderr.
+fn report_upgrade(status: &Value) {
+    let outdated = Vec::from_iter(elements(&status["upgrade_waits_for"]).map(|id| format!("member {id}")));
+    if !outdated.is_empty() {
+        warn(format_args!("the upgrade waits for {}", outdated.join(" and ")));
     }
-    let values = Vec::from_iter(settings.iter().map(SettingStatus::describe)).join(", ");
-    format!("settings in effect: {values}")
 }
 
 /// Adds failing backups to `problems`, and prints what they can restore to stderr.
@@ -291,36 +282,16 @@ fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
 async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<String>, Error> {
     let has_leader = statuses.iter().any(|status| status["leader"] != 0);
     let members = if has_leader { client.members().await? } else { client.members_stale().await? };
-    let listed = newest(statuses).map_or(&Value::Null, |status| &status["members"]);
-    let is_demoted = |id: u64| elements(listed).any(|member| member["id"] == id && member["is_demoted"] == true);
     let mut problems = Vec::new();
     for member in members {
         if member.up == Some(false) {
             // A member that has never started has no name.
             let name = if member.name.is_empty() { member.urls.join(" ") } else { member.name };
             let id = member.id;
-            let mut problem = format!("member {id} ({name}) is unreachable");
-            if is_demoted(id) {
-                problem +=
-                    &format!(", and has lost its vote to a successor: start it, or run `raftkv member remove {id}`");
-            }
-            problems.push(problem);
+            problems.push(format!(
+                "member {id} ({name}) is unreachable: start it, or run `raftkv member remove {id}` if it is gone for good"
+            ));
         }
     }
     Ok(problems)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn settings_during_an_upgrade_are_not_in_effect() {
-        let own = json!([{ "name": "backup-retention", "value": "30d" }]);
-        let settings = Vec::<SettingStatus>::deserialize(own).unwrap();
-        assert_eq!(describe_settings(&json!({}), &settings), "settings in effect: --backup-retention 30d");
-
-        let text = describe_settings(&json!({ "upgrade_waits_for": [2, 3] }), &settings);
-        assert!(text.starts_with("the upgrade waits for member 2 and member 3;") && !text.contains("30d"), "{text}");
-    }
 }

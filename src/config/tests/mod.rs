@@ -37,7 +37,7 @@ fn ordinary_flags() -> [Value; 4] {
     let (urls, hosts) = (["http://a:1", "http://b:1"], ["a.example", "b.example"]);
     [
         json!({
-            "id": 2, "cluster": urls, "join": urls, "moved-from": urls, "dead-voter-timeout": "1m",
+            "id": 2, "cluster": urls, "join": urls, "moved-from": urls,
             "leader-priority": 0, "name": "a: #b", "port": 0, "listen": ["a:1", "b:1"], "listen-redis": "a:1",
             "advertise-peer": urls, "advertise-client": urls, "advertise-redis": "a:1",
             "redis-allow-flush": true, "allow-origin": urls, "allow-plain": true, "tls-name": hosts,

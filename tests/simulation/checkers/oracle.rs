@@ -62,8 +62,6 @@ pub struct Oracle {
     /// Index of the entry that set the current voters.
     voters_since: u64,
     removed: BTreeSet<u64>,
-    /// The learners that were voters.
-    pub demoted: BTreeSet<u64>,
     members: BTreeSet<u64>,
     /// Indices of the membership changes that took effect.
     changed: BTreeSet<u64>,
@@ -357,8 +355,10 @@ impl Oracle {
             let none = raftkv_log::internal::channel::Writes::none();
             let position = LogPosition { index, term: entry_term };
             self.apply(position, what.unwrap_or(&none));
-            if what.is_none() {
-                self.check_automation(index, |automation, voters| automation.committed(position, voters));
+            if what.is_none()
+                && let Some(automation) = &mut self.automation
+            {
+                automation.committed(position, &self.voters);
             }
             let revision = self.expected.model.revision;
             let writes = what.map_or(0, |writes| writes.count() as u64);
@@ -392,8 +392,7 @@ impl Oracle {
                 self.voters.remove(&id);
                 self.members.remove(&id);
                 self.removed.insert(id);
-                self.demoted.remove(&id);
-                self.check_automation(index, |automation, voters| automation.removed(id, voters.len()));
+                self.check_automation(index, |automation, _| automation.removed(id));
                 let stays = self.stays.contains(&id);
                 self.expect(!stays, || {
                     format!("entry {index} removes member {id}, but the client was told that the member stays")
@@ -409,23 +408,10 @@ impl Oracle {
             });
             self.members.insert(id);
             if kind == ConfChangeType::AddNode {
-                self.promote(position, id);
+                self.voters.insert(id);
             } else if self.voters.contains(&id) {
-                self.check_automation(index, |automation, voters| automation.demoted(position, id, voters));
-                self.demoted.insert(id);
-                self.voters.remove(&id);
+                self.fail(format!("entry {index} makes voter {id} a learner"));
             }
-        }
-    }
-
-    fn promote(&mut self, position: LogPosition, id: u64) {
-        if self.demoted.remove(&id) {
-            count_reached("automation: a demoted member votes again");
-        }
-        if self.voters.insert(id)
-            && let Some(automation) = &mut self.automation
-        {
-            automation.voters_changed(position);
         }
     }
 

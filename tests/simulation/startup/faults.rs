@@ -116,14 +116,7 @@ impl World {
     }
 
     fn voters(&self) -> impl Iterator<Item = u64> {
-        self.member_hosts().into_iter().filter(|host| self.hosts[host].directory.is_voter() && !self.is_demoted(*host))
-    }
-
-    /// Whether another host knows that this one has lost its vote.
-    fn is_demoted(&self, host: u64) -> bool {
-        let Some(own) = &self.hosts[&host].directory.view else { return false };
-        let mut views = self.hosts.values().filter_map(|other| other.directory.view.as_ref());
-        views.any(|view| view.commit > own.commit && !view.voters.contains(&own.id))
+        self.member_hosts().into_iter().filter(|host| self.hosts[host].directory.is_voter())
     }
 
     /// Whether the first host may bootstrap alone. Another empty host could then join its cluster.

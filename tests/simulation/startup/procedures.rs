@@ -53,7 +53,7 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
             lock(world).set_defect(host, defect);
             wait_until_moved_aside(world, host).await;
         }
-        10 => replace_dead_machine(world, host, other).await,
+        10 => outlast_dead_machine(world, host, other).await,
         11 if !has_no_seeds => volumes::mount_one_late(world, host).await,
         12 => volumes::mount_all_late(world).await,
         13 => volumes::restore_into_used_path(world, host).await,
@@ -105,42 +105,33 @@ async fn remove(world: &Shared, host: u64, other: u64) {
     wait_until_moved_aside(world, host).await;
 }
 
-/// A machine dies, and returns much later. It loses its vote only if a successor joins meanwhile,
-/// and gets it back under its old ID.
-async fn replace_dead_machine(world: &Shared, host: u64, other: u64) {
-    const TIMEOUT: Duration = Duration::from_secs(10);
-    /// Enough for the election of a new leader, which starts the timeout again.
-    const DELAY_MAX: Duration = Duration::from_secs(15);
-    let usual_timeout = lock(world).settings.dead_voter_timeout;
-    lock(world).restart_with_dead_voter_timeout(TIMEOUT);
-    wait_until_all_serve(world).await;
-    // The cluster records its size.
-    sleep(TIMEOUT + DELAY_MAX).await;
+/// A machine dies, and returns much later. It keeps its ID and its vote, even if another machine
+/// joins meanwhile.
+async fn outlast_dead_machine(world: &Shared, host: u64, other: u64) {
+    const OUTAGE: Duration = Duration::from_secs(25);
     let size = lock(world).member_hosts().len();
     let dead = lock(world).process_mut(host).member;
     let voters = |world: &World| world.hosts[&other].directory.view.as_ref().expect("the host serves").voters.clone();
-    let expect_voters = |count: usize, has_dead: bool| {
+    let expect_voters = |count: usize| {
         let mut world = lock(world);
         let voters = voters(&world);
-        let is_expected = voters.len() == count && voters.contains(&dead) == has_dead;
+        let is_expected = voters.len() == count && voters.contains(&dead);
         world.oracle.expect(is_expected, || format!("member {dead} is dead: expected {count} voters, not {voters:?}"));
     };
     lock(world).note(format_args!("the machine of host {host} dies"));
     lock(world).keep_stopped(host);
-    sleep(TIMEOUT + DELAY_MAX).await;
-    expect_voters(size, true);
+    sleep(OUTAGE).await;
+    expect_voters(size);
     if size < HOSTS_MAX {
         let successor = size as u64 + 1;
         lock(world).add_machine(successor);
         wait_for(world, "the successor votes", |world| world.hosts[&successor].directory.is_voter()).await;
-        sleep(DELAY_MAX).await;
-        expect_voters(size, false);
+        sleep(OUTAGE).await;
+        expect_voters(size + 1);
     }
     lock(world).restart(host);
     wait_until_all_serve(world).await;
-    expect_voters(HOSTS_MAX.min(size + 1), true);
-    lock(world).restart_with_dead_voter_timeout(usual_timeout);
-    wait_until_all_serve(world).await;
+    expect_voters(HOSTS_MAX.min(size + 1));
 }
 
 /// The host gets a directory that was created for its member ID, but that the cluster does not
@@ -327,14 +318,6 @@ impl World {
     pub fn set_defect(&mut self, host: u64, defect: Defect) {
         self.note(format_args!("the directory of host {host} has a defect: {defect:?}"));
         self.host(host).directory.defect = Some(defect);
-    }
-
-    fn restart_with_dead_voter_timeout(&mut self, timeout: Duration) {
-        self.settings.dead_voter_timeout = timeout;
-        for host in self.member_hosts() {
-            self.host(host).settings.dead_voter_timeout = timeout;
-            self.restart(host);
-        }
     }
 
     pub fn roll_back(&mut self, host: u64, earlier: MemoryDisk, defect: Defect) {

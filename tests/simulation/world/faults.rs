@@ -552,12 +552,7 @@ fn reconfigure(world: &mut World, change: Change, id: u64) {
                 }
             }
             Change::Remove(_) => drop(world.removals.insert(id, true)),
-            Change::Join(_)
-            | Change::Move(_)
-            | Change::Evict(_)
-            | Change::Demote(_)
-            | Change::Promote(_)
-            | Change::Lead(_) => {}
+            Change::Join(_) | Change::Move(_) | Change::Promote(_) | Change::Lead(_) => {}
         }
     });
 }
@@ -686,9 +681,6 @@ pub fn check_members(world: &World) -> Result<(), String> {
     let mut added = world.added.iter().filter(|id| !world.removals.contains_key(id));
     if let Some(id) = added.find(|id| !voters.contains(id) && world.hosts[id].state == State::Healthy) {
         return Err(format!("member {id} was added, but does not vote"));
-    }
-    if let Some(id) = expected(world).intersection(&world.oracle.demoted).next() {
-        return Err(format!("member {id} was demoted, and does not get its vote back"));
     }
     let is_healthy = |id: &&u64| world.hosts[*id].process.is_some() && !world.hosts[*id].wiped;
     if voters.iter().filter(is_healthy).count() <= voters.len() / 2 {

@@ -439,9 +439,6 @@ impl World {
         if let Some(process) = self.host(id).process.as_mut() {
             process.gate.freeze();
             process.was_frozen = true;
-            if let Some(automation) = &mut self.oracle.automation {
-                automation.paused(id);
-            }
             self.note(format_args!("host {id}: frozen"));
         }
     }

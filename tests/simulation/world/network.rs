@@ -535,9 +535,6 @@ impl World {
         if *newest != boot || window.insert(sequence) != Seen::New {
             return;
         }
-        if let Some(automation) = &mut self.oracle.automation {
-            automation.delivered(message);
-        }
         let kind = message.get_msg_type() as u64;
         self.digest_numbers(&[
             from,

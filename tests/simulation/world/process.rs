@@ -49,8 +49,8 @@ pub const VALUE_BYTES_MAX: usize = 4096;
 const SCRIPT_SEED: u64 = 104;
 
 /// The newest command format of the older simulated version, which only supports plain writes and
-/// the limit of the history. Like version 0.1, it shares no settings.
-pub const OLD_FORMAT: u32 = Store::SHARED_SETTINGS_FORMAT - 1;
+/// the limit of the history. No release has this format.
+pub const OLD_FORMAT: u32 = Store::FORMAT - 1;
 const NEW_FORMAT: u32 = Store::FORMAT;
 
 /// Returns the format of a command, as if all others were new.
@@ -242,9 +242,6 @@ impl World {
         options.node.tick = host.tick;
         options.rules.format = format;
         options.own_urls = own_urls;
-        if host.is_old {
-            options.node.process.profile.settings.clear();
-        }
         if let Some(automation) = &mut self.oracle.automation {
             automation.started(id, &options.node.process);
         }

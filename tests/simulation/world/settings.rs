@@ -10,7 +10,7 @@ use raftkv_log::internal::node;
 use raftkv_log::internal::node::Policy;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::replica::wiring::WireOptions;
-use raftkv_log::settings::{DEAD_VOTER_TIMEOUT, MemberSettings, Setting};
+use raftkv_log::settings::{MemberSettings, Setting};
 
 use crate::world::faults::pick;
 
@@ -31,8 +31,6 @@ pub struct Settings {
     pub snapshot_interval: Duration,
     pub snapshot_keep: usize,
     pub request_timeout: Duration,
-    /// Zero turns it off.
-    pub dead_voter_timeout: Duration,
     /// The shared settings of the store and the backups.
     pub shared: MemberSettings,
     pub election_ticks: usize,
@@ -52,7 +50,6 @@ impl Default for Settings {
             snapshot_interval: Duration::ZERO,
             snapshot_keep: 2,
             request_timeout: Duration::from_secs(5),
-            dead_voter_timeout: Duration::ZERO,
             shared: MemberSettings::new(),
             election_ticks: 10,
             verify_interval: Duration::from_secs(30 * 60),
@@ -66,9 +63,8 @@ impl Default for Settings {
 impl Settings {
     /// Returns the options with which a process is wired.
     pub fn wire_options(&self, opened: &Opened<Store>, profile: Profile, seed: u64, data_dir: &DataDir) -> WireOptions {
-        let Settings { election_ticks, request_timeout, dead_voter_timeout, requests_max, peer_events_max, .. } = *self;
-        let mut settings = self.shared.clone();
-        settings.insert(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(dead_voter_timeout));
+        let Settings { election_ticks, request_timeout, requests_max, peer_events_max, .. } = *self;
+        let settings = self.shared.clone();
         let defaults = WireOptions::new(opened, Profile { settings, ..profile }, seed, data_dir.metrics.clone());
         // The sizes are small, like the simulated segments.
         let (reserve_bytes, message_bytes_max) = (LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX);
@@ -92,7 +88,6 @@ impl Settings {
             snapshot_interval: Duration::from_secs(pick(rng, &[0, 0, 0, 3, 20])),
             snapshot_keep: pick(rng, &[1, 2, 3]),
             request_timeout: Duration::from_secs(pick(rng, &[2, 5])),
-            dead_voter_timeout: Duration::from_secs(if rng.u32(0..16) == 0 { 0 } else { pick(rng, &[2, 3, 4, 6]) }),
             shared: LIMITS.into_iter().map(|(name, unit)| (name.to_owned(), random_limit(rng, unit))).collect(),
             election_ticks: pick(rng, &[10, 10, 15]),
             requests_max: pick(rng, &[4, 256]),

@@ -100,7 +100,6 @@ function members(cluster, version, report) {
       member.clientUrl && new URL(member.clientUrl).host,
       !position && member.lastSeen && `last seen ${clock(member.lastSeen.time)}`,
       !member.votes && !member.isUp && 'learner',
-      cluster.status.members.some(({ id, is_demoted }) => id === member.id && is_demoted) && 'demoted',
       position && `term ${position.term}`,
       lag !== null && `lag ${integer(lag)}`,
       position?.round_trip_seconds != null && `round trip ${duration(position.round_trip_seconds)}`,

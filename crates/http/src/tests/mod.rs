@@ -275,11 +275,9 @@ fn status(commit: u64) -> NodeStatus {
         findings: Vec::new(),
         verify_error: None,
         set_aside: Vec::new(),
-        size: None,
         upgrade_waits_for: Vec::new(),
         members: vec![MemberStatus {
             stays_learner: false,
-            is_demoted: false,
             is_too_small: false,
             id: 7,
             urls: vec![PeerUrl::parse("http://a:1").unwrap()],

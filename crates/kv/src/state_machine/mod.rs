@@ -50,7 +50,6 @@ impl StateMachine for Store {
 
     /// The newest command format that this version can apply.
     const FORMAT: u32 = FORMAT as u32;
-    const SHARED_SETTINGS_FORMAT: u32 = 12;
 
     fn initial(index: u64) -> Self {
         State::bootstrapped(index).into()

@@ -27,12 +27,6 @@ pub enum Change {
     Join(JoinRequest),
     /// Removes a member. Its ID is never used again.
     Remove(u64),
-    /// Removes a dead voter, whose machine may rejoin under a new ID. Only a leader of version
-    /// 0.1 proposes this.
-    Evict(u64),
-    /// Makes a dead voter a learner, until it has caught up again. Only the leader itself proposes
-    /// this.
-    Demote(u64),
     /// Makes a learner that has caught up a voter.
     Promote(u64),
     /// Transfers leadership to a voter. The log has no record of it.
@@ -73,8 +67,6 @@ impl Change {
             | Change::Move(Member { id, .. })
             | Change::Join(JoinRequest { id, .. })
             | Change::Remove(id)
-            | Change::Evict(id)
-            | Change::Demote(id)
             | Change::Promote(id)
             | Change::Lead(id) => *id,
         }
@@ -83,9 +75,9 @@ impl Change {
     /// Returns the ID of the member that this change removes.
     pub fn removed(&self) -> Option<u64> {
         match self {
-            Change::Remove(id) | Change::Evict(id) => Some(*id),
+            Change::Remove(id) => Some(*id),
             Change::Join(request) => request.replaces,
-            Change::Add(_) | Change::Move(_) | Change::Demote(_) | Change::Promote(_) | Change::Lead(_) => None,
+            Change::Add(_) | Change::Move(_) | Change::Promote(_) | Change::Lead(_) => None,
         }
     }
 }
@@ -100,8 +92,6 @@ impl fmt::Display for Change {
             }
             Change::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
             Change::Remove(id) => write!(f, "remove member {id}"),
-            Change::Evict(id) => write!(f, "evict member {id}"),
-            Change::Demote(id) => write!(f, "demote member {id} to learner"),
             Change::Promote(id) => write!(f, "promote member {id} to voter"),
             Change::Lead(id) => write!(f, "make member {id} the leader"),
         }
@@ -161,12 +151,6 @@ pub enum Conflict {
     ReplacementInProgress(u64),
     #[error("member {0} did not take over leadership; check that it is running and has free disk space")]
     DoesNotTakeOver(u64),
-    /// A leader rejects a transfer for this reason only while a member runs version 0.1.
-    #[error(
-        "member {member} has a lower leader priority than member {preferred}, which would take the leadership back; \
-         change their priorities first, or upgrade all members"
-    )]
-    LowerPriority { member: u64, preferred: u64 },
     #[error("to {change} would leave no quorum, because {}", describe_unresponsive(silent))]
     NoQuorum { change: Box<Change>, silent: Vec<u64> },
     #[error(

@@ -2,7 +2,7 @@
 //!
 //! A client may send a change to any member, which forwards it to the leader. The leader validates
 //! and proposes one change at a time. The client gets its response once its member learns of the
-//! commit. The leader also promotes learners that have caught up, and demotes dead voters.
+//! commit. The leader also promotes learners that have caught up.
 //!
 //! Like a write, a change is retried under the same request ID, and `attempts` decides how it may
 //! fail. A duplicate write is skipped when it is applied. But raft applies every change in the log,
@@ -14,12 +14,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft::eraftpb::{ConfChangeType, ConfState};
+use raft::eraftpb::ConfState;
 use raftkv_base::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
-use tracing::{debug, info, warn};
+use tracing::{debug, info};
 
 use super::attempts::Attempts;
 use super::call::{Call, to_json};
@@ -31,7 +31,7 @@ use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
 use super::peer_table::PeerTable;
-use super::succession::{Succession, preferred_to};
+use super::succession::Succession;
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
 use crate::transport::{ForwardError, Peers};
 
@@ -280,7 +280,7 @@ impl Changes {
                 None
             }
             Decision::LeadershipTransfer(Some(to)) => {
-                if let Err(conflict) = begin_transfer(to, core, members, table, succession, now) {
+                if let Err(conflict) = begin_transfer(to, core, table, succession, now) {
                     return waiting.reject(conflict.into());
                 }
                 waiting.attempts.open();
@@ -436,21 +436,6 @@ impl Changes {
         }
     }
 
-    /// Proposes to make a dead voter a learner, once a quorum of the other voters has responded.
-    pub fn demote(&mut self, id: u64, core: &mut Core, table: &PeerTable, now: u64) {
-        let logged = LoggedChange { request: self.next_request(), change: Change::Demote(id) };
-        if self.in_flight.is_some() {
-            return;
-        }
-        let liveness = self.check_liveness(&logged.change, core, table, now);
-        if liveness != Liveness::Majority {
-            return;
-        }
-        if core.propose_change(logged.to_raft(ConfChangeType::AddLearnerNode, id)).is_ok() {
-            warn!(id, "demoting a dead voter, because it has a successor; it votes again if it returns");
-        }
-    }
-
     /// Checks that member `old` has been silent for an election timeout, and that no earlier
     /// replacement has left the cluster short of a voter.
     fn check_replacement(
@@ -542,17 +527,10 @@ impl Changes {
 fn begin_transfer(
     to: u64,
     core: &mut Core,
-    members: &Members,
     table: &PeerTable,
     succession: &mut Succession,
     now: u64,
 ) -> Result<(), Conflict> {
-    // A member of version 0.1 would hand the leadership back to a member with a higher priority.
-    if !members.shares_settings()
-        && let Some(preferred) = preferred_to(to, core, table, now)
-    {
-        return Err(Conflict::LowerPriority { member: to, preferred });
-    }
     let has_begun = succession.transfer_for_operator(core, table, now, to);
     if has_begun { Ok(()) } else { Err(Conflict::DoesNotTakeOver(to)) }
 }
@@ -604,48 +582,7 @@ fn respond(reply: oneshot::Sender<Bytes>, response: &LeaderResponse) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use super::super::reach_check::{Question, ask};
-    use super::super::tests::{FakePeers, healthy, member, new_core, settle};
     use super::*;
-    use crate::cluster::{ClusterId, Process};
-    use crate::transport::Health;
-    use crate::wal::snapshot::Meta;
-
-    #[tokio::test]
-    async fn new_priority_rules_wait_for_the_upgrade() {
-        for is_upgraded in [false, true] {
-            let mut members = Members::new(1, &Meta::bootstrap(&[1, 2].map(member)), BTreeMap::new(), false);
-            members.set_own(Process::default(), 2);
-            members.learn_cluster_id(ClusterId::new(7).unwrap(), if is_upgraded { 2 } else { 1 });
-            let (peers, ..) = FakePeers::new();
-            let reached = ask(&peers, &members, &Question { candidates: vec![2], voters: vec![1, 2] }).await.unwrap();
-            assert_eq!(reached.contains_key(&2), !is_upgraded, "member 2 ignores the reach check");
-
-            let mut core = new_core(&[1, 2], &[]);
-            let mut table = PeerTable::new(1, 10);
-            core.campaign();
-            settle(&mut core, &[2]);
-            table.note_health(1, Health { priority: 2, ..healthy() }, 0);
-            table.note_health(2, healthy(), 0);
-            table.note_message(2, 0);
-            let mut changes = Changes::new(1, 1, AppliedChanges::default());
-            let (reply, mut outcome) = oneshot::channel();
-            changes.accept(Change::Lead(2), reply, 50);
-            changes.propose(
-                &mut core,
-                &members,
-                &table,
-                &mut Succession::new(std::time::Duration::from_millis(100), 10),
-                &peers,
-                0,
-            );
-            let rejection = Err(Conflict::LowerPriority { member: 2, preferred: 1 }.into());
-            assert_eq!(outcome.try_recv().ok(), (!is_upgraded).then_some(rejection));
-            assert_eq!(core.is_transferring(), is_upgraded);
-        }
-    }
 
     #[test]
     fn applied_change_beyond_limit_drops_the_oldest() {

@@ -151,7 +151,6 @@ pub fn commit<A>(
                 }
             }
             Some(Notice::Member { id, process }) => members.learn(id, process),
-            Some(Notice::Size { voters }) => members.learn_size(voters),
             Some(Notice::Probe) | None => {}
         }
         return Ok(Commit::Skip { index, term });

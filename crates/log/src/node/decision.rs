@@ -26,9 +26,6 @@ impl Members {
             Change::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
             Change::Add(member) | Change::Move(member) => self.validate_addition(member, logged, conf_state),
             Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
-            Change::Evict(_) | Change::Demote(_) => {
-                Err(ChangeFailure::Invalid("only the leader itself demotes a voter".to_owned()))
-            }
             Change::Remove(id) => Ok(self.validate_removal(*id, logged, conf_state)?),
             Change::Promote(id) => Ok(self.validate_promotion(*id, logged, conf_state)?),
             Change::Lead(id) => Ok(self.validate_transfer(*id, conf_state)?),
@@ -213,8 +210,7 @@ pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>>
     match change {
         Change::Promote(id) if voters.contains(id) => return None,
         Change::Promote(id) => voters.push(*id),
-        Change::Demote(id) => voters.retain(|voter| voter != id),
-        Change::Remove(_) | Change::Evict(_) | Change::Join(_) => {
+        Change::Remove(_) | Change::Join(_) => {
             let removed = change.removed()?;
             if !voters.contains(&removed) {
                 return None;

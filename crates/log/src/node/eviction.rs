@@ -1,10 +1,9 @@
 //! Decides whether a removed member may rejoin.
 //!
-//! A member is evicted when an empty data directory at its address replaces it. Version 0.1 also
-//! evicted dead voters. If the old directory returns, the member sets its files aside and rejoins,
-//! unless its log contradicts the cluster's. Such a log may hold the only copy of acknowledged
-//! writes. Peers accept no messages from a removed member, so the handshake itself carries a
-//! summary of the log.
+//! A member is evicted when an empty data directory at its address replaces it. If the old
+//! directory returns, the member sets its files aside and rejoins, unless its log contradicts the
+//! cluster's. Such a log may hold the only copy of acknowledged writes. Peers accept no messages
+//! from a removed member, so the handshake itself carries a summary of the log.
 
 use super::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use super::{Node, Stopped};

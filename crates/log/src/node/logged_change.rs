@@ -60,7 +60,7 @@ pub fn members_with<'a>(members: Vec<Member>, entries: impl Iterator<Item = &'a 
         let member = match logged.change {
             Change::Add(member) | Change::Move(member) => member,
             Change::Join(JoinRequest { id, urls, .. }) => Member { id, urls },
-            Change::Remove(_) | Change::Evict(_) | Change::Demote(_) | Change::Promote(_) | Change::Lead(_) => continue,
+            Change::Remove(_) | Change::Promote(_) | Change::Lead(_) => continue,
         };
         members.insert(member.id, member);
     }

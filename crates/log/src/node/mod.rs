@@ -26,7 +26,6 @@
 //! | `commits` | the commit channel, commit notifications |
 //! | `reads` | linearizable reads |
 //! | `members` | the membership, directory IDs and profiles |
-//! | `dead_voters` | the size of the cluster, and when a silent voter is demoted |
 //! | `eviction` | whether a replaced member may rejoin |
 //! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
 //! | `catch_up` | when a learner may be promoted |
@@ -45,7 +44,6 @@ mod changes;
 mod commit_notifier;
 mod commits;
 pub mod core;
-mod dead_voters;
 mod decision;
 mod durable_log;
 mod election;
@@ -102,7 +100,6 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::changes::Changes;
 use self::commits::Commits;
 use self::core::Core;
-use self::dead_voters::DeadVoters;
 use self::durable_log::DurableLog;
 use self::election::Election;
 use self::hung_disk::HungDisk;
@@ -209,7 +206,6 @@ pub struct Node<A> {
     proposals: Proposals<A>,
     reads: Reads,
     changes: Changes,
-    dead_voters: DeadVoters,
     commits: Commits<A>,
     snapshotter: Snapshotter,
     integrity: Integrity,
@@ -229,7 +225,7 @@ impl<A: Send + 'static> Node<A> {
         io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
         let metrics = io.metrics;
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
-        members.set_own(settings.process.clone(), io.rules.shared_settings_format);
+        members.set_own(settings.process.clone());
         members.state_bytes = io.checks.state_bytes.clone();
         if settings.leader_priority == 0 {
             core.delay_campaigns();
@@ -255,7 +251,6 @@ impl<A: Send + 'static> Node<A> {
             succession: Succession::new(settings.tick, election_ticks),
             members,
             changes: Changes::new(id, boot, applied_changes),
-            dead_voters: DeadVoters::new(settings.tick),
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
@@ -407,10 +402,6 @@ impl<A: Send + 'static> Node<A> {
     /// Proposes the membership changes that are due, and sends snapshots to members that need one.
     fn maintain_members(&mut self) {
         self.changes.tick(&mut self.core, &self.members, self.now);
-        self.dead_voters.record_size(&mut self.core, &self.members, &self.peer_table, self.now);
-        if let Some(dead) = self.dead_voters.find(&self.core, &self.members, &self.peer_table, self.now) {
-            self.changes.demote(dead, &mut self.core, &self.peer_table, self.now);
-        }
         self.snapshotter.sender.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
 
         let conf_state = self.core.conf_state();
@@ -421,7 +412,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn transfer_if_outranked(&mut self) {
-        let ask = |question: &_| reach_check::ask(&*self.peers, &self.members, question);
+        let ask = |question: &_| reach_check::ask(&*self.peers, question);
         self.succession.tick(&mut self.core, &mut self.peer_table, &ask, self.now);
     }
 
@@ -483,7 +474,6 @@ impl<A: Send + 'static> Node<A> {
         self.peers.set_leader(leader);
         self.peer_table.leader_changed();
         self.changes.leader_changed();
-        self.dead_voters.leader_changed();
         self.proposals.leader_changed(leader);
         if leader != 0 {
             self.reads.leader_changed();

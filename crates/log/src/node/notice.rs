@@ -19,13 +19,6 @@ pub enum Notice {
     Member { id: u64, process: Process },
     /// A no-op. Its commit shows a leader with a hung disk that the other disks work.
     Probe,
-    /// Records the size of the cluster: this many voters have all been up for the dead-voter
-    /// timeout.
-    #[serde(rename = "size")]
-    Size {
-        #[serde(rename = "voters")]
-        voters: usize,
-    },
 }
 
 impl Notice {

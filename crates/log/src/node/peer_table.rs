@@ -48,7 +48,7 @@ pub struct Peer {
     has_watchers: bool,
     /// When its last message arrived, unless the connection has failed since.
     heard_at: Option<u64>,
-    /// The first whole tick without a message, under the current leader.
+    /// The first whole tick without a message.
     silent_since: Option<u64>,
     /// The last tick at which it was up, or else its first tick under the current leader.
     last_up_at: Option<u64>,
@@ -103,9 +103,6 @@ impl PeerTable {
     }
 
     /// Returns the whole ticks since a member's last message.
-    ///
-    /// Followers exchange no messages, so the count restarts with each leader and term. For a new
-    /// member, it starts with the addition.
     pub fn silent_ticks(&self, id: u64, now: u64) -> u64 {
         if id == self.id {
             return 0;
@@ -113,7 +110,10 @@ impl PeerTable {
         self.get(id).silent_since.map_or(0, |since| now.saturating_sub(since))
     }
 
-    /// Returns for how long a member has not been up. It restarts like [`PeerTable::silent_ticks`].
+    /// Returns for how long a member has not been up.
+    ///
+    /// Followers exchange no messages, so the count restarts with each leader and term. For a new
+    /// member, it starts with the addition.
     pub fn down_ticks(&self, id: u64, now: u64) -> u64 {
         if self.is_up(id, now) {
             return 0;
@@ -134,7 +134,6 @@ impl PeerTable {
         for id in members.iter().map(|member| member.id) {
             let is_up = self.is_up(id, now);
             let peer = self.row(id);
-            peer.silent_since.get_or_insert(now);
             if is_up || peer.last_up_at.is_none() {
                 peer.last_up_at = Some(now);
             }
@@ -151,10 +150,9 @@ impl PeerTable {
         }
     }
 
-    /// Restarts [`PeerTable::silent_ticks`] and [`PeerTable::down_ticks`] for all members.
+    /// Restarts [`PeerTable::down_ticks`] for all members.
     pub fn leader_changed(&mut self) {
         for peer in self.rows.values_mut() {
-            peer.silent_since = None;
             peer.last_up_at = None;
         }
     }
@@ -254,14 +252,14 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_from_election_or_addition() {
+    fn downtime_counts_from_election_or_addition() {
         let mut table = PeerTable::new(1, 10);
         table.note_message(2, 5);
         table.leader_changed();
         tick(&mut table, &[1, 2], 100);
-        assert_eq!([1, 2, 3].map(|id| table.silent_ticks(id, 150)), [0, 50, 0]);
+        assert_eq!([1, 2, 3].map(|id| table.down_ticks(id, 150)), [0, 50, 0]);
         tick(&mut table, &[1, 2, 3], 150);
-        assert_eq!([1, 2, 3].map(|id| table.silent_ticks(id, 170)), [0, 70, 20]);
+        assert_eq!([1, 2, 3].map(|id| table.down_ticks(id, 170)), [0, 70, 20]);
     }
 
     #[test]

@@ -275,8 +275,7 @@ mod tests {
     /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
     fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: u64) {
         let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
-        let rules =
-            Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space, shared_settings_format: 1 };
+        let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
         let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
         proposals.propose(core, &members, wal, &FakePeers::new().0, rules, now);
     }

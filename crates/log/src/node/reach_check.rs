@@ -69,15 +69,8 @@ impl ReachCheck {
 }
 
 /// Calls the candidates on behalf of the leader.
-///
-/// Version 0.1 ignores the call, so all candidates pass until all members are upgraded.
-pub fn ask(peers: &dyn Peers, members: &Members, question: &Question) -> oneshot::Receiver<Reached> {
+pub fn ask(peers: &dyn Peers, question: &Question) -> oneshot::Receiver<Reached> {
     let (reply, result) = oneshot::channel();
-    let are_all_upgraded = members.shares_settings();
-    if !are_all_upgraded {
-        channel::respond(reply, question.candidates.iter().map(|id| (*id, question.voters.clone())).collect());
-        return result;
-    }
     let call = to_json(&Call::Reach(question.voters.clone()));
     let responses = call_all(peers, &question.candidates, call, CANDIDATE_TIMEOUT);
     tokio::spawn(async move { channel::respond(reply, responses.await) });

@@ -36,7 +36,6 @@ impl<A: Send + 'static> Node<A> {
             secrets: Vec::new(),
             votes: self.core.conf_state().voters.contains(&member.id),
             stays_learner: self.members.is_held(member.id),
-            is_demoted: self.members.is_demoted(member.id),
             is_too_small: self.core.conf_state().learners.contains(&member.id)
                 && self.members.check_memory(member.id).is_err(),
             progress: self.core.progress(member.id),
@@ -53,7 +52,6 @@ impl<A: Send + 'static> Node<A> {
             commit: core.commit,
             position: self.position(),
             members: members.collect(),
-            size: self.members.size(),
             upgrade_waits_for: self.outdated_members(),
             snapshot: self.snapshotter.taker.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },

@@ -19,8 +19,6 @@ pub struct Rules {
     pub is_valid: fn(&[u8]) -> bool,
     /// Returns whether a command grows or shrinks the state, which matters on a full disk.
     pub space: fn(&[u8]) -> Space,
-    /// The first format whose members share their settings, and demote dead voters.
-    pub shared_settings_format: u32,
 }
 
 impl Rules {

@@ -358,16 +358,6 @@ impl Succession {
     }
 }
 
-/// Returns a voter to which `member` would transfer leadership because of its priority.
-pub fn preferred_to(member: u64, core: &Core, table: &PeerTable, now: u64) -> Option<u64> {
-    if !table.is_up(member, now) {
-        return None;
-    }
-    let rank = |id| Rank::of(id, core, table, now);
-    let outranks = |id: &u64| rank(*id) > rank(member) && rank(*id).priority > rank(member).priority;
-    table.live_voters(core, now).into_iter().find(outranks)
-}
-
 impl Rank {
     fn of(member: u64, core: &Core, table: &PeerTable, now: u64) -> Rank {
         let health = table.get(member).health;

@@ -42,7 +42,6 @@ use self::wiring::{WireOptions, Wired, wire};
 use crate::cluster::{ClientUrl, PeerUrl, Profile};
 use crate::metrics::Metrics;
 use crate::node;
-use crate::settings::{DEAD_VOTER_TIMEOUT, Setting};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal;
@@ -204,8 +203,7 @@ impl<S: StateMachine> Prepared<S> {
         blocking::run(move || checked.check_path()).await?;
 
         let name = format!("member-{}", started.opened.identity.member);
-        let mut settings = options.settings.clone();
-        settings.insert(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(options.dead_voter_timeout));
+        let settings = options.settings.clone();
         let profile = Profile { name, command_format: S::FORMAT, settings, ..Profile::default() };
         let raft_runtime = runtime::Handle::current();
         Ok(Prepared { options, data_dir, started, environment, profile, raft_runtime })

@@ -13,7 +13,7 @@ use super::disk_usage::DiskUsage;
 use crate::channel::{ChangeFailure, Conflict};
 use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::node::{self, Policy};
-use crate::settings::{DEAD_VOTER_TIMEOUT_DEFAULT, MemberSettings, TooSmall};
+use crate::settings::{MemberSettings, TooSmall};
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::{Identity, LOG_DIR};
 use crate::wal::locked_disk::Durability;
@@ -37,10 +37,6 @@ pub struct Options {
     pub election_ticks: usize,
     /// How long a request may wait for a leader and for its commit.
     pub request_timeout: Duration,
-    /// How long a voter may be unreachable before the leader demotes it to a learner, provided that
-    /// another member has joined to take its place. The default is 5 minutes, and zero turns
-    /// demotion off. The longest value among the voters applies.
-    pub dead_voter_timeout: Duration,
     /// This member's values for the service's own [shared settings](crate::settings).
     pub settings: MemberSettings,
     /// When to take snapshots, and how many to keep.
@@ -128,7 +124,6 @@ impl Options {
             tick: Duration::from_millis(100),
             election_ticks: 10,
             request_timeout: Duration::from_secs(5),
-            dead_voter_timeout: DEAD_VOTER_TIMEOUT_DEFAULT,
             settings: MemberSettings::new(),
             snapshots: Policy::default(),
             leader_priority: 1,

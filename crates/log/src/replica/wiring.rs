@@ -123,12 +123,7 @@ impl WireOptions {
             verify_interval: Duration::from_secs(30 * 60),
             is_temporary: false,
         };
-        let rules = Rules {
-            format: S::format,
-            is_valid: |command| S::decode(command).is_ok(),
-            space: S::space,
-            shared_settings_format: S::SHARED_SETTINGS_FORMAT,
-        };
+        let rules = Rules { format: S::format, is_valid: |command| S::decode(command).is_ok(), space: S::space };
         let tls = Tls::default();
         WireOptions { node, rules, requests_max: 8192, peer_events_max: 4096, own_urls: Vec::new(), tls, metrics }
     }

@@ -217,7 +217,7 @@ impl Core {
             |single: &ConfChangeSingle| single.get_change_type() != ConfChangeType::AddNode && single.node_id == id;
         if self.is_leader() && change.changes.iter().any(takes_own_vote) {
             // An earlier leader has proposed this. Raft does not make a leader step down when it
-            // applies its own removal or demotion.
+            // loses its vote.
             self.raft.become_leaderless_follower();
         }
 

@@ -8,9 +8,8 @@
 //! process twice: at once from the peer's handshake, and later from the log, where the leader
 //! records it. Snapshots hold only what came from the log, because all members must agree on them.
 //!
-//! A *removed* member has left the cluster for any reason. It is also *evicted* if the cluster
-//! removed or replaced it without an operator's removal. Its machine may then rejoin under a new
-//! ID.
+//! A *removed* member has left the cluster for any reason. It is also *evicted* if an empty data
+//! directory at its address has taken its place. Its machine may then rejoin under a new ID.
 
 mod address_book;
 mod vote_guard;
@@ -46,12 +45,8 @@ pub struct Members {
     voters: BTreeSet<u64>,
     /// Learners that wait until an operator promotes them.
     held: BTreeSet<u64>,
-    /// Former voters that the leader has made learners, because they were silent for too long.
-    demoted: BTreeSet<u64>,
     /// Learners that replace a voter which has lost its data. Their settings count like a voter's.
     replacements: BTreeSet<u64>,
-    /// The number of voters below which none is demoted. `None` until the log has shared settings.
-    size: Option<usize>,
     removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     evicted: Vec<Evicted>,
@@ -63,8 +58,6 @@ pub struct Members {
     unwritten_directory_ids: BTreeMap<u64, u64>,
     /// The newest command format that the log may contain. It is 0 before the bootstrap.
     command_format: u32,
-    /// The first command format whose members share their settings.
-    shared_settings_format: u32,
     /// The settings of the current voters, which the handles read.
     settings: watch::Sender<SharedSettings>,
     /// The size of the state, which the applier keeps current.
@@ -115,9 +108,7 @@ impl Members {
         self.address_book.on_members_changed(self.id, &self.members);
         self.voters = meta.voters.iter().copied().collect();
         self.held = meta.held.clone();
-        self.demoted = meta.demoted.clone();
         self.replacements = meta.replacements.clone();
-        self.size = meta.size;
         self.removed = meta.removed.clone();
         self.evicted = meta.evicted.clone();
         self.command_format = meta.command_format;
@@ -128,11 +119,9 @@ impl Members {
         self.publish_settings();
     }
 
-    /// Sets this node's own process, and the first command format whose members share their
-    /// settings.
-    pub fn set_own(&mut self, process: Process, shared_settings_format: u32) {
+    /// Sets this node's own process.
+    pub fn set_own(&mut self, process: Process) {
         self.processes.insert(self.id, process);
-        self.shared_settings_format = shared_settings_format;
         self.publish_settings();
     }
 
@@ -153,9 +142,7 @@ impl Members {
             processes: self.logged.clone(),
             command_format: self.command_format,
             held: self.held.clone(),
-            demoted: self.demoted.clone(),
             replacements: self.replacements.clone(),
-            size: self.size,
             removed: self.removed.clone(),
             evicted: self.evicted.clone(),
         }
@@ -171,7 +158,6 @@ impl Members {
         // A joining member knows the cluster ID before it receives the log.
         if self.command_format == 0 {
             self.command_format = command_format;
-            self.publish_settings();
         }
         let is_first = self.cluster_id.is_none();
         self.cluster_id.get_or_insert(cluster_id);
@@ -252,21 +238,6 @@ impl Members {
     /// Whether this learner waits until an operator promotes it.
     pub fn is_held(&self, id: u64) -> bool {
         self.held.contains(&id)
-    }
-
-    /// Whether this learner has lost its vote to a successor.
-    pub fn is_demoted(&self, id: u64) -> bool {
-        self.demoted.contains(&id)
-    }
-
-    /// Returns the recorded size of the cluster. There is none until all members are upgraded.
-    pub fn size(&self) -> Option<usize> {
-        self.size
-    }
-
-    /// Records a size from the log.
-    pub fn learn_size(&mut self, voters: usize) {
-        self.size = Some(voters);
     }
 
     pub fn is_removed(&self, id: u64) -> bool {
@@ -382,11 +353,6 @@ impl Members {
             return;
         }
 
-        // The first settings in the log follow the bootstrap, or the upgrade of the last member.
-        // The cluster gets its initial size at that point.
-        if !process.profile.settings.is_empty() && self.size.is_none() {
-            self.size = Some(self.voters.len());
-        }
         self.processes.entry(id).or_insert_with(|| process.clone());
         self.logged.insert(id, process);
         self.raise_command_format();
@@ -400,20 +366,10 @@ impl Members {
     /// restore it, because the log has a later boot.
     pub fn pending_update(&self) -> Option<(u64, Process)> {
         for &id in self.members.keys() {
-            let Some(announced) = self.processes.get(&id) else { continue };
-            if !self.log_lacks(id, announced) {
-                continue;
-            }
-
-            let mut process = announced.clone();
-            // Version 0.1 would drop the settings from its snapshots, and lack them after its
-            // upgrade.
-            if !self.shares_settings() {
-                process.profile.settings.clear();
-            }
-            // The settings may have been the only difference.
-            if self.log_lacks(id, &process) {
-                return Some((id, process));
+            if let Some(announced) = self.processes.get(&id)
+                && self.log_lacks(id, announced)
+            {
+                return Some((id, announced.clone()));
             }
         }
         None
@@ -433,11 +389,6 @@ impl Members {
         Profile { settings: MemberSettings::new(), ..logged.unwrap_or_default() }
     }
 
-    /// Whether all members have a version that shares its settings and demotes dead voters.
-    pub fn shares_settings(&self) -> bool {
-        self.command_format >= self.shared_settings_format
-    }
-
     /// Returns the settings of the current voters.
     pub fn settings(&self) -> watch::Ref<'_, SharedSettings> {
         self.settings.borrow()
@@ -447,15 +398,11 @@ impl Members {
         self.settings.subscribe()
     }
 
-    /// Returns the settings of a member's latest known start. There are none until all members
-    /// share theirs.
+    /// Returns the settings of a member's latest known start.
     ///
     /// A handshake counts before it is in the log. Otherwise a cluster that restarts with a longer
     /// retention would apply the old retention for a moment.
     fn settings_of(&self, id: u64) -> MemberSettings {
-        if !self.shares_settings() {
-            return MemberSettings::new();
-        }
         let latest = match (self.processes.get(&id), self.logged.get(&id)) {
             (Some(announced), Some(logged)) if id == self.id || announced.supersedes(logged) => announced,
             (_, Some(logged)) => logged,
@@ -515,20 +462,15 @@ impl Members {
             Change::Join(request) => self.apply_join(request),
             Change::Promote(id) => {
                 self.held.remove(id);
-                self.demoted.remove(id);
                 self.replacements.remove(id);
             }
-            Change::Demote(id) => {
-                self.demoted.insert(*id);
-            }
             Change::Remove(id) => {
-                self.size = self.size.map(|size| size.min(conf_state.voters.len()));
                 // The machine must not rejoin with the directory of an earlier member at its URLs.
                 if let Some(removed) = self.get(*id).or(self.evicted(*id)).cloned() {
                     self.evicted.retain(|evicted| !evicted.member.is_at(&removed.urls));
                 }
             }
-            Change::Evict(_) | Change::Lead(_) => {}
+            Change::Lead(_) => {}
         }
         if let Some(id) = change.removed() {
             // Only a removal by an operator keeps the machine from rejoining.
@@ -554,7 +496,6 @@ impl Members {
     fn remove(&mut self, id: u64) {
         self.members.remove(&id);
         self.held.remove(&id);
-        self.demoted.remove(&id);
         self.replacements.remove(&id);
         self.processes.remove(&id);
         self.logged.remove(&id);
@@ -571,11 +512,10 @@ impl Members {
         }
 
         // A lost disk must change no setting. So the voter's values stay in effect while its
-        // replacement catches up. Until the cluster has a size, its log has no settings.
+        // replacement catches up.
         let mut settings = MemberSettings::new();
         if let Some(old) = request.replaces
             && (self.voters.contains(&old) || self.replacements.contains(&old))
-            && self.size.is_some()
         {
             self.replacements.insert(id);
             settings = self.logged.get(&old).map(|process| process.profile.settings.clone()).unwrap_or_default();
@@ -619,7 +559,7 @@ impl Members {
             assert_eq!(self.voters.contains(id), voters.contains(id), "whether member {id} votes");
             assert!(!self.removed.contains(id), "member {id} has the ID of a removed member");
         }
-        for id in self.demoted.iter().chain(&self.replacements) {
+        for id in &self.replacements {
             assert!(learners.contains(id), "member {id} waits for its promotion, but is not a learner");
         }
         for id in self.held.iter().chain(self.logged.keys()) {

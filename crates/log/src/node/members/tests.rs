@@ -9,8 +9,6 @@ use crate::channel::{ChangeFailure, RequestId};
 use crate::cluster::URLS_MAX;
 use crate::settings::Setting;
 
-const SHARED_SETTINGS_FORMAT: u32 = 2;
-
 fn member(id: u64, port: u64) -> Member {
     Member { id, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] }
 }
@@ -20,7 +18,7 @@ fn members(id: u64, count: u64, fresh: bool) -> Members {
     let meta = Meta::bootstrap(&initial_members);
     // The log may still have the directory ID of a removed member.
     let mut members = Members::new(id, &meta, BTreeMap::from([(9, 99)]), fresh);
-    members.set_own(process(10 + id), SHARED_SETTINGS_FORMAT);
+    members.set_own(process(10 + id));
     members
 }
 
@@ -264,7 +262,7 @@ fn started(id: u64, boot: u64, name: &str, command_format: u32) -> Process {
 #[test]
 fn log_tracks_member_profiles() {
     let mut two = members(1, 2, false);
-    two.set_own(started(1, 1, "a", 1), SHARED_SETTINGS_FORMAT);
+    two.set_own(started(1, 1, "a", 1));
     assert_eq!(two.check_process(2, started(2, 5, "b", 1)), DirectoryCheck::New);
     for id in [1, 2] {
         let pending_update = two.pending_update().unwrap();
@@ -338,12 +336,16 @@ fn logged_process_replaces_leftover_member() {
     assert_eq!(members.check_process(5, process(55)), DirectoryCheck::Other);
 }
 
+/// Returns the change that replaces member `old` by member `id`.
+fn replacement(old: u64, id: u64) -> Change {
+    Change::Join(JoinRequest { id, urls: member(old, 9000 + old).urls, replaces: Some(old), ..JoinRequest::default() })
+}
+
 #[test]
 fn removal_of_successor_keeps_predecessor_out() {
     let (mut three, conf_state) = (members(1, 3, false), ConfState::default());
-    let successor = JoinRequest { id: 4, urls: member(3, 9003).urls, replaces: Some(3), ..JoinRequest::default() };
-    three.apply(&Change::Join(successor), &conf_state);
-    three.apply(&Change::Evict(2), &conf_state);
+    three.apply(&replacement(3, 4), &conf_state);
+    three.apply(&replacement(2, 5), &conf_state);
     assert!(three.evicted(3).is_some());
     three.apply(&Change::Remove(4), &conf_state);
     assert_eq!([2, 3, 4].map(|id| three.evicted(id).is_some()), [true, false, false]);
@@ -352,7 +354,7 @@ fn removal_of_successor_keeps_predecessor_out() {
 #[test]
 fn snapshot_has_only_the_newest_evictions() {
     let (mut many, conf_state) = (members(1, 66, false), ConfState::default());
-    (2..=66).for_each(|id| many.apply(&Change::Evict(id), &conf_state));
+    (2..=66).for_each(|id| many.apply(&replacement(id, 100 + id), &conf_state));
     let mut other = members(1, 3, false);
     other.restore(&many.meta(9, 2, 0, &conf_state));
     assert_eq!([2, 3, 66].map(|id| other.evicted(id).is_some()), [false, true, true]);
@@ -360,7 +362,7 @@ fn snapshot_has_only_the_newest_evictions() {
 }
 
 fn with_retention(id: u64, boot: u64, retention: u64) -> Process {
-    let mut process = started(id, boot, "", SHARED_SETTINGS_FORMAT);
+    let mut process = started(id, boot, "", 1);
     process.profile.settings.insert("retention".to_owned(), Setting::new(retention));
     process
 }
@@ -374,25 +376,22 @@ fn log_profiles(members: &mut Members) -> Meta {
 }
 
 #[test]
-fn settings_enter_the_log_once_all_are_upgraded() {
+fn snapshot_has_the_settings_of_all_voters() {
     let mut two = members(1, 2, false);
-    two.set_own(with_retention(1, 1, 3), SHARED_SETTINGS_FORMAT);
-    two.check_process(2, started(2, 1, "", 1));
-    let mixed = log_profiles(&mut two);
-    assert!(mixed.processes.values().all(|process| process.profile.settings.is_empty()), "{mixed:?}");
-    assert_eq!((two.settings().agreed("retention"), mixed.size), (None, None));
+    two.set_own(with_retention(1, 1, 3));
+    log_profiles(&mut two);
+    assert_eq!(two.settings().agreed("retention"), None, "member 2 has never started");
 
-    two.check_process(2, with_retention(2, 2, 90));
+    two.check_process(2, with_retention(2, 1, 90));
     let mut other = members(3, 2, true);
     other.restore(&log_profiles(&mut two));
     assert_eq!(other.settings().agreed("retention"), Some(90), "it has met neither voter");
-    assert_eq!(other.size(), Some(2));
 }
 
 #[test]
 fn only_the_latest_start_of_each_voter_counts() {
     let mut two = members(1, 2, false);
-    two.set_own(with_retention(1, 1, 3), SHARED_SETTINGS_FORMAT);
+    two.set_own(with_retention(1, 1, 3));
     two.check_process(2, with_retention(2, 1, 3));
     log_profiles(&mut two);
     two.check_process(2, with_retention(2, 2, 30));
@@ -410,12 +409,12 @@ fn only_the_latest_start_of_each_voter_counts() {
 #[test]
 fn lost_disk_changes_no_setting() {
     let mut two = members(1, 2, false);
-    two.set_own(with_retention(1, 1, 3), SHARED_SETTINGS_FORMAT);
+    two.set_own(with_retention(1, 1, 3));
     two.check_process(2, with_retention(2, 1, 90));
     log_profiles(&mut two);
     // The second disk is lost before its member votes.
     for id in [3, 4] {
-        let directory = Some(Directory { directory_id: 10 + id, command_format: SHARED_SETTINGS_FORMAT });
+        let directory = Some(Directory { directory_id: 10 + id, command_format: 1 });
         let join = JoinRequest { id, directory, replaces: Some(id - 1), ..JoinRequest::default() };
         let conf_state = (vec![1], vec![id]).into();
         two.apply(&Change::Join(join), &conf_state);

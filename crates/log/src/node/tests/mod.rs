@@ -2,7 +2,6 @@
 //! of the node's components share some of these fixtures.
 
 mod changes;
-mod dead_voters;
 mod first_start;
 mod integrity;
 mod leader;
@@ -34,7 +33,6 @@ use crate::cluster::{BOOTSTRAP, LogPosition, LogSummary, Member, PeerUrl, Profil
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
 use crate::replica::wiring::{WireOptions, Wired, wire};
-use crate::settings::{DEAD_VOTER_TIMEOUT, DEAD_VOTER_TIMEOUT_DEFAULT, Setting};
 use crate::state_machine::{Error, StateMachine};
 use crate::status::{NodeStatus, PeerStatus};
 use crate::transport::{Event, ForwardError, ForwardFuture, Header, Health, OutgoingSnapshot, Packet};
@@ -370,11 +368,6 @@ fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDi
     }
 }
 
-fn profile(dead_voter_timeout: Duration) -> Profile {
-    let settings = [(DEAD_VOTER_TIMEOUT.to_owned(), Setting::timeout(dead_voter_timeout))].into();
-    Profile { command_format: 1, settings, ..Profile::default() }
-}
-
 /// A running member 1.
 struct TestNode {
     disk: MemoryDisk,
@@ -399,7 +392,8 @@ impl TestNode {
             None => data_dir.create(7, 1, None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
         };
         let opened = opened.unwrap();
-        let mut options = WireOptions::new(&opened, profile(DEAD_VOTER_TIMEOUT_DEFAULT), 7, metrics);
+        let profile = Profile { command_format: 1, ..Profile::default() };
+        let mut options = WireOptions::new(&opened, profile, 7, metrics);
         (options.node.reserve_bytes, options.requests_max, options.peer_events_max) = (1 << 10, 1000, 10_000);
         options.node.verify_interval = VERIFY_INTERVAL;
         let (mut log, mut peers) = (None, None);

@@ -85,7 +85,6 @@ impl EntryContent {
             Some(Notice::Bootstrap { .. }) => "cluster ID".to_owned(),
             Some(Notice::Member { id, .. }) => format!("profile of member {id}"),
             Some(Notice::Probe) => "disk probe".to_owned(),
-            Some(Notice::Size { voters }) => format!("cluster size {voters}"),
         };
         Some(EntryContent::Internal(description))
     }

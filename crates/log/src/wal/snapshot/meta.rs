@@ -47,14 +47,7 @@ pub struct Meta {
     /// The removed members that may rejoin, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evicted: Vec<Evicted>,
-    /// The cluster size: the leader demotes a dead voter only if this many voters remain. `None`
-    /// until all members are upgraded from 0.1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub size: Option<usize>,
-    /// Former voters that the leader has demoted because they were down. Empty without a `size`.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub demoted: BTreeSet<u64>,
-    /// Learners that replace a voter which has lost its data. Empty without a `size`.
+    /// Learners that replace a voter which has lost its data.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub replacements: BTreeSet<u64>,
 }
