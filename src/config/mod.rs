@@ -108,17 +108,13 @@ pub struct Config {
     #[arg(long, protective(), boolean(), value_name = "BOOL", default_value_t = true, help_heading = "Membership")]
     pub auto_rejoin: bool,
 
-    /// Preference for this member as the leader, 0 to 255. The healthy voter with the highest value
-    /// leads
+    /// Lead only if no other voter is fit to, for example on a small or distant machine
     ///
-    /// For example, use 0 for a member in a distant region. It campaigns later than the others, and
-    /// transfers leadership promptly if it wins. A preferred member must reach the other voters,
-    /// and must not have failed as the leader in the last 10 minutes. `raftkv leader transfer`
-    /// overrules priorities. Members with equal priorities never take leadership from a healthy
-    /// leader.
-    #[arg(long, value_name = "PRIORITY", default_value = "1", value_parser = number(0..=u8::MAX))]
-    #[arg(help_heading = "Membership")]
-    pub leader_priority: u8,
+    /// The member campaigns later than the others. If it wins anyway, it transfers leadership to a
+    /// healthy voter without this flag, as soon as one has caught up. Any number of members may
+    /// have the flag.
+    #[arg(long, switch(), help_heading = "Membership")]
+    pub last_resort: bool,
 
     /// Previous peer URLs, when all URLs in --cluster have changed
     ///
@@ -449,7 +445,7 @@ impl Config {
             tick: self.tick,
             election_ticks: self.election_ticks,
             request_timeout: self.request_timeout,
-            leader_priority: self.leader_priority,
+            is_last_resort: self.last_resort,
             settings: MemberSettings::new(),
             snapshots: SnapshotPolicy {
                 writes: self.snapshot_count,

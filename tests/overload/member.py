@@ -78,7 +78,7 @@ class Setup:
 
 
 def start_members(setup, seed, count, security, directory):
-    """Yields the members of a new cluster as it starts them. The first is the preferred leader."""
+    """Yields the members of a new cluster as it starts them. The first leads."""
     binary = setup.binary
     free = free_ports(3 * count)
     ports = [free[start::count] for start in range(count)]
@@ -101,7 +101,8 @@ def start_members(setup, seed, count, security, directory):
     for member_id, (http_port, redis_port, _) in enumerate(ports, start=1):
         command = [binary, *flags, f"--id={member_id}", f"--data-dir={directory}/{member_id}"]
         command += [f"--port={http_port}", f"--listen-redis={HOST}:{redis_port}"]
-        command.append(f"--leader-priority={1 if member_id == 1 else 0}")
+        if member_id != 1:
+            command.append("--last-resort")
         endpoint = Endpoint(http_port, redis_port, ca)
         root_tls = endpoint.tls_context()
         if root_tls:

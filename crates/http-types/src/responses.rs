@@ -162,9 +162,6 @@ pub struct Member {
     pub up: Option<bool>,
     /// Its lag behind the leader, in log entries. `None` if no leader responds.
     pub behind: Option<u64>,
-    /// Its `--leader-priority`. `None` unless the leader hears from it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub leader_priority: Option<u8>,
 }
 
 /// A lock that a lease holds. Revoke the lease to release it.

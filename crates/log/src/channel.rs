@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, JoinRequest};
+pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, Fitness, JoinRequest};
 #[cfg(any(test, feature = "testing"))]
 pub use self::writes::SHARED_COMMAND_BYTES_MAX;
 pub use self::writes::Writes;

@@ -145,7 +145,7 @@ pub mod internal;
 mod test_cluster;
 
 pub use channel::{
-    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, JoinRequest, Leadership,
+    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, Fitness, JoinRequest, Leadership,
     Rejection, ServiceGone, Space, WriteSnapshot,
 };
 #[cfg(any(test, feature = "testing"))]

@@ -184,9 +184,6 @@ pub struct Lag {
     pub entries: u64,
     /// Whether the leader has heard from the member within the last election timeout.
     pub is_up: bool,
-    /// Its leader priority, if it is up. A leader of version 0.1 does not report it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub priority: Option<u8>,
 }
 
 /// The position of each member that has responded, by ID.

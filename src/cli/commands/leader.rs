@@ -1,7 +1,5 @@
 //! `raftkv leader`.
 
-use std::cmp::Reverse;
-
 use clap::Subcommand;
 use raftkv_client::{Client, Error};
 use serde_json::json;
@@ -13,11 +11,10 @@ use super::{Group, Printer, Request, Result};
 pub enum Command {
     /// Transfer leadership, for example before maintenance, and print the new leader
     ///
-    /// The transfer overrules --leader-priority until the next election, or until the member is
-    /// unhealthy.
+    /// The leader refuses a transfer that would be undone at once, for example to a member with a
+    /// full disk or with --last-resort.
     Transfer {
-        /// The next leader [default: the follower with the highest priority, and then the smallest
-        /// lag]
+        /// The next leader [default: the fit follower with the smallest lag]
         id: Option<u64>,
     },
 }
@@ -26,22 +23,29 @@ impl Request for Group<Command> {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
         let Command::Transfer { id } = self.command;
         let id = match id {
-            Some(id) => id,
-            None => best_follower(client).await?,
+            Some(id) => {
+                client.transfer_leadership(id).await?;
+                id
+            }
+            None => transfer_to_any(client).await?,
         };
-        client.transfer_leadership(id).await?;
         out.result(&json!({ "leader": id }), &format!("member {id} is the leader"))
     }
 }
 
-/// Returns the reachable voter with the highest priority, and then the smallest lag.
-///
-/// The priority comes first, because a transfer overrules the priorities until the next election.
-async fn best_follower(client: &Client) -> Result<u64, Error> {
-    let members = client.members().await?;
-    let candidates = members.iter().filter(|member| member.votes && !member.leads && member.up == Some(true));
-    match candidates.min_by_key(|member| (Reverse(member.leader_priority), member.behind)) {
-        Some(member) => Ok(member.id),
-        None => Err(Error::NotApplied("not applied: no other voter is up".to_owned())),
+/// Tries the followers in the order of their lag, and returns the first that the leader accepts.
+async fn transfer_to_any(client: &Client) -> Result<u64, Error> {
+    let mut followers = client.members().await?;
+    followers.retain(|member| member.votes && !member.leads && member.up == Some(true));
+    followers.sort_by_key(|member| member.behind);
+
+    let mut refusal = Error::NotApplied("not applied: no other voter is up".to_owned());
+    for follower in followers {
+        match client.transfer_leadership(follower.id).await {
+            Ok(()) => return Ok(follower.id),
+            Err(error @ Error::Rejected(_)) => refusal = error,
+            Err(error) => return Err(error),
+        }
     }
+    Err(refusal)
 }

@@ -105,7 +105,7 @@ async fn list(client: &Client, out: &mut Printer) -> Result<()> {
     // The last column, `secrets`, has only the fingerprints of the cluster secrets.
     let columns = if has_secrets { COLUMNS } else { &COLUMNS[..COLUMNS.len() - 1] };
     for member in members {
-        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind, leader_priority: _ } = &member;
+        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind } = &member;
         let role = match (leads, votes) {
             (true, _) => "leader",
             (false, true) => "follower",

@@ -38,7 +38,7 @@ fn ordinary_flags() -> [Value; 4] {
     [
         json!({
             "id": 2, "cluster": urls, "join": urls, "moved-from": urls,
-            "leader-priority": 0, "name": "a: #b", "port": 0, "listen": ["a:1", "b:1"], "listen-redis": "a:1",
+            "last-resort": true, "name": "a: #b", "port": 0, "listen": ["a:1", "b:1"], "listen-redis": "a:1",
             "advertise-peer": urls, "advertise-client": urls, "advertise-redis": "a:1",
             "redis-allow-flush": true, "allow-origin": urls, "allow-plain": true, "tls-name": hosts,
             "peer-tls-name": hosts, "listen-plain": ["a:1", "b:1"], "listen-metrics": ["a:1", "b:1"],

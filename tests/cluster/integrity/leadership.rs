@@ -1,35 +1,32 @@
-//! Tests `--leader-priority`.
+//! Tests `--last-resort`.
 
 use super::*;
 
 #[test]
-fn highest_priority_leads_whenever_it_runs() {
-    let mut cluster = Cluster::with_flags(3, &["--tick=50ms", "--leader-priority=0"]);
-    let [first, second, preferred] = &mut cluster.nodes[..] else { unreachable!() };
+fn last_resort_leads_only_without_a_fit_voter() {
+    let mut cluster = Cluster::with_flags(3, &["--tick=50ms", "--last-resort"]);
+    let [first, second, fit] = &mut cluster.nodes[..] else { unreachable!() };
     first.start();
     second.start();
     first.wait_ready();
-    preferred.set_flags(&["--tick=50ms"]);
-    preferred.start();
+    fit.set_flags(&["--tick=50ms"]);
+    fit.start();
     wait_for("member 3 leads", || (first.status()?["leader"] == 3).then_some(()));
 
-    // The first transfer names the current leader, and the others move the leadership.
-    for (id, chosen, times) in [("3", &*preferred, 1), ("1", &*first, 1), ("3", &*preferred, 2)] {
-        let (code, _, stderr) = run_at(second, &["leader", "transfer", id]);
-        assert_eq!(code, Some(0), "{stderr}");
-        chosen.wait_logged("an operator has chosen this member as the leader", times);
+    for command in [&["leader", "transfer", "1"][..], &["leader", "transfer"]] {
+        let (code, _, stderr) = run_at(second, command);
+        assert_eq!(code, Some(1), "{stderr}");
+        assert!(stderr.contains("is a last resort, so it would at once transfer leadership to member 3"), "{stderr}");
     }
 
-    assert_eq!(preferred.stop(), Some(0));
-    first.put_with_retries("leader", "a member with priority 0");
+    assert_eq!(fit.stop(), Some(0));
+    first.put_with_retries("leader", "a last resort");
 }
 
 #[test]
-fn transfer_without_id_avoids_priority_0() {
+fn transfer_without_id_avoids_a_last_resort() {
     let mut cluster = Cluster::new(3);
-    for (node, priority) in cluster.nodes.iter_mut().zip(["0", "2", "1"]) {
-        node.set_flags(&["--leader-priority", priority]);
-    }
+    cluster.nodes[0].set_flags(&["--last-resort"]);
     cluster.start_all();
     let node = &cluster.nodes[0];
     wait_for("the transfer", || (run_at(node, &["leader", "transfer", "2"]).0 == Some(0)).then_some(()));

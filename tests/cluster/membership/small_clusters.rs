@@ -14,7 +14,7 @@ fn with_small_voter() -> Cluster {
     let mut cluster = Cluster::new(3);
     let target = format!("--backup-to={}", cluster.root.path().join("backups").display());
     cluster.nodes.iter_mut().for_each(|node| node.set_flags(&[&target, "--memory-bytes=2GiB"]));
-    cluster.nodes[SMALL].set_flags(&[&target, "--memory-bytes=352MiB", "--leader-priority=0"]);
+    cluster.nodes[SMALL].set_flags(&[&target, "--memory-bytes=352MiB", "--last-resort"]);
     start_with_data(&mut cluster);
     cluster.must_agree();
     cluster

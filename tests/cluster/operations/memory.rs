@@ -134,7 +134,7 @@ fn deleting_long_keys_copies_them_only_once() {
 #[ignore = "slow"]
 fn voter_without_memory_stops_growing_writes() {
     let mut cluster = Cluster::with_flags(3, &["--quota-bytes=1GiB"]);
-    cluster.nodes[2].set_flags(&["--quota-bytes=1GiB", "--memory-bytes=128MiB", "--leader-priority=0"]);
+    cluster.nodes[2].set_flags(&["--quota-bytes=1GiB", "--memory-bytes=128MiB", "--last-resort"]);
     cluster.start_all();
     let (large, small) = (&cluster.nodes[0], &cluster.nodes[2]);
     assert_eq!(wait_reported(large, "iB (capped by the memory of member 3), --history-bytes"), Some(0));

@@ -152,7 +152,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
         Event::Nothing => {}
         Event::Transfer => drop(tokio::spawn(async move { reconfigure(&leader, Change::Lead(others[0])).await })),
         Event::Kill => {
-            // A member with a higher priority may have taken over meanwhile.
+            // A fitter voter may have taken over meanwhile.
             let current = self::leader(&lock(world)).unwrap_or(leader);
             lock(world).kill(current.id());
         }

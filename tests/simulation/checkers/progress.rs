@@ -41,9 +41,9 @@ const SLOW_SYNC_MILLIS: Millis = 1100;
 const SLOW_WRITES: usize = 4;
 const SLOW_WRITES_MILLIS_MAX: Millis = 30_000;
 /// Leadership has settled after this time without an election. A leader waits up to 8.3 s before a
-/// transfer for priority, and up to 2 s for the candidates.
+/// transfer to a fitter voter.
 const QUIET_MILLIS: Millis = 12_000;
-/// Elections before it settles: one for a faulty link, and one transfer for each higher priority.
+/// Elections before it settles: one for a faulty link, a transfer, and one if that transfer fails.
 const SETTLING_ELECTIONS_MAX: usize = 3;
 
 const FAILED_TRANSFER: &str = "exempt: a slow write may have waited for a failed transfer";
@@ -166,13 +166,13 @@ fn needed_snapshot(world: &World, majority: &Majority, id: u64, began: Millis) -
     !undelayed.contains_key(&id) || !is_majority(world, &undelayed)
 }
 
-/// Returns how long a failed leadership transfer may delay a write. A voter with a higher priority
-/// can fail just before the leader picks it, and raft waits for one election timeout.
+/// Returns how long a failed leadership transfer may delay a write. A fit voter can fail just
+/// before a last resort picks it, and raft waits for one election timeout.
 fn failed_transfer_millis(world: &World, majority: &Majority, leader: u64) -> Millis {
     let own = &world.hosts[&leader].settings;
     let mut others = world.oracle.voters().iter().filter(|id| !majority.processes.contains_key(id));
-    let is_preferred = |id| world.hosts.get(id).is_some_and(|host| host.settings.leader_priority > own.leader_priority);
-    if others.any(is_preferred) { own.election_ticks as Millis * TICK_MILLIS } else { 0 }
+    let is_fit = |id| world.hosts.get(id).is_some_and(|host| !host.settings.is_last_resort);
+    if own.is_last_resort && others.any(is_fit) { own.election_ticks as Millis * TICK_MILLIS } else { 0 }
 }
 
 /// Makes all disks equally slow. No other leader would be faster, so the current one must stay, and
@@ -186,10 +186,10 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     };
     // A transfer that is due must come first. Its target may be a voter whose removal has failed.
     let is_outranked = |world: &World| {
-        let priority = |id: &u64| world.hosts.get(id).map(|host| host.settings.leader_priority);
-        let own = newest(world).and_then(|known| priority(&known.leader));
+        let is_fit = |id: &u64| world.hosts.get(id).map(|host| !host.settings.is_last_resort);
+        let own = newest(world).and_then(|known| is_fit(&known.leader));
         let running_voters = world.running().into_iter().filter(|id| world.oracle.voters().contains(id));
-        members.iter().copied().chain(running_voters).any(|id| priority(&id) > own)
+        members.iter().copied().chain(running_voters).any(|id| is_fit(&id) > own)
     };
     if is_outranked(&lock(world)) {
         let end = lock(world).now() + SETTLE_MILLIS;
@@ -197,7 +197,7 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
         run_for(world, LED_MILLIS).await;
     }
     if is_outranked(&lock(world)) {
-        return count_exempt("exempt: the transfer to a higher priority is delayed");
+        return count_exempt("exempt: the transfer to a fitter voter is delayed");
     }
     count_reached("probe: equally slow disks");
     let before = newest(&lock(world));
@@ -320,14 +320,14 @@ mod tests {
         }
     }
 
-    /// Starts a cluster, and restarts a follower with a higher priority. Returns that follower.
-    async fn prefer_a_follower(world: &Shared, parameters: &Parameters) -> u64 {
+    /// Starts a cluster of last resorts, and restarts a follower as a fit voter. Returns that follower.
+    async fn make_a_follower_fit(world: &Shared, parameters: &Parameters) -> u64 {
         bootstrap_cluster(&mut lock(world), parameters);
         run_for(world, SETTLE_MILLIS).await;
 
         let mut world = lock(world);
         let follower = if world.leads(1) { 2 } else { 1 };
-        world.host(follower).settings.leader_priority += 1;
+        world.host(follower).settings.is_last_resort = false;
         world.kill(follower);
         world.start(follower);
         follower
@@ -338,21 +338,22 @@ mod tests {
         const LATENCY: Millis = 20;
         let mut parameters = healthy_cluster(LATENCY);
         parameters.settings.election_ticks = 15;
+        parameters.settings.is_last_resort = true;
 
-        // The first run finds out when the preferred voter wins its election.
+        // The first run finds out when the fit voter wins its election.
         let undisturbed = run_scenario(0, parameters.settings.clone(), false, async |world| {
-            let preferred = prefer_a_follower(world, &parameters).await;
-            run_while(world, 1, |world| !world.leads(preferred) && world.now() < 60_000).await;
-            assert!(lock(world).leads(preferred));
+            let fit = make_a_follower_fit(world, &parameters).await;
+            run_while(world, 1, |world| !world.leads(fit) && world.now() < 60_000).await;
+            assert!(lock(world).leads(fit));
         });
         assert_eq!(undisturbed.failure, None);
 
         // The votes took one round trip. Half a latency before that, MsgTimeoutNow was in flight.
         let during_transfer = undisturbed.simulated_millis - 2 * LATENCY - LATENCY / 2;
         let disturbed = run_scenario(0, parameters.settings.clone(), false, async |world| {
-            let preferred = prefer_a_follower(world, &parameters).await;
+            let fit = make_a_follower_fit(world, &parameters).await;
             run_until(world, during_transfer).await;
-            lock(world).freeze(preferred);
+            lock(world).freeze(fit);
             update_majority(&mut lock(world));
             let majority = lock(world).majority.clone().expect("two members are healthy");
             demand_write(&mut lock(world), majority);

@@ -35,7 +35,7 @@ pub struct Settings {
     pub shared: MemberSettings,
     pub election_ticks: usize,
     pub verify_interval: Duration,
-    pub leader_priority: u8,
+    pub is_last_resort: bool,
     /// Lengths of two queues, which an operator cannot change.
     pub requests_max: usize,
     pub peer_events_max: usize,
@@ -53,7 +53,7 @@ impl Default for Settings {
             shared: MemberSettings::new(),
             election_ticks: 10,
             verify_interval: Duration::from_secs(30 * 60),
-            leader_priority: 1,
+            is_last_resort: false,
             requests_max: 256,
             peer_events_max: 256,
         }
@@ -72,7 +72,7 @@ impl Settings {
             election_ticks,
             request_timeout,
             verify_interval: self.verify_interval,
-            leader_priority: self.leader_priority,
+            is_last_resort: self.is_last_resort,
             reserve_bytes,
             message_bytes_max,
             ..defaults.node
@@ -93,7 +93,7 @@ impl Settings {
             requests_max: pick(rng, &[4, 256]),
             peer_events_max: pick(rng, &[4, 32, 256]),
             verify_interval: Duration::from_secs(pick(rng, &[2, 10, 30, 1800])),
-            leader_priority: pick(rng, &[0, 1, 1, 1, 2]),
+            is_last_resort: rng.u32(0..3) == 0,
         }
     }
 

@@ -164,7 +164,8 @@ pub fn change(failure: ChangeFailure) -> Status {
                 precondition("re-configuration failed due to not enough started members")
             }
             Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
-            Conflict::TooOld { .. }
+            Conflict::LessFit { .. }
+            | Conflict::TooOld { .. }
             | Conflict::TooSmall { .. }
             | Conflict::JoinerUnreachable(_)
             | Conflict::ReplacementInProgress(_) => precondition(&conflict.to_string()),

@@ -235,7 +235,7 @@ impl Node {
             }
             (Request::Describe { reply }, _) => drop(reply.send(Default::default())),
             (Request::Lags { reply }, _) => {
-                channel::respond(reply, Some([(7, Lag { entries: 3, is_up: true, priority: None })].into()));
+                channel::respond(reply, Some([(7, Lag { entries: 3, is_up: true })].into()));
             }
             (Request::Verify { reply }, _) => channel::respond(reply, Default::default()),
             (Request::Positions { reply }, _) => channel::respond(reply, Default::default()),

@@ -149,8 +149,13 @@ pub enum Conflict {
     Behind(u64),
     #[error("member {0} is still catching up, and members are replaced one at a time")]
     ReplacementInProgress(u64),
-    #[error("member {0} did not take over leadership; check that it is running and has free disk space")]
+    #[error("member {0} did not take over leadership; check that it is running")]
     DoesNotTakeOver(u64),
+    #[error(
+        "member {member} {fitness}, so it would at once transfer leadership to member {fitter}; change that first, or \
+         choose another member"
+    )]
+    LessFit { member: u64, fitness: Fitness, fitter: u64 },
     #[error("to {change} would leave no quorum, because {}", describe_unresponsive(silent))]
     NoQuorum { change: Box<Change>, silent: Vec<u64> },
     #[error(
@@ -160,6 +165,37 @@ pub enum Conflict {
     TooOld { newest: u32, used: u32 },
     #[error("member {id} is too small to vote: {why}")]
     TooSmall { id: u64, why: TooSmall },
+}
+
+/// How well a voter would lead, from worst to best. A leader transfers leadership to a fitter voter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Fitness {
+    /// Its disk hangs, while the others commit entries.
+    HungDisk,
+    /// Its disk is full.
+    FullDisk,
+    /// It has failed an integrity check, and cannot repair the fault while it runs.
+    Finding,
+    /// Its disk is much slower than those of a majority.
+    SlowDisk,
+    /// It is healthy, but has [`Options::is_last_resort`](crate::Options::is_last_resort).
+    LastResort,
+    /// None of the above applies.
+    Fit,
+}
+
+/// Completes a sentence whose subject is the member.
+impl fmt::Display for Fitness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Fitness::HungDisk => "has a hung disk",
+            Fitness::FullDisk => "has a full disk",
+            Fitness::Finding => "has failed an integrity check",
+            Fitness::SlowDisk => "has a much slower disk than the others",
+            Fitness::LastResort => "is a last resort",
+            Fitness::Fit => "is fit",
+        })
+    }
 }
 
 fn describe_unresponsive(silent: &[u64]) -> String {

@@ -26,9 +26,6 @@ pub enum Call {
     Position,
     /// Exchanges integrity reports with any member.
     Integrity(IntegrityReport),
-    /// Asks any member which of the listed members it can reach now.
-    #[serde(rename = "reach")]
-    Reach(Vec<u64>),
 }
 
 /// Encodes a call or a response.

@@ -9,7 +9,7 @@
 //! so the leader must recognize a duplicate change before it proposes it.
 //!
 //! A leadership transfer takes the same path, but leaves no log entry. Only the new leader confirms
-//! it, because that member must know that an operator has overruled the priorities.
+//! it, because a transfer that has begun may still fail.
 
 use std::collections::VecDeque;
 
@@ -179,7 +179,7 @@ impl Changes {
         core: &mut Core,
         members: &Members,
         table: &PeerTable,
-        succession: &mut Succession,
+        succession: &Succession,
         peers: &dyn Peers,
         now: u64,
     ) {
@@ -235,7 +235,7 @@ impl Changes {
         core: &mut Core,
         members: &Members,
         table: &PeerTable,
-        succession: &mut Succession,
+        succession: &Succession,
         now: u64,
     ) -> Option<Waiting> {
         let request = waiting.logged.request;
@@ -250,7 +250,6 @@ impl Changes {
         // A transfer to this member is confirmed even while another change is in flight. Otherwise
         // two opposite transfers could keep undoing each other.
         if waiting.logged.change == Change::Lead(self.id) && !core.is_transferring() {
-            succession.note_chosen(core.status().term);
             waiting.requester.confirm(self.id);
             return None;
         }
@@ -280,7 +279,7 @@ impl Changes {
                 None
             }
             Decision::LeadershipTransfer(Some(to)) => {
-                if let Err(conflict) = begin_transfer(to, core, table, succession, now) {
+                if let Err(conflict) = succession.transfer_to(to, core, table, now) {
                     return waiting.reject(conflict.into());
                 }
                 waiting.attempts.open();
@@ -288,7 +287,7 @@ impl Changes {
             }
             // The change removes this member, so the next leader must propose it.
             Decision::LeadershipTransfer(None) => {
-                succession.transfer_to_best(core, table, now, |_| true);
+                succession.transfer_to_best(core, table, now);
                 Some(waiting)
             }
             Decision::Propose(change) => {
@@ -521,18 +520,6 @@ impl Changes {
             }
         }
     }
-}
-
-/// Begins the leadership transfer that an operator has requested.
-fn begin_transfer(
-    to: u64,
-    core: &mut Core,
-    table: &PeerTable,
-    succession: &mut Succession,
-    now: u64,
-) -> Result<(), Conflict> {
-    let has_begun = succession.transfer_for_operator(core, table, now, to);
-    if has_begun { Ok(()) } else { Err(Conflict::DoesNotTakeOver(to)) }
 }
 
 /// The last [`APPLIED_MAX`] applied changes, oldest first. With them, a leader recognizes a retry.

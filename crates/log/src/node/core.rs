@@ -444,27 +444,21 @@ impl Core {
     /// Starts a leadership transfer to the voter with the longest log among the candidates. Ties
     /// rotate from the highest ID to the lowest, because a voter may reject the transfer.
     ///
-    /// Returns false if there is no such voter.
-    pub fn transfer_leadership(&mut self, is_candidate: impl Fn(u64) -> bool) -> bool {
+    /// Returns that voter, or `None` if there is none.
+    pub fn transfer_leadership(&mut self, is_candidate: impl Fn(u64) -> bool) -> Option<u64> {
         if !self.is_leader() {
-            return false;
+            return None;
         }
         let voters = &self.conf_state().voters;
         let candidates = self.raft.peers().filter(|(id, _)| is_candidate(*id) && voters.contains(id));
-        let best = candidates.max_by_key(|(id, progress)| {
+        let (successor, _) = candidates.max_by_key(|(id, progress)| {
             let is_next_in_rotation = *id < self.last_successor;
             (progress.matched, is_next_in_rotation, *id)
-        });
-        let Some((successor, _)) = best else { return false };
+        })?;
 
         self.last_successor = successor;
         self.raft.transfer_leader(successor);
-        true
-    }
-
-    /// Whether the target of this node's last leadership transfer leads now.
-    pub fn follows_successor(&self) -> bool {
-        self.last_successor != 0 && self.last_successor == self.raft.leader()
+        Some(successor)
     }
 
     /// Whether this leader has begun a leadership transfer, and has not given up on it.

@@ -19,7 +19,7 @@ use crate::channel::Leadership;
 const SILENCE_MIN: Duration = Duration::from_millis(400);
 
 /// The minimum for long ticks, so that a single late heartbeat is never suspicious.
-const SILENCE_TICKS_MIN: u64 = 4;
+pub const SILENCE_TICKS_MIN: u64 = 4;
 
 /// Election timeouts for which heartbeats must be regular after a late one.
 const REGULAR_TIMEOUTS: u64 = 60;

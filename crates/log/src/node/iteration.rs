@@ -45,7 +45,7 @@ impl<A: Send + 'static> Node<A> {
         self.note_leadership();
         self.note_full_followers();
         self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
-        self.changes.propose(&mut self.core, &self.members, &self.peer_table, &mut self.succession, &*self.peers, now);
+        self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
         // Reads wait for the cluster ID, because a reader may need it.
         if self.members.cluster_id().is_some() {
             self.reads.request_index(&mut self.core, now);

@@ -23,7 +23,7 @@ use super::durable_log::OnDurable;
 use super::integrity::Loss;
 use super::members::DirectoryCheck;
 use super::snapshotter::Received;
-use super::{Node, Stopped, reach_check};
+use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use crate::clock::Timestamp;
 use crate::cluster::{BOOTSTRAP, LogSummary, Process};
@@ -37,14 +37,6 @@ fn is_from_leader(message: &Message) -> bool {
     matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgReadIndexResp | MsgTimeoutNow)
 }
 
-fn is_about_a_vote(message: &Message) -> bool {
-    use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse, MsgRequestVote, MsgRequestVoteResponse};
-    matches!(
-        message.get_msg_type(),
-        MsgRequestPreVote | MsgRequestPreVoteResponse | MsgRequestVote | MsgRequestVoteResponse
-    )
-}
-
 impl<A: Send + 'static> Node<A> {
     pub(super) fn send(&self, messages: Vec<Message>) {
         if messages.is_empty() {
@@ -53,7 +45,6 @@ impl<A: Send + 'static> Node<A> {
         let header = self.header();
         let has_watchers = self.has_watchers.load(Ordering::Relaxed);
         let add_header = |mut message: Message| {
-            self.succession.tag_transfer(&mut message);
             if has_watchers && message.get_msg_type() == MessageType::MsgAppendResponse {
                 raft_rs::tag_watchers(&mut message);
             }
@@ -71,8 +62,8 @@ impl<A: Send + 'static> Node<A> {
             is_full: self.wal.is_full(),
             is_congested: self.commits.backlog_bytes() as u64 > self.snapshotter.policy().in_flight_bytes_max(),
             is_corrupt: self.integrity.is_corrupt(),
-            is_on_probation: self.succession.is_on_probation(self.now),
-            priority: self.settings.leader_priority,
+            is_slow: self.succession.is_slow(),
+            is_last_resort: self.settings.is_last_resort,
             disk_latency: self.wal.latency.current,
         }
     }
@@ -224,7 +215,7 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("diverged");
             return Ok(());
         }
-        self.peer_table.note_health(from, packet.header.health, self.now);
+        self.peer_table.note_health(from, packet.header.health);
         self.on_message(packet.message, packet.header.time)
     }
 
@@ -251,9 +242,6 @@ impl<A: Send + 'static> Node<A> {
 
         self.peer_table.note_message(message.from, self.now);
         self.election.heard(message.from);
-        if is_about_a_vote(&message) {
-            self.succession.on_vote(&message, &self.core);
-        }
         if let Some(time) = time
             && is_from_leader(&message)
             && message.term >= self.core.status().term
@@ -274,12 +262,9 @@ impl<A: Send + 'static> Node<A> {
                 self.members.vote_guard.hold_vote(message);
             }
             MessageType::MsgTimeoutNow if !self.members.may_vote() => self.count_rejected("no vote yet"),
-            // As leader, this member would reject all writes. The current leader tries another one.
-            MessageType::MsgTimeoutNow if self.wal.is_full() => self.count_rejected("log full"),
             MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("disk slow"),
             MessageType::MsgTimeoutNow => {
                 self.election.note_transfer(message.term);
-                self.succession.on_transfer(&message);
                 self.core.step(message);
             }
             // The leader must not count on this member, and the responses would block on the disk.
@@ -397,7 +382,6 @@ impl<A: Send + 'static> Node<A> {
                 }
                 channel::respond(reply, to_json(&self.integrity.report(self.header(), &self.core, self.now)));
             }
-            Ok(Call::Reach(voters)) => reach_check::respond(&*self.peers, &self.members, &voters, reply),
             Err(error) => debug!(%error, "ignoring a call that this version does not know"),
         }
     }

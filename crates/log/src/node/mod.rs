@@ -16,7 +16,6 @@
 //! | `peer_table` | which members are up, their health, and for how long they have been silent |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
-//! | `reach_check`, `leader_failures` | whether a preferred member is able to lead |
 //! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `log_comparison`, `integrity_report` | when two logs contradict each other, and what peers report |
 //! | `messages`, `call` | requests and messages from peers |
@@ -58,7 +57,6 @@ mod integrity;
 mod integrity_report;
 mod invariants;
 mod iteration;
-mod leader_failures;
 mod liveness_check;
 mod log_comparison;
 mod logged_change;
@@ -70,7 +68,6 @@ pub(crate) mod notice;
 mod peer_table;
 mod pending;
 mod proposals;
-mod reach_check;
 mod reads;
 mod replay;
 mod report;
@@ -152,9 +149,8 @@ pub struct Settings {
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
-    /// Among equally healthy voters, the one with the highest priority leads. 0 also delays
-    /// campaigns.
-    pub leader_priority: u8,
+    /// Whether this member leads only if no other voter is fit to. It also campaigns late.
+    pub is_last_resort: bool,
     /// How often the member verifies its memory and its files.
     pub verify_interval: Duration,
     /// Whether the member loses its data when it stops.
@@ -227,7 +223,7 @@ impl<A: Send + 'static> Node<A> {
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
         members.state_bytes = io.checks.state_bytes.clone();
-        if settings.leader_priority == 0 {
+        if settings.is_last_resort {
             core.delay_campaigns();
         }
 
@@ -248,7 +244,7 @@ impl<A: Send + 'static> Node<A> {
             core,
             peer_table: PeerTable::new(id, election_ticks as u64),
             election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
-            succession: Succession::new(settings.tick, election_ticks),
+            succession: Succession::default(),
             members,
             changes: Changes::new(id, boot, applied_changes),
             wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
@@ -307,8 +303,8 @@ impl<A: Send + 'static> Node<A> {
         if self.is_removed() {
             return Err(self.removal());
         }
-        // This member may lead before its first tick, and must know its own priority by then.
-        self.peer_table.note_health(self.settings.id, self.health(), self.now);
+        // This member may lead before its first tick, and must know its own health by then.
+        self.peer_table.note_health(self.settings.id, self.health());
 
         let mut ticks = tokio::time::interval(self.settings.tick);
         // Skip missed ticks after a pause. Otherwise the node would start an election before it
@@ -375,7 +371,7 @@ impl<A: Send + 'static> Node<A> {
         self.observe();
         self.advance_election_clock();
         self.maintain_members();
-        self.transfer_if_outranked();
+        self.succession.tick(&mut self.core, &self.peer_table, self.now);
         self.expire_requests();
         self.check_integrity()
     }
@@ -388,7 +384,7 @@ impl<A: Send + 'static> Node<A> {
         self.integrity.checks.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
         self.wal.latency.tick();
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
-        self.peer_table.note_health(self.settings.id, self.health(), self.now);
+        self.peer_table.note_health(self.settings.id, self.health());
         self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
     }
 
@@ -409,11 +405,6 @@ impl<A: Send + 'static> Node<A> {
         self.metrics.raft_voters.set(conf_state.voters.len() as i64);
         self.metrics.raft_learners.set(conf_state.learners.len() as i64);
         self.metrics.raft_is_learner.set(is_learner.into());
-    }
-
-    fn transfer_if_outranked(&mut self) {
-        let ask = |question: &_| reach_check::ask(&*self.peers, question);
-        self.succession.tick(&mut self.core, &mut self.peer_table, &ask, self.now);
     }
 
     /// Fails the writes and reads that have reached their deadline.
@@ -477,6 +468,7 @@ impl<A: Send + 'static> Node<A> {
         self.proposals.leader_changed(leader);
         if leader != 0 {
             self.reads.leader_changed();
+            self.succession.on_elected(leader, &self.core, &self.peer_table, self.now);
         }
     }
 
@@ -603,7 +595,7 @@ impl<A: Send + 'static> Node<A> {
 
     /// Begins a graceful shutdown. A leader first transfers leadership.
     fn begin_stop(&mut self) {
-        let has_successor = self.succession.transfer_to_best(&mut self.core, &self.peer_table, self.now, |_| true);
+        let has_successor = self.succession.transfer_to_best(&mut self.core, &self.peer_table, self.now);
         let wait_ticks = if has_successor { self.settings.election_ticks as u64 } else { 0 };
         self.stop_by = Some(self.now + wait_ticks);
     }

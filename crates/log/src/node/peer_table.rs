@@ -37,8 +37,6 @@ pub struct Peer {
     pub is_attached: bool,
     /// Whether it knew no leader when it accepted the last handshake.
     pub is_leaderless: bool,
-    /// When it last failed as the leader.
-    pub failed_at: Option<u64>,
     /// When it last responded to an append.
     pub append_response_at: u64,
     /// The number of the newest liveness check to which it has responded.
@@ -163,17 +161,8 @@ impl PeerTable {
         peer.silent_since = Some(now + 1);
     }
 
-    /// Records a member's health. A member that begins a probation has just given up leadership for
-    /// its health, which counts as a failure.
-    pub fn note_health(&mut self, id: u64, health: Health, now: u64) {
-        if health.is_on_probation && !self.get(id).health.is_on_probation {
-            self.note_failure(id, now);
-        }
+    pub fn note_health(&mut self, id: u64, health: Health) {
         self.row(id).health = health;
-    }
-
-    pub fn note_failure(&mut self, id: u64, now: u64) {
-        self.row(id).failed_at = Some(now);
     }
 
     pub fn note_append_response(&mut self, id: u64, now: u64) {
@@ -247,7 +236,7 @@ mod tests {
         assert_eq!([15, 16].map(|now| table.is_up(2, now)), [true, false]);
         assert_eq!([35, 36].map(|now| table.was_up_within(3, 2, now)), [true, false]);
         assert!(table.may_lead(2, 15));
-        table.note_health(2, Health { is_congested: true, ..Health::default() }, 5);
+        table.note_health(2, Health { is_congested: true, ..Health::default() });
         assert!(table.is_up(2, 15) && !table.may_lead(2, 15), "its service would respond late");
     }
 

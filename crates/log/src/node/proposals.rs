@@ -339,7 +339,7 @@ mod tests {
     fn write_during_transfer_waits_for_next_leader() {
         let (mut proposals, mut core) = leader(&[1, 2]);
         let (mut wal, _disk) = new_log(8 << 10, 0);
-        assert!(core.transfer_leadership(|_| true));
+        assert!(core.transfer_leadership(|_| true).is_some());
         let mut response = write(&mut proposals, 5);
         propose(&mut proposals, &mut core, &mut wal, 0);
         assert!(response.try_recv().is_err());

@@ -448,7 +448,7 @@ mod tests {
                 seed: 0,
                 request_timeout: std::time::Duration::from_secs(5),
                 reserve_bytes: 0,
-                leader_priority: 1,
+                is_last_resort: false,
                 is_temporary: false,
                 verify_interval: std::time::Duration::from_secs(1800),
                 message_bytes_max: 1 << 20,

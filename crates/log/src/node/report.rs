@@ -166,8 +166,7 @@ impl<A: Send + 'static> Node<A> {
         for id in self.members.iter().map(|member| member.id) {
             let progress = self.core.progress(id)?;
             let is_up = self.peer_table.is_up(id, self.now);
-            let priority = is_up.then(|| self.peer_table.get(id).health.priority);
-            lags.insert(id, Lag { entries: last.saturating_sub(progress.matched), is_up, priority });
+            lags.insert(id, Lag { entries: last.saturating_sub(progress.matched), is_up });
         }
         Some(lags)
     }

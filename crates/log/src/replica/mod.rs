@@ -272,13 +272,13 @@ impl<S: StateMachine> Prepared<S> {
         let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().checks.clone());
 
         let seed = getrandom::u64().map_err(wal::Error::Random)?;
-        let Options { tick, election_ticks, request_timeout, leader_priority, tls, .. } = options;
+        let Options { tick, election_ticks, request_timeout, is_last_resort, tls, .. } = options;
         let defaults = WireOptions::new(&opened, profile, seed, data_dir.metrics.clone());
         let node = node::Settings {
             tick,
             election_ticks,
             request_timeout,
-            leader_priority,
+            is_last_resort,
             is_temporary: data_dir.disk.is_temporary(),
             ..defaults.node
         };

@@ -41,8 +41,9 @@ pub struct Options {
     pub settings: MemberSettings,
     /// When to take snapshots, and how many to keep.
     pub snapshots: Policy,
-    /// Among equally healthy voters, the one with the highest priority leads. The default is 1.
-    pub leader_priority: u8,
+    /// Whether this member leads only if no other voter is [fit](crate::Fitness) to. It also
+    /// campaigns later than the others. The default is false.
+    pub is_last_resort: bool,
     /// How members authenticate each other. The default is plain text without authentication.
     pub tls: Tls,
     /// A socket for the peer port, which the member then does not bind itself.
@@ -126,7 +127,7 @@ impl Options {
             request_timeout: Duration::from_secs(5),
             settings: MemberSettings::new(),
             snapshots: Policy::default(),
-            leader_priority: 1,
+            is_last_resort: false,
             tls: Tls::default(),
             peer_listener: None,
             memory_probe: None,

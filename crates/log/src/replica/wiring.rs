@@ -119,7 +119,7 @@ impl WireOptions {
             // Log space that stays free, so that the member can still vote on a full disk.
             reserve_bytes: 1 << 20,
             message_bytes_max: 1 << 20,
-            leader_priority: 1,
+            is_last_resort: false,
             verify_interval: Duration::from_secs(30 * 60),
             is_temporary: false,
         };

@@ -316,7 +316,8 @@ mod tests {
             (10, Health { is_full: true, ..none }),
             (11, Health { is_congested: true, ..none }),
             (12, Health { is_corrupt: true, ..none }),
-            (13, Health { is_on_probation: true, ..none }),
+            (13, Health { is_slow: true, ..none }),
+            (14, Health { is_last_resort: true, ..none }),
         ] {
             let bytes = bincode::serialize(&Header { health, ..Header::default() }).unwrap();
             assert_eq!(bytes[offset], 1, "{health:?}");

@@ -46,10 +46,11 @@ pub struct Health {
     pub is_congested: bool,
     /// An integrity check has failed, and the member cannot repair the fault while it runs.
     pub is_corrupt: bool,
-    /// It has recently given up leadership because of its health.
-    pub is_on_probation: bool,
-    /// Its leader priority.
-    pub priority: u8,
+    /// Its disk is much slower than those of a majority. Only a leader hears from enough members to
+    /// tell.
+    pub is_slow: bool,
+    /// It should lead only if no other voter is fit to.
+    pub is_last_resort: bool,
     /// `None` until the member has measured enough appends.
     pub disk_latency: Option<DiskLatency>,
 }

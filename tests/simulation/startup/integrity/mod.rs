@@ -53,15 +53,16 @@ enum Fault {
     SlowEverywhere,
     SlowBeforeTransfer,
     SlowWhileLeading,
-    Priorities,
+    OneFitVoter,
     BrokenLink(LinkFault),
-    PreferredCrashes,
-    PriorityZero,
+    FitLeaderCrashes,
+    LastResortWins,
     FullLeader,
+    FailedTransfer,
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 24] = [
+const FAULTS: [(Fault, u64); 25] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -79,13 +80,14 @@ const FAULTS: [(Fault, u64); 24] = [
     (Fault::SlowEverywhere, 2),
     (Fault::SlowBeforeTransfer, 3),
     (Fault::SlowWhileLeading, 3),
-    (Fault::Priorities, 2),
+    (Fault::OneFitVoter, 2),
     (Fault::BrokenLink(LinkFault::LosesAll), 3),
-    (Fault::PreferredCrashes, 3),
-    (Fault::PriorityZero, 2),
+    (Fault::FitLeaderCrashes, 3),
+    (Fault::LastResortWins, 2),
     (Fault::RollbackUnderLeader, 3),
     (Fault::BrokenLink(LinkFault::LosesLarge), 3),
     (Fault::FullLeader, 3),
+    (Fault::FailedTransfer, 5),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -159,11 +161,12 @@ impl Scenario {
             Fault::SlowEverywhere => self.slow_down_all().await,
             Fault::SlowBeforeTransfer => self.slow_down_before_transfer().await,
             Fault::SlowWhileLeading => self.slow_down_while_leading().await,
-            Fault::Priorities => self.vary_priorities().await,
-            Fault::BrokenLink(fault) => self.break_link_of_preferred(fault).await,
-            Fault::PreferredCrashes => self.crash_preferred_leader().await,
-            Fault::PriorityZero => self.elect_priority_zero().await,
+            Fault::OneFitVoter => self.restart_only_fit_voter().await,
+            Fault::BrokenLink(fault) => self.break_link_of_fit_voter(fault).await,
+            Fault::FitLeaderCrashes => self.crash_fit_leader().await,
+            Fault::LastResortWins => self.elect_last_resort().await,
             Fault::FullLeader => self.fill_disk_of_leader().await,
+            Fault::FailedTransfer => self.fail_transfer().await,
         }
         self.converge().await;
     }

@@ -142,7 +142,6 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
         leads: *leads,
         up,
         behind: lag.map(|lag| lag.entries),
-        leader_priority: lag.and_then(|lag| lag.priority),
     })
 }
 

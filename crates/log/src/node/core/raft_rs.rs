@@ -22,9 +22,6 @@ use crate::node::memory_log::MemoryLog;
 /// The context of an append response from a follower with watchers. Part of the peer protocol.
 const WATCHERS_CONTEXT: &[u8] = b"w";
 
-/// The context of a `MsgTimeoutNow` that an operator has requested. Part of the peer protocol.
-const OPERATOR_CONTEXT: &[u8] = b"operator";
-
 /// One node's instance of raft-rs.
 pub(super) struct RaftRs {
     raw: RawNode<MemoryLog>,
@@ -346,18 +343,4 @@ pub fn tag_watchers(append_response: &mut Message) {
 
 pub fn has_watchers_tag(append_response: &Message) -> bool {
     append_response.context == WATCHERS_CONTEXT
-}
-
-/// Tells the next leader that an operator has chosen it, in a field that raft ignores.
-pub fn tag_operator(timeout_now: &mut Message) {
-    timeout_now.context = OPERATOR_CONTEXT.into();
-}
-
-pub fn has_operator_tag(timeout_now: &Message) -> bool {
-    timeout_now.context == OPERATOR_CONTEXT
-}
-
-/// Whether `message` is the vote request of a candidate to which the leader transfers leadership.
-pub fn is_transfer_vote_request(message: &Message) -> bool {
-    message.get_msg_type() == MessageType::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER
 }

@@ -553,7 +553,7 @@ fn voter_that_is_up_with_longest_log_takes_over() {
         core.propose(write(1)).unwrap();
         settle(&mut core, others);
     }
-    assert!(core.transfer_leadership(|id| id != 4));
+    assert!(core.transfer_leadership(|id| id != 4).is_some());
     assert_eq!(core.raft.transferee(), Some(3));
     assert_eq!(core.propose(write(2)), Err(Rejection::NoLeader), "the next leader would lack it");
     assert_eq!(

@@ -35,7 +35,7 @@ use crate::replica::data_dir::DataDir;
 use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::{Error, StateMachine};
 use crate::status::{NodeStatus, PeerStatus};
-use crate::transport::{Event, ForwardError, ForwardFuture, Header, Health, OutgoingSnapshot, Packet};
+use crate::transport::{Event, ForwardError, ForwardFuture, Header, OutgoingSnapshot, Packet};
 use crate::wal::disk_memory::MemoryDisk;
 use crate::wal::snapshot::Meta;
 use crate::wal::writer::ManualWriter;
@@ -161,9 +161,9 @@ impl FakePeers {
         self.events.try_send(event).ok();
     }
 
-    /// Sends a message from a healthy member with the default priority.
+    /// Sends a message from a healthy member.
     fn deliver(&self, message: Message) {
-        let header = Header { term: message.term, health: healthy(), ..Header::default() };
+        let header = Header { term: message.term, ..Header::default() };
         self.emit(Event::Message(Packet { header, message }));
     }
 
@@ -285,10 +285,6 @@ impl Peers for FakePeers {
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async {})
     }
-}
-
-pub fn healthy() -> Health {
-    Health { priority: 1, ..Health::default() }
 }
 
 /// Returns the response of a member that accepts everything.

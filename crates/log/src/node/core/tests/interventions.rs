@@ -92,28 +92,6 @@ fn liveness_probe_is_echoed_and_confirms_no_read() {
 }
 
 #[test]
-fn vote_request_reveals_a_transfer() {
-    for is_transfer in [false, true] {
-        let mut core = new_core(&[1, 2, 3], &[]);
-        responses(&mut core, message(MsgHeartbeat, 2, 2));
-        if is_transfer {
-            let mut timeout_now = message(MsgTimeoutNow, 2, 2);
-            raft_rs::tag_operator(&mut timeout_now);
-            core.step(timeout_now);
-        } else {
-            core.campaign();
-            core.step(message(MsgRequestPreVoteResponse, 2, 3));
-        }
-        let vote = core.handle_ready().writes.pop().unwrap();
-        core.persisted(vote.number);
-
-        let request = core.handle_ready().messages.pop().unwrap();
-        assert_eq!(request.get_msg_type(), MsgRequestVote);
-        assert_eq!(raft_rs::is_transfer_vote_request(&request), is_transfer);
-    }
-}
-
-#[test]
 fn replacement_enters_no_joint_consensus() {
     let mut core = leader();
     let single = |change_type, node_id| ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
