@@ -54,6 +54,16 @@ impl Member {
     }
 }
 
+/// Why a learner is not an ordinary new member, which the leader promotes once it has caught up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LearnerReason {
+    /// It stays a learner until an operator promotes it.
+    AwaitsOperator,
+    /// It replaces a voter that has lost its data, so its settings count like a voter's.
+    ReplacesVoter,
+}
+
 /// A member that the cluster has removed automatically. Its machine may rejoin under a new ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evicted {

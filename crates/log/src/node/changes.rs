@@ -453,9 +453,9 @@ impl Changes {
 
         let ConfState { voters, learners, .. } = core.conf_state();
         // Only a learner that will soon vote delays the replacement. That excludes one that waits
-        // for an operator (is *held*), has too little memory, is silent, or is stuck.
+        // for an operator, has too little memory, is silent, or is stuck.
         let is_catching_up = |id: &&u64| {
-            !members.is_held(**id)
+            !members.awaits_operator(**id)
                 && members.check_memory(**id).is_ok()
                 && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
                 && !self.catch_up.is_stuck(**id, table, now)
@@ -472,7 +472,7 @@ impl Changes {
         self.catch_up.retain(&learners);
         for id in learners {
             let has_caught_up = self.catch_up.advance(id, core, table, now);
-            if !has_caught_up || members.is_held(id) {
+            if !has_caught_up || members.awaits_operator(id) {
                 continue;
             }
 

@@ -171,7 +171,7 @@ impl Members {
                     return Err(Conflict::AddressInUse { url: other.urls[0].clone(), id: other.id }.into());
                 }
                 // If the old member waited for an operator to promote it, so does the new one.
-                stays_learner |= self.is_held(old.id);
+                stays_learner |= self.awaits_operator(old.id);
                 self.unused_id(join_request.id)
             }
             // An operator adds the same URLs a second time.

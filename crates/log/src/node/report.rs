@@ -35,7 +35,7 @@ impl<A: Send + 'static> Node<A> {
             profile: self.members.profile(member.id),
             secrets: Vec::new(),
             votes: self.core.conf_state().voters.contains(&member.id),
-            stays_learner: self.members.is_held(member.id),
+            stays_learner: self.members.awaits_operator(member.id),
             is_too_small: self.core.conf_state().learners.contains(&member.id)
                 && self.members.check_memory(member.id).is_err(),
             progress: self.core.progress(member.id),

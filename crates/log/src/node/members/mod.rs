@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
 use crate::channel::{Change, Conflict, Directory, JoinRequest};
-use crate::cluster::{ClusterId, Evicted, Member, PeerUrl, Process, Profile};
+use crate::cluster::{ClusterId, Evicted, LearnerReason, Member, PeerUrl, Process, Profile};
 use crate::discovery::ClusterView;
 use crate::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
 use crate::wal::snapshot::Meta;
@@ -43,10 +43,8 @@ pub struct Members {
     members: BTreeMap<u64, Member>,
     address_book: AddressBook,
     voters: BTreeSet<u64>,
-    /// Learners that wait until an operator promotes them.
-    held: BTreeSet<u64>,
-    /// Learners that replace a voter which has lost its data. Their settings count like a voter's.
-    replacements: BTreeSet<u64>,
+    /// The learners that are not ordinary new members.
+    learner_reasons: BTreeMap<u64, LearnerReason>,
     removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     evicted: Vec<Evicted>,
@@ -107,8 +105,7 @@ impl Members {
         self.members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
         self.address_book.on_members_changed(self.id, &self.members);
         self.voters = meta.voters.iter().copied().collect();
-        self.held = meta.held.clone();
-        self.replacements = meta.replacements.clone();
+        self.learner_reasons = meta.learner_reasons.clone();
         self.removed = meta.removed.clone();
         self.evicted = meta.evicted.clone();
         self.command_format = meta.command_format;
@@ -141,8 +138,7 @@ impl Members {
             initial_members: self.initial_members.clone(),
             processes: self.logged.clone(),
             command_format: self.command_format,
-            held: self.held.clone(),
-            replacements: self.replacements.clone(),
+            learner_reasons: self.learner_reasons.clone(),
             removed: self.removed.clone(),
             evicted: self.evicted.clone(),
         }
@@ -236,8 +232,13 @@ impl Members {
     }
 
     /// Whether this learner waits until an operator promotes it.
-    pub fn is_held(&self, id: u64) -> bool {
-        self.held.contains(&id)
+    pub fn awaits_operator(&self, id: u64) -> bool {
+        self.learner_reasons.get(&id) == Some(&LearnerReason::AwaitsOperator)
+    }
+
+    /// Whether this member votes, or replaces one that did. Only such members' settings count.
+    fn counts_as_voter(&self, id: u64) -> bool {
+        self.voters.contains(&id) || self.learner_reasons.get(&id) == Some(&LearnerReason::ReplacesVoter)
     }
 
     pub fn is_removed(&self, id: u64) -> bool {
@@ -423,7 +424,8 @@ impl Members {
 
     /// Passes the current settings of the voters and of this member on to the handles.
     fn publish_settings(&self) {
-        let voters = self.voters.union(&self.replacements).map(|id| (*id, self.settings_of(*id))).collect();
+        let voters = self.members.keys().copied().filter(|id| self.counts_as_voter(*id));
+        let voters = voters.map(|id| (id, self.settings_of(id))).collect();
         let own = self.processes.get(&self.id).map(|own| own.profile.settings.clone());
         self.settings.send_modify(|settings| {
             settings.voters = voters;
@@ -461,8 +463,7 @@ impl Members {
             }
             Change::Join(request) => self.apply_join(request),
             Change::Promote(id) => {
-                self.held.remove(id);
-                self.replacements.remove(id);
+                self.learner_reasons.remove(id);
             }
             Change::Remove(id) => {
                 // The machine must not rejoin with the directory of an earlier member at its URLs.
@@ -495,8 +496,7 @@ impl Members {
 
     fn remove(&mut self, id: u64) {
         self.members.remove(&id);
-        self.held.remove(&id);
-        self.replacements.remove(&id);
+        self.learner_reasons.remove(&id);
         self.processes.remove(&id);
         self.logged.remove(&id);
         self.removed.insert(id);
@@ -507,17 +507,16 @@ impl Members {
     fn apply_join(&mut self, request: &JoinRequest) {
         let id = request.id;
         self.members.insert(id, Member { id, urls: request.urls.clone() });
-        if request.stays_learner {
-            self.held.insert(id);
-        }
 
-        // A lost disk must change no setting. So the voter's values stay in effect while its
-        // replacement catches up.
         let mut settings = MemberSettings::new();
-        if let Some(old) = request.replaces
-            && (self.voters.contains(&old) || self.replacements.contains(&old))
+        if request.stays_learner {
+            self.learner_reasons.insert(id, LearnerReason::AwaitsOperator);
+        } else if let Some(old) = request.replaces
+            && self.counts_as_voter(old)
         {
-            self.replacements.insert(id);
+            self.learner_reasons.insert(id, LearnerReason::ReplacesVoter);
+            // A lost disk must change no setting. So the voter's values stay in effect while its
+            // replacement catches up.
             settings = self.logged.get(&old).map(|process| process.profile.settings.clone()).unwrap_or_default();
         }
         if let Some(Directory { directory_id, command_format }) = request.directory {
@@ -559,10 +558,10 @@ impl Members {
             assert_eq!(self.voters.contains(id), voters.contains(id), "whether member {id} votes");
             assert!(!self.removed.contains(id), "member {id} has the ID of a removed member");
         }
-        for id in &self.replacements {
+        for id in self.learner_reasons.keys() {
             assert!(learners.contains(id), "member {id} waits for its promotion, but is not a learner");
         }
-        for id in self.held.iter().chain(self.logged.keys()) {
+        for id in self.logged.keys() {
             assert!(self.members.contains_key(id), "{id} is not a member, but has state left");
         }
     }

@@ -238,7 +238,7 @@ async fn joining_directory_gets_one_id() {
     assert!(is_conflict(&taken, "http://c:4 is the address of member 6"), "{taken:?}");
 }
 
-/// A held learner replicates the log but is never promoted automatically.
+/// A learner that awaits an operator replicates the log, but is never promoted automatically.
 #[tokio::test(start_paused = true)]
 async fn held_learner_votes_once_promoted() {
     let node = TestNode::leader().await;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{BOOTSTRAP, ClusterId, Evicted, LogPosition, Member, Process};
+use crate::cluster::{BOOTSTRAP, ClusterId, Evicted, LearnerReason, LogPosition, Member, Process};
 
 /// A snapshot's log position, and the cluster membership at that position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,16 +40,12 @@ pub struct Meta {
     pub processes: BTreeMap<u64, Process>,
     /// The newest command format in the log.
     pub command_format: u32,
-    /// Learners that wait until an operator promotes them.
-    pub held: BTreeSet<u64>,
+    /// The learners that are not ordinary new members, by ID.
+    pub learner_reasons: BTreeMap<u64, LearnerReason>,
     /// The IDs of removed members. They are never used again.
     pub removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub evicted: Vec<Evicted>,
-    /// Learners that replace a voter which has lost its data.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub replacements: BTreeSet<u64>,
 }
 
 impl Meta {
