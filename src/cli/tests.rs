@@ -110,8 +110,8 @@ fn durations_accept_fractions_and_mixed_units() {
     for (text, millis) in
         [("0s", 0), ("250ms", 250), ("1.5s", 1500), ("5m", 300_000), ("1h30m", 5_400_000), ("2d", 172_800_000)]
     {
-        let config = serve(&format!("--snapshot-interval {text}")).unwrap();
-        assert_eq!(config.snapshot_interval, Duration::from_millis(millis), "{text}");
+        let config = serve(&format!("--backup-verify-interval {text}")).unwrap();
+        assert_eq!(config.backups.backup_verify_interval, Some(Duration::from_millis(millis)), "{text}");
     }
 }
 

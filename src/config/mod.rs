@@ -203,9 +203,10 @@ pub struct Config {
     #[arg(long, value_name = "DIR", help_heading = "Storage")]
     pub data_dir: Option<PathBuf>,
 
-    /// Size of a WAL segment file, 16MiB to 1GiB
-    #[arg(long, value_name = "BYTES", default_value = "64MiB", help_heading = "Storage")]
+    /// Size of a WAL segment file, 16MiB to 1GiB. Only for tests
+    #[arg(long, hide = true, value_name = "BYTES", default_value = "64MiB")]
     #[arg(default_value_if("temporary", "true", "16MiB"), value_parser = bytes(ranges::WAL_SEGMENT_BYTES))]
+    #[doc(hidden)]
     pub wal_segment_bytes: u64,
 
     /// Memory that this member may use [default: the limit of its machine, container or service]
@@ -243,14 +244,9 @@ pub struct Config {
     #[arg(help_heading = "Snapshots")]
     pub snapshot_log_bytes: u64,
 
-    /// Take a snapshot at this interval, if anything was written; 0s disables it
-    #[arg(long, value_name = "TIME", default_value = "0s", help_heading = "Snapshots")]
-    #[arg(value_parser = duration(ranges::SNAPSHOT_INTERVAL))]
-    pub snapshot_interval: Duration,
-
-    /// Number of snapshot files to keep
-    #[arg(long, value_name = "FILES", default_value = "2", value_parser = number(ranges::SNAPSHOT_KEEP))]
-    #[arg(help_heading = "Snapshots")]
+    /// Number of snapshot files to keep. Only for tests
+    #[arg(long, hide = true, value_name = "FILES", default_value = "2", value_parser = number(ranges::SNAPSHOT_KEEP))]
+    #[doc(hidden)]
     pub snapshot_keep: usize,
 
     /// Heartbeat interval. Use the same value on all members
@@ -450,7 +446,6 @@ impl Config {
             snapshots: SnapshotPolicy {
                 writes: self.snapshot_count,
                 log_bytes: self.snapshot_log_bytes,
-                interval: self.snapshot_interval,
                 files: self.snapshot_keep,
                 memory_bytes_max,
             },

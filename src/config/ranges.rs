@@ -19,7 +19,6 @@ pub const QUOTA_BYTES: RangeInclusive<u64> = 1 << 20..=1 << 50;
 pub const HISTORY_BYTES: RangeInclusive<u64> = 0..=1 << 50;
 pub const SNAPSHOT_COUNT: RangeInclusive<u64> = 1..=u64::MAX;
 pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = 8 << 10..=1 << 40;
-pub const SNAPSHOT_INTERVAL: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(7 * DAY_SECONDS);
 pub const SNAPSHOT_KEEP: RangeInclusive<usize> = 1..=1000;
 pub const TICK: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 /// With fewer than three ticks, one delayed heartbeat would start an election.
@@ -45,7 +44,6 @@ pub fn check(config: &Config) -> Result<(), String> {
     within("history-bytes", config.history_bytes, HISTORY_BYTES)?;
     within("snapshot-count", config.snapshot_count, SNAPSHOT_COUNT)?;
     within("snapshot-log-bytes", config.snapshot_log_bytes, SNAPSHOT_LOG_BYTES)?;
-    within("snapshot-interval", config.snapshot_interval, SNAPSHOT_INTERVAL)?;
     within("snapshot-keep", config.snapshot_keep, SNAPSHOT_KEEP)?;
     within("tick", config.tick, TICK)?;
     within("election-ticks", config.election_ticks, ELECTION_TICKS)?;

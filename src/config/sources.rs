@@ -95,7 +95,8 @@ pub fn parse(
             argument.push(value);
             args.insert(2, argument);
         }
-        if ![file::FLAG, TEMPORARY].contains(&name) {
+        let is_unused_test_flag = flag.is_hide_set() && source == Source::Default;
+        if ![file::FLAG, TEMPORARY].contains(&name) && !is_unused_test_flag {
             let is_boolean = Kind::of(flag).is_boolean;
             flags.push(flag);
             settings.push(Setting { name: name.to_owned(), value: None, is_boolean, source });

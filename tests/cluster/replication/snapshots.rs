@@ -146,7 +146,7 @@ fn lagging_follower_catches_up_by_snapshot() {
 #[test]
 #[ignore = "slow"]
 fn follower_installs_snapshot_while_taking_its_own() {
-    check_catch_up_by_snapshot(&[SMALL, &["--snapshot-interval", "100ms"]].concat());
+    check_catch_up_by_snapshot(&[SMALL, &["--snapshot-count", "1"]].concat());
 }
 
 fn check_catch_up_by_snapshot(flags: &[&str]) {

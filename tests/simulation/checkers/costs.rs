@@ -235,8 +235,7 @@ pub fn count_snapshot(world: &mut World, id: u64, generation: u64) {
     process.snapshots_taken += 1;
     let log_bytes = process.log_bytes();
     let Process { snapshots_taken, snapshots_sent, writes, started, .. } = *process;
-    let by_time = (now - started).checked_div(settings.snapshot_interval.as_millis() as u64).unwrap_or(0);
-    let due = writes / settings.snapshot_count + log_bytes / settings.snapshot_log_bytes + by_time;
+    let due = writes / settings.snapshot_count + log_bytes / settings.snapshot_log_bytes;
     // A verification copies the state, too. It is due regularly, after a rejected transfer, and after
     // a finding, which may also need a repair.
     let verifications = process.metrics.integrity_verifications.get();

@@ -27,8 +27,6 @@ pub struct Settings {
     pub segment_bytes: u64,
     pub snapshot_count: u64,
     pub snapshot_log_bytes: u64,
-    /// Zero turns it off.
-    pub snapshot_interval: Duration,
     pub snapshot_keep: usize,
     pub request_timeout: Duration,
     /// The shared settings of the store and the backups.
@@ -47,7 +45,6 @@ impl Default for Settings {
             segment_bytes: 16 << 10,
             snapshot_count: 100,
             snapshot_log_bytes: 128 << 10,
-            snapshot_interval: Duration::ZERO,
             snapshot_keep: 2,
             request_timeout: Duration::from_secs(5),
             shared: MemberSettings::new(),
@@ -85,7 +82,6 @@ impl Settings {
             segment_bytes: pick(rng, &[12 << 10, 16 << 10, 64 << 10]) + rng.u64(0..8),
             snapshot_count: pick(rng, &[5, 20, 50, 200, 1_000_000]),
             snapshot_log_bytes: pick(rng, &[1 << 10, 16 << 10, 128 << 10]),
-            snapshot_interval: Duration::from_secs(pick(rng, &[0, 0, 0, 3, 20])),
             snapshot_keep: pick(rng, &[1, 2, 3]),
             request_timeout: Duration::from_secs(pick(rng, &[2, 5])),
             shared: LIMITS.into_iter().map(|(name, unit)| (name.to_owned(), random_limit(rng, unit))).collect(),
@@ -101,7 +97,6 @@ impl Settings {
         Policy {
             writes: self.snapshot_count,
             log_bytes: self.snapshot_log_bytes,
-            interval: self.snapshot_interval,
             files: self.snapshot_keep,
             ..Policy::default()
         }

@@ -94,7 +94,7 @@ impl<A: Send + 'static> Node<A> {
 
     fn add_snapshot(&mut self, metadata: &SnapshotMetadata) {
         let was_joining = self.members.is_joining();
-        self.snapshotter.restore(metadata, &mut self.core, &mut self.members, &mut self.commits, self.now);
+        self.snapshotter.restore(metadata, &mut self.core, &mut self.members, &mut self.commits);
         if was_joining && !self.members.is_joining() {
             self.commits.note_joined();
         }

@@ -207,7 +207,7 @@ impl Replay {
             message_bytes_max: settings.message_bytes_max,
         });
         core.set_log_hash(self.applied.index, self.applied_hash);
-        let retention = Retention::new(self.policy, settings.tick, self.snapshot.index, self.snapshot_bytes);
+        let retention = Retention::new(self.policy, self.snapshot.index, self.snapshot_bytes);
         let origin = Origin { retention, newest: self.snapshot.position(), log: self.log, log_base: self.log_base };
         let Replay { members, applied_changes, .. } = self;
         Replayed { core, members, applied_changes, applied: self.applied.index, origin }

@@ -2,9 +2,9 @@
 //!
 //! Three rules decide everything:
 //!
-//! 1. A snapshot is due after a number of writes, log bytes or seconds ([`Policy`]). A large state
-//!    waits until the log has grown by four times its size, to limit write amplification. It waits
-//!    less if replaying that log at startup would take too long.
+//! 1. A snapshot is due after a number of writes or log bytes ([`Policy`]). A large state waits
+//!    until the log has grown by four times its size, to limit write amplification. It waits less
+//!    if replaying that log at startup would take too long.
 //! 2. Memory holds the log tail: [`Policy::tail_bytes`], or more while a live member needs it.
 //! 3. The disk holds what a restart needs, which is everything after the newest snapshot, and what
 //!    memory holds.
@@ -17,11 +17,7 @@
 //! | `SLOW_BYTES_MAX` | 256 MiB | those that the newest snapshot covers |
 //! | `Policy::memory_bytes_max` | 1 GiB | any |
 
-use std::time::Duration;
-
 use raftkv_base::rare_paths::{Threshold, count_reached};
-
-use super::timer::ticks;
 
 /// A state up to this size is cheap to write.
 pub const SMALL_STATE_BYTES: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 8 << 10 };
@@ -66,7 +62,7 @@ pub const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
 
 /// When a member takes snapshots, and how many it keeps.
 ///
-/// A snapshot is due as soon as any threshold is reached. To limit write amplification, a state
+/// A snapshot is due as soon as either threshold is reached. To limit write amplification, a state
 /// above 1 MiB also waits until the log has grown by at least the size of the last snapshot, and
 /// usually by four times as much.
 #[derive(Debug, Clone)]
@@ -75,8 +71,6 @@ pub struct Policy {
     pub writes: u64,
     /// Log growth in bytes after which a snapshot is due. The default is 64 MiB.
     pub log_bytes: u64,
-    /// Time after which a snapshot is due if anything was written. Zero, the default, disables it.
-    pub interval: Duration,
     /// Number of snapshot files to keep. The default is 2.
     pub files: usize,
     /// Limit for the log entries in memory, at least 8 MiB. The default is 1 GiB.
@@ -88,7 +82,7 @@ pub struct Policy {
 
 impl Default for Policy {
     fn default() -> Self {
-        Policy { writes: 10_000, log_bytes: 64 << 20, interval: Duration::ZERO, files: 2, memory_bytes_max: 1 << 30 }
+        Policy { writes: 10_000, log_bytes: 64 << 20, files: 2, memory_bytes_max: 1 << 30 }
     }
 }
 
@@ -135,20 +129,16 @@ pub struct Retention {
     /// Index and file size of the last snapshot. The size is 0 if there is no file.
     index: u64,
     file_bytes: u64,
-    /// The log growth that the snapshot covers, and the tick at which it completed.
+    /// The log growth that the snapshot covers.
     log: Growth,
-    tick: u64,
-    /// The policy's interval in ticks, 0 if it is off.
-    interval_ticks: u64,
     /// The free space on the disk.
     pub free_bytes: u64,
 }
 
 impl Retention {
-    /// Continues from the snapshot at `index`. `tick` is the time between two ticks.
-    pub fn new(policy: Policy, tick: Duration, index: u64, file_bytes: u64) -> Self {
-        let interval_ticks = ticks(policy.interval, tick);
-        Retention { policy, index, file_bytes, log: Growth::default(), tick: 0, interval_ticks, free_bytes: u64::MAX }
+    /// Continues from the snapshot at `index`.
+    pub fn new(policy: Policy, index: u64, file_bytes: u64) -> Self {
+        Retention { policy, index, file_bytes, log: Growth::default(), free_bytes: u64::MAX }
     }
 
     pub fn policy(&self) -> &Policy {
@@ -165,11 +155,10 @@ impl Retention {
         self.file_bytes
     }
 
-    /// Whether a snapshot is due at tick `now`. `members_before` counts the members with lower IDs.
-    pub fn is_due(&self, log: Growth, members_before: impl FnOnce() -> u64, now: u64) -> bool {
+    /// Whether a snapshot is due. `members_before` counts the members with lower IDs.
+    pub fn is_due(&self, log: Growth, members_before: impl FnOnce() -> u64) -> bool {
         let new = Growth { writes: log.writes - self.log.writes, bytes: log.bytes - self.log.bytes };
-        let by_time = self.interval_ticks > 0 && now - self.tick >= self.interval_ticks && new.writes > 0;
-        let is_due = new.writes >= self.policy.writes || new.bytes >= self.policy.log_bytes || by_time;
+        let is_due = new.writes >= self.policy.writes || new.bytes >= self.policy.log_bytes;
         is_due && (self.file_bytes <= SMALL_STATE_BYTES.get() || self.has_grown_enough(new, members_before()))
     }
 
@@ -190,11 +179,10 @@ impl Retention {
     }
 
     /// Records a completed snapshot. `log` is the growth that it covers.
-    pub fn on_snapshot(&mut self, index: u64, file_bytes: u64, log: Growth, now: u64) {
+    pub fn on_snapshot(&mut self, index: u64, file_bytes: u64, log: Growth) {
         self.index = index;
         self.file_bytes = file_bytes;
         self.log = log;
-        self.tick = now;
     }
 }
 
@@ -205,32 +193,30 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn retention(file_bytes: u64) -> Retention {
-        let policy =
-            Policy { writes: 100, log_bytes: 64 * MIB, interval: Duration::from_secs(60), ..Policy::default() };
-        let mut retention = Retention::new(policy, Duration::from_secs(1), 7, 0);
-        retention.on_snapshot(9, file_bytes, Growth { writes: 1000, bytes: 10 * MIB }, 5);
+        let policy = Policy { writes: 100, log_bytes: 64 * MIB, ..Policy::default() };
+        let mut retention = Retention::new(policy, 7, 0);
+        retention.on_snapshot(9, file_bytes, Growth { writes: 1000, bytes: 10 * MIB });
         retention
     }
 
-    fn is_due(retention: &Retention, writes: u64, mebibytes: u64, seconds: u64, turn: u64) -> bool {
+    fn is_due(retention: &Retention, writes: u64, mebibytes: u64, turn: u64) -> bool {
         let log = Growth { writes: 1000 + writes, bytes: (10 + mebibytes) * MIB };
-        retention.is_due(log, || turn, 5 + seconds)
+        retention.is_due(log, || turn)
     }
 
     #[test]
-    fn snapshot_is_due_by_writes_bytes_or_time() {
+    fn snapshot_is_due_by_writes_or_bytes() {
         let small = retention(MIB);
-        assert!(!is_due(&small, 99, 63, 59, 0));
-        assert!(is_due(&small, 100, 0, 0, 0) && is_due(&small, 0, 64, 0, 0) && is_due(&small, 1, 0, 60, 0));
-        assert!(!is_due(&small, 0, 0, 60, 0), "nothing was written");
+        assert!(!is_due(&small, 99, 63, 0));
+        assert!(is_due(&small, 100, 0, 0) && is_due(&small, 0, 64, 0));
     }
 
     #[test]
     fn large_state_waits_for_fourfold_log_growth() {
         let medium = retention(2 * MIB);
         let large = retention(200 * MIB);
-        assert!(!is_due(&medium, 100, 31, 60, 0) && is_due(&medium, 100, 32, 0, 0));
-        assert!(!is_due(&large, 100, 799, 60, 0) && is_due(&large, 100, 800, 0, 0));
+        assert!(!is_due(&medium, 100, 31, 0) && is_due(&medium, 100, 32, 0));
+        assert!(!is_due(&large, 100, 799, 0) && is_due(&large, 100, 800, 0));
     }
 
     /// Small writes take longer to replay than the same number of bytes in large ones.
@@ -239,9 +225,9 @@ mod tests {
         let writes_max = REPLAY_MILLIS_MAX * REPLAY_WRITES_PER_MILLI;
         let mebibytes_max = REPLAY_MILLIS_MAX * REPLAY_BYTES_PER_MILLI / MIB;
         let large = retention(600 * MIB);
-        assert!(!is_due(&large, 100, mebibytes_max - 1, 0, 0) && is_due(&large, 100, mebibytes_max, 0, 0));
-        assert!(is_due(&large, writes_max, 600, 0, 0));
-        assert!(!is_due(&large, writes_max, 599, 0, 0), "the state itself takes a start as long");
+        assert!(!is_due(&large, 100, mebibytes_max - 1, 0) && is_due(&large, 100, mebibytes_max, 0));
+        assert!(is_due(&large, writes_max, 600, 0));
+        assert!(!is_due(&large, writes_max, 599, 0), "the state itself takes a start as long");
     }
 
     /// The log needs the space, and a full disk rejects writes.
@@ -250,7 +236,7 @@ mod tests {
         let mut large = retention(200 * MIB);
         for (free_mebibytes, mebibytes) in [(655, 200), (656, 800)] {
             large.free_bytes = free_mebibytes * MIB;
-            assert!(!is_due(&large, 100, mebibytes - 1, 0, 0) && is_due(&large, 100, mebibytes, 0, 0));
+            assert!(!is_due(&large, 100, mebibytes - 1, 0) && is_due(&large, 100, mebibytes, 0));
         }
     }
 
@@ -258,34 +244,21 @@ mod tests {
     fn large_snapshots_are_staggered() {
         let large = retention(200 * MIB);
         for (turn, mebibytes) in [(0, 800), (1, 900), (2, 1000), (8, 1600), (9, 1600)] {
-            assert!(!is_due(&large, 100, mebibytes - 1, 0, turn) && is_due(&large, 100, mebibytes, 0, turn), "{turn}");
+            assert!(!is_due(&large, 100, mebibytes - 1, turn) && is_due(&large, 100, mebibytes, turn), "{turn}");
         }
     }
 
-    /// After a restart, log growth counts from the snapshot, and the interval from startup.
+    /// After a restart, log growth counts from the snapshot.
     #[test]
     fn restart_continues_the_growth_of_the_log() {
-        let policy = |writes| Policy { writes, interval: Duration::from_secs(60), ..Policy::default() };
-        let due = |policy, file_bytes, writes, bytes, now| {
-            let retention = Retention::new(policy, Duration::from_secs(1), 7, file_bytes);
-            retention.is_due(Growth { writes, bytes }, || 0, now)
+        let policy = |writes| Policy { writes, ..Policy::default() };
+        let due = |policy, file_bytes, writes, bytes| {
+            let retention = Retention::new(policy, 7, file_bytes);
+            retention.is_due(Growth { writes, bytes }, || 0)
         };
-        assert!(!due(policy(100), 0, 99, 0, 59) && due(policy(100), 0, 100, 0, 0) && due(policy(100), 0, 1, 0, 60));
-        assert!(!due(policy(100), 0, 0, 0, 60), "nothing was written");
-        assert!(due(policy(99), 0, 99, 0, 0), "the operator has lowered the limit");
-        assert!(!due(policy(100), 200 * MIB, 100, 800 * MIB - 1, 60) && due(policy(100), 200 * MIB, 100, 800 * MIB, 0));
-    }
-
-    #[test]
-    fn interval_lasts_whole_ticks() {
-        for (interval_ms, tick_ms, ticks) in [(1000, 100, 10), (1001, 100, 11), (1, 100, 1)] {
-            let policy = Policy { interval: Duration::from_millis(interval_ms), ..Policy::default() };
-            let retention = Retention::new(policy, Duration::from_millis(tick_ms), 7, 0);
-            let is_due = |now| retention.is_due(Growth { writes: 1, bytes: 1 }, || 0, now);
-            assert!(!is_due(ticks - 1) && is_due(ticks), "{interval_ms} ms");
-        }
-        let never = Retention::new(Policy::default(), Duration::from_millis(100), 7, 0);
-        assert!(!never.is_due(Growth { writes: 1, bytes: 1 }, || 0, u64::MAX));
+        assert!(!due(policy(100), 0, 99, 0) && due(policy(100), 0, 100, 0));
+        assert!(due(policy(99), 0, 99, 0), "the operator has lowered the limit");
+        assert!(!due(policy(100), 200 * MIB, 100, 800 * MIB - 1) && due(policy(100), 200 * MIB, 100, 800 * MIB));
     }
 
     #[test]

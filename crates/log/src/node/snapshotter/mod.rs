@@ -141,7 +141,6 @@ impl Snapshotter {
         core: &mut Core,
         members: &mut Members,
         commits: &mut Commits<A>,
-        now: u64,
     ) {
         let Received { meta, size_bytes, data } = self.receiver.finish(metadata);
         count_reached("snapshot: a received one is installed");
@@ -149,7 +148,7 @@ impl Snapshotter {
 
         members.restore(&meta);
         core.set_log_hash(meta.index, meta.log_hash);
-        self.taker.on_installed(meta.position(), size_bytes, core, now);
+        self.taker.on_installed(meta.position(), size_bytes, core);
         self.tasks.purge(self.policy().files, meta.index);
         commits.restore(meta.index, meta.cluster_id, data);
     }

@@ -155,7 +155,7 @@ impl Taker {
         }
         self.retention.free_bytes = wal.free_bytes();
         let is_retry = self.retry_at.is_some_and(|retry_at| retry_at <= now);
-        if !self.is_due(core, members, wal, now) && !is_repair && !is_retry {
+        if !self.is_due(core, members, wal) && !is_repair && !is_retry {
             return;
         }
 
@@ -170,13 +170,13 @@ impl Taker {
     }
 
     /// Whether a full disk or the growth of the log calls for a snapshot.
-    fn is_due(&self, core: &Core, members: &Members, wal: &DurableLog, now: u64) -> bool {
+    fn is_due(&self, core: &Core, members: &Members, wal: &DurableLog) -> bool {
         if wal.is_full() {
             return self.may_free_space;
         }
         // The members take large snapshots one after another, in the order of their IDs.
         let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
-        self.retention.is_due(self.log_growth(core), members_before, now)
+        self.retention.is_due(self.log_growth(core), members_before)
     }
 
     /// Makes the snapshot that was just written the newest one, and compacts the WAL.
@@ -195,7 +195,7 @@ impl Taker {
         if core.is_restoring() || position.index < self.newest.index {
             return false;
         }
-        self.retention.on_snapshot(position.index, size_bytes, attempt.growth, now);
+        self.retention.on_snapshot(position.index, size_bytes, attempt.growth);
         self.newest = position;
 
         if self.repair.is_completed_by(position.index, core) {
@@ -226,8 +226,8 @@ impl Taker {
     }
 
     /// Records that a snapshot from the leader has replaced the whole log.
-    pub(super) fn on_installed(&mut self, position: LogPosition, size_bytes: u64, core: &Core, now: u64) {
-        self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core), now);
+    pub(super) fn on_installed(&mut self, position: LogPosition, size_bytes: u64, core: &Core) {
+        self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
         self.newest = position;
         self.log_base = position.index;
     }

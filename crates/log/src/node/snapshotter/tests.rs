@@ -20,7 +20,7 @@ use crate::wal::writer::Event;
 /// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
 fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
     let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
-    let retention = Retention::new(Policy::default(), Duration::from_millis(100), index, file_bytes);
+    let retention = Retention::new(Policy::default(), index, file_bytes);
     let newest = meta_at(index).position();
     let origin = Origin { retention, newest, log: Growth::default(), log_base: 1 };
     Snapshotter::new(id, Arc::new(files), origin, Duration::from_millis(100))
