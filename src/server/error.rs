@@ -69,10 +69,12 @@ fn hint(error: &StartError) -> String {
         }
         StartError::Wal(WalError::Marked(marked)) => match marked.mark {
             Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),
-            Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed | Mark::Evicted | Mark::Diverged => {
-                String::new()
-            }
-            Mark::Replaced
+            Mark::UnfinishedRestore
+            | Mark::UnfinishedSetAside
+            | Mark::Removed
+            | Mark::MemberReplaced
+            | Mark::Diverged => String::new(),
+            Mark::ClusterReplaced
             | Mark::Displaced
             | Mark::Superseded
             | Mark::OtherDirectory

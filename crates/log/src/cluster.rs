@@ -64,16 +64,16 @@ pub enum LearnerReason {
     ReplacesVoter,
 }
 
-/// A member that the cluster has removed automatically. Its machine may rejoin under a new ID.
+/// A member whose place an empty data directory has taken. Its machine may rejoin under a new ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Evicted {
+pub struct ReplacedMember {
     /// Its ID and its last URLs.
     pub member: Member,
     /// Its directory ID, if the log had one.
     pub directory_id: Option<u64>,
 }
 
-/// Lets a peer compare its log with that of an evicted member, which exchanges no raft messages.
+/// Lets a peer compare its log with that of a replaced member, which exchanges no raft messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogSummary {
     /// The index of the last entry that the member has applied to its membership.

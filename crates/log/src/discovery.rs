@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterId, Evicted, Member, PeerUrl};
+use crate::cluster::{ClusterId, Member, PeerUrl, ReplacedMember};
 use crate::settings::Requirements;
 
 /// The state of the process at a URL.
@@ -72,7 +72,7 @@ pub struct ClusterView {
     pub directories: BTreeMap<u64, u64>,
     /// The removed members that may rejoin, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub evicted: Vec<Evicted>,
+    pub replaced: Vec<ReplacedMember>,
     /// Whether the reporting member loses its data when it stops.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_temporary: bool,
@@ -86,9 +86,9 @@ impl ClusterView {
         self.members.iter().find(|member| member.is_at(urls))
     }
 
-    /// Returns the last evicted member that had one of these URLs.
-    pub fn evicted_at(&self, urls: &[PeerUrl]) -> Option<&Evicted> {
-        self.evicted.iter().rfind(|evicted| evicted.member.is_at(urls))
+    /// Returns the last replaced member that had one of these URLs.
+    pub fn replaced_at(&self, urls: &[PeerUrl]) -> Option<&ReplacedMember> {
+        self.replaced.iter().rfind(|replaced| replaced.member.is_at(urls))
     }
 
     /// Returns the directory ID of the reporting member, or 0 if the view lacks it.

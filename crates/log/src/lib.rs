@@ -153,7 +153,8 @@ pub use channel::{
 pub use clock::Stamp;
 pub use clock::Timestamp;
 pub use cluster::{
-    ClientUrl, ClusterId, Evicted, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, URLS_MAX,
+    ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
+    URLS_MAX,
 };
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};

@@ -2,10 +2,10 @@
 //! twice, and every member catches up.
 
 mod dead_voters;
-mod eviction;
 mod healing;
 mod joining;
 mod rejections;
+mod replaced;
 mod small_clusters;
 mod startup;
 

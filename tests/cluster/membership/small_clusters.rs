@@ -178,7 +178,7 @@ fn lagging_standby_replaces_the_first_site() {
     first_site.iter_mut().for_each(Node::start);
     for node in first_site.iter_mut() {
         assert_eq!(node.wait().code(), Some(1), "{}", node.log());
-        assert!(node.dir.join("mark.replaced").exists(), "{}", node.log());
+        assert!(node.dir.join("mark.cluster-replaced").exists(), "{}", node.log());
         std::fs::rename(&node.dir, node.dir.with_extension("old")).unwrap();
     }
     first_site.iter_mut().for_each(Node::start);

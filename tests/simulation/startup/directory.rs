@@ -38,9 +38,9 @@ pub enum Defect {
     Unknown,
     Removed,
     /// Its host has started without it, and may have replaced its member.
-    Evicted,
+    MemberReplaced,
     /// Its cluster was lost, and recovered on another host.
-    Replaced,
+    ClusterReplaced,
     /// It bootstrapped a second cluster, because it could not detect the first.
     Stray,
     /// It is the empty mount point of a volume, and so are those of all other hosts.
@@ -56,7 +56,10 @@ pub enum Defect {
 impl Defect {
     /// Whether the member rejoins without an operator.
     pub fn heals(self) -> bool {
-        matches!(self, Defect::Corrupt | Defect::Tampered | Defect::RolledBack | Defect::Outgrown | Defect::Evicted)
+        matches!(
+            self,
+            Defect::Corrupt | Defect::Tampered | Defect::RolledBack | Defect::Outgrown | Defect::MemberReplaced
+        )
     }
 }
 
@@ -69,7 +72,7 @@ impl Directory {
                 Defect::Copy
                     | Defect::Diverged
                     | Defect::Outgrown
-                    | Defect::Replaced
+                    | Defect::ClusterReplaced
                     | Defect::Stray
                     | Defect::Unmounted
                     | Defect::Restored

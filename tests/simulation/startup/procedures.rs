@@ -204,7 +204,7 @@ async fn recover(world: &Shared, host: u64, other: u64) {
         let directory = std::mem::take(&mut world.host(other).directory);
         world.wipe_all();
         world.host(other).directory = directory;
-        world.roll_back(other, survivor, Defect::Replaced);
+        world.roll_back(other, survivor, Defect::ClusterReplaced);
         let disk = world.new_disk(host);
         world
             .new_cluster(host, &disk, |new_cluster| new_cluster.recover(&identity, &salvaged))

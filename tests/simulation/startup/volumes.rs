@@ -27,7 +27,7 @@ pub struct Volume {
 /// A host starts before its volume is mounted. It may replace its own member meanwhile.
 pub async fn mount_one_late(world: &Shared, host: u64) {
     let mut volume = lock(world).unmount(host);
-    volume.directory.defect = Some(Defect::Evicted);
+    volume.directory.defect = Some(Defect::MemberReplaced);
     sleep_random(world, 0..10_000).await;
     lock(world).mount(host, volume);
     expect_exits(world).await;

@@ -600,7 +600,7 @@ impl World {
         let Some(calling) = self.process(caller.host, caller.generation) else { return };
         let Some(responding) = self.process(peer.host, peer.generation) else { return };
         if calling.cluster_id.is_some_and(|cluster_id| responding.replaces.contains(&cluster_id)) {
-            let rejected = Event::Rejected { peer: wanted, rejection: PeerRejection::Replaced };
+            let rejected = Event::Rejected { peer: wanted, rejection: PeerRejection::ClusterReplaced };
             self.send_event(caller.host, caller.generation, rejected);
             return;
         }

@@ -132,11 +132,11 @@ impl Membership<'_> {
         self.reconfigure(Change::Add(member)).await
     }
 
-    /// Removes an existing member, or keeps an evicted one from rejoining.
+    /// Removes an existing member, or keeps a replaced one from rejoining.
     pub async fn remove_member(&self, id: u64) -> Result<u64, ChangeFailure> {
         let reject = |rejection| self.0.now(ChangeFailure::Rejected(rejection));
         let report = self.0.service.log.report().await.map_err(reject)?;
-        if !matches!(report, Report::Member(view) if view.evicted.iter().any(|evicted| evicted.member.id == id)) {
+        if !matches!(report, Report::Member(view) if view.replaced.iter().any(|replaced| replaced.member.id == id)) {
             self.existing_member(id).await?;
         }
         self.reconfigure(Change::Remove(id)).await

@@ -33,9 +33,9 @@ impl Members {
     }
 
     fn validate_removal(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
-        // An *evicted* member was removed automatically, and its machine may rejoin. Raft has
+        // A replaced member is already removed, but its machine may rejoin. Raft has
         // nothing to remove, but the entry keeps the machine from rejoining.
-        if self.evicted(id).is_some() {
+        if self.replaced(id).is_some() {
             return Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, id)));
         }
         // Removal is idempotent, because the response to an earlier request may have been lost.

@@ -143,9 +143,9 @@ impl<A: Send + 'static> Node<A> {
             PeerRejection::OtherDirectory => self.on_unknown_directory(peer),
             PeerRejection::Superseded => Err(Stopped::Superseded { peer }),
             PeerRejection::Removed => Err(Stopped::Removed),
-            PeerRejection::Evicted => Err(self.reported_eviction()),
+            PeerRejection::MemberReplaced => Err(self.reported_replacement()),
             PeerRejection::Diverged => Err(Stopped::Diverged { peer }),
-            PeerRejection::Replaced => Err(Stopped::Replaced { peer }),
+            PeerRejection::ClusterReplaced => Err(Stopped::ClusterReplaced { peer }),
             PeerRejection::BootstrapMismatch
             | PeerRejection::AnotherCluster
             | PeerRejection::WrongReceiver

@@ -25,7 +25,7 @@
 //! | `commits` | the commit channel, commit notifications |
 //! | `reads` | linearizable reads |
 //! | `members` | the membership, directory IDs and profiles |
-//! | `eviction` | whether a replaced member may rejoin |
+//! | `replaced` | whether a replaced member may rejoin |
 //! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
 //! | `catch_up` | when a learner may be promoted |
 //! | `logged_change`, `notice` | the log entries other than writes |
@@ -46,7 +46,6 @@ pub mod core;
 mod decision;
 mod durable_log;
 mod election;
-mod eviction;
 mod failure_detector;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/node/fuzzing.rs"]
@@ -69,6 +68,7 @@ mod peer_table;
 mod pending;
 mod proposals;
 mod reads;
+mod replaced;
 mod replay;
 mod report;
 mod retention;

@@ -54,7 +54,7 @@ pub enum Stopped {
          member's data is no longer in use: move its directory aside, because it may have newer writes, and start \
          again with the member list or a join URL of the recovered cluster"
     )]
-    Replaced { peer: u64 },
+    ClusterReplaced { peer: u64 },
     #[error(
         "this member bootstrapped its own cluster, but the cluster of {by} has a leader and lists this address. This \
          member has stopped and keeps its files. To join that cluster, move the data directory aside and start again \
@@ -71,8 +71,8 @@ pub enum Stopped {
          it again"
     )]
     Removed,
-    #[error("the cluster has evicted this member. The next start sets the files aside, and rejoins under a new ID")]
-    Evicted,
+    #[error("the cluster has replaced this member. The next start sets the files aside, and rejoins under a new ID")]
+    MemberReplaced,
     #[error(
         "entry {index} is of a kind that this version of raftkv does not know: a newer version wrote it. Upgrade this \
          member"
@@ -97,10 +97,10 @@ impl Stopped {
             Stopped::OtherDirectory { .. } => Some(Mark::OtherDirectory),
             Stopped::Diverged { .. } => Some(Mark::Diverged),
             Stopped::Superseded { .. } => Some(Mark::Superseded),
-            Stopped::Replaced { .. } => Some(Mark::Replaced),
+            Stopped::ClusterReplaced { .. } => Some(Mark::ClusterReplaced),
             Stopped::Displaced { .. } => Some(Mark::Displaced),
             Stopped::Removed => Some(Mark::Removed),
-            Stopped::Evicted => Some(Mark::Evicted),
+            Stopped::MemberReplaced => Some(Mark::MemberReplaced),
             Stopped::ServiceGone(_)
             | Stopped::CorruptState { .. }
             | Stopped::Preempted { .. }

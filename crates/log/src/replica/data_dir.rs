@@ -272,9 +272,12 @@ impl DataDir {
     /// Returns why the member cannot set its files aside, and what the operator must do.
     pub fn set_aside_obstacle(&self, mark: Mark) -> Result<Option<String>, wal::Error> {
         let copy = self.path.join(SET_ASIDE);
-        // A second fault suggests a bad disk, which an operator must check. Evictions do not count
+        // A second fault suggests a bad disk, which an operator must check. Replacements do not count
         // as faults.
-        if self.has_set_aside()? && mark != Mark::Evicted && Mark::list(self.disk.as_ref(), &copy)? != [Mark::Evicted] {
+        if self.has_set_aside()?
+            && mark != Mark::MemberReplaced
+            && Mark::list(self.disk.as_ref(), &copy)? != [Mark::MemberReplaced]
+        {
             return Ok(Some(format!(
                 "{} has files from an earlier fault; check the disk, then move or delete them",
                 copy.display()

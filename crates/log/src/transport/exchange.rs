@@ -177,7 +177,7 @@ async fn check_responder(shared: &Shared, peer: &Peer, headers: &HeaderMap) -> R
 /// may have taken over the peer's address.
 pub async fn trusted_rejection<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
     let rejection = PeerRejection::from_headers(response.headers())?;
-    let is_trusted = if rejection == PeerRejection::Replaced {
+    let is_trusted = if rejection == PeerRejection::ClusterReplaced {
         // After a disaster recovery, the responder has another cluster ID, so `verify_response`
         // would fail. It must name this member's cluster ID instead.
         shared.identity.is_replaced_by(response.headers())

@@ -228,7 +228,7 @@ impl LocalIdentity {
         let cluster_id = cluster_id(headers);
 
         if cluster_id.is_some_and(|cluster_id| self.replaces.contains(&cluster_id)) {
-            return Err(PeerRejection::Replaced.into());
+            return Err(PeerRejection::ClusterReplaced.into());
         }
         if bootstrap_hash != self.bootstrap_hash {
             return Err(PeerRejection::BootstrapMismatch.into());

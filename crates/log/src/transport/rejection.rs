@@ -34,7 +34,7 @@ pub enum PeerRejection {
     AnotherCluster,
     /// Disaster recovery has replaced the sender's cluster.
     #[error("the sender's cluster was lost and recovered from another member's data, so the sender's data is obsolete")]
-    Replaced,
+    ClusterReplaced,
     /// The request is addressed to a different member ID.
     #[error("another member is listening at this address")]
     WrongReceiver,
@@ -55,11 +55,10 @@ pub enum PeerRejection {
     #[error("the sender was removed from the cluster")]
     Removed,
     /// The sender was removed automatically, and may rejoin under a new ID.
-    #[error("the sender was evicted from the cluster")]
-    Evicted,
-    /// The sender was evicted, and must keep its files.
-    #[error("the sender was evicted, and its log contradicts the cluster's")]
-    /// The sender was evicted, and its log contradicts the cluster's. It must keep its files, which
+    #[error("the sender was replaced by another data directory")]
+    MemberReplaced,
+    #[error("the sender was replaced, and its log contradicts the cluster's")]
+    /// The sender was replaced, and its log contradicts the cluster's. It must keep its files, which
     /// may hold the only copy of acknowledged writes.
     Diverged,
 }
@@ -70,14 +69,14 @@ impl PeerRejection {
         match self {
             PeerRejection::BootstrapMismatch => "bootstrap-mismatch",
             PeerRejection::AnotherCluster => "another-cluster",
-            PeerRejection::Replaced => "replaced",
+            PeerRejection::ClusterReplaced => "cluster-replaced",
             PeerRejection::WrongReceiver => "wrong-receiver",
             PeerRejection::Version => "version",
             PeerRejection::OtherDirectory => "other-directory",
             PeerRejection::Superseded => "superseded",
             PeerRejection::NotAMember => "not-a-member",
             PeerRejection::Removed => "removed",
-            PeerRejection::Evicted => "evicted",
+            PeerRejection::MemberReplaced => "member-replaced",
             PeerRejection::Diverged => "diverged",
         }
     }
@@ -91,12 +90,12 @@ impl PeerRejection {
             | PeerRejection::AnotherCluster
             | PeerRejection::WrongReceiver
             | PeerRejection::Version => false,
-            PeerRejection::Replaced
+            PeerRejection::ClusterReplaced
             | PeerRejection::OtherDirectory
             | PeerRejection::Superseded
             | PeerRejection::NotAMember
             | PeerRejection::Removed
-            | PeerRejection::Evicted
+            | PeerRejection::MemberReplaced
             | PeerRejection::Diverged => true,
         }
     }
@@ -105,13 +104,13 @@ impl PeerRejection {
         match self {
             PeerRejection::BootstrapMismatch
             | PeerRejection::AnotherCluster
-            | PeerRejection::Replaced
+            | PeerRejection::ClusterReplaced
             | PeerRejection::WrongReceiver
             | PeerRejection::Version
             | PeerRejection::OtherDirectory
             | PeerRejection::Superseded => StatusCode::PRECONDITION_FAILED,
             PeerRejection::NotAMember => StatusCode::FORBIDDEN,
-            PeerRejection::Removed | PeerRejection::Evicted | PeerRejection::Diverged => StatusCode::GONE,
+            PeerRejection::Removed | PeerRejection::MemberReplaced | PeerRejection::Diverged => StatusCode::GONE,
         }
     }
 

@@ -31,7 +31,7 @@ pub enum Mark {
     /// The member was removed from the cluster.
     Removed,
     /// A disaster recovery has replaced the member's cluster.
-    Replaced,
+    ClusterReplaced,
     /// The member bootstrapped a cluster of its own at an address that another cluster lists.
     Displaced,
     /// Another process runs with a copy of the directory.
@@ -43,7 +43,7 @@ pub enum Mark {
     /// A file is corrupt or missing.
     Corrupt,
     /// Another data directory has replaced the member.
-    Evicted,
+    MemberReplaced,
 }
 
 /// What makes a marked directory usable again.
@@ -77,13 +77,13 @@ impl Mark {
             Mark::UnfinishedSetAside => "mark.unfinished-set-aside",
             Mark::Diverged => "mark.diverged",
             Mark::Removed => "mark.removed",
-            Mark::Replaced => "mark.replaced",
+            Mark::ClusterReplaced => "mark.cluster-replaced",
             Mark::Displaced => "mark.displaced",
             Mark::Superseded => "mark.superseded",
             Mark::OtherDirectory => "mark.other-directory",
             Mark::DataLost => "mark.data-lost",
             Mark::Corrupt => "mark.corrupt",
-            Mark::Evicted => "mark.evicted",
+            Mark::MemberReplaced => "mark.member-replaced",
         }
     }
 
@@ -95,11 +95,11 @@ impl Mark {
             Mark::UnfinishedSetAside => Remedy::Finish(Operation::SetAside),
             Mark::Diverged
             | Mark::Removed
-            | Mark::Replaced
+            | Mark::ClusterReplaced
             | Mark::Displaced
             | Mark::Superseded
             | Mark::OtherDirectory => Remedy::WaitForOperator,
-            Mark::DataLost | Mark::Corrupt | Mark::Evicted => Remedy::Heal,
+            Mark::DataLost | Mark::Corrupt | Mark::MemberReplaced => Remedy::Heal,
         }
     }
 
@@ -229,7 +229,7 @@ mod tests {
             (Mark::Superseded, Remedy::WaitForOperator, "(mark.superseded): why"),
             (Mark::DataLost, Remedy::Heal, "(mark.data-lost): why"),
             (Mark::Corrupt, Remedy::Heal, "(mark.corrupt): why"),
-            (Mark::Evicted, Remedy::Heal, "(mark.evicted): why"),
+            (Mark::MemberReplaced, Remedy::Heal, "(mark.member-replaced): why"),
         ] {
             let message = Marked { mark, data_dir: "/data".into(), details: "why".to_owned() }.to_string();
             assert!(message.ends_with(ending), "{message}");

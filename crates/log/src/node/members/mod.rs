@@ -8,7 +8,7 @@
 //! process twice: at once from the peer's handshake, and later from the log, where the leader
 //! records it. Snapshots hold only what came from the log, because all members must agree on them.
 //!
-//! A *removed* member has left the cluster for any reason. It is also *evicted* if an empty data
+//! A *removed* member has left the cluster for any reason. It is also *replaced* if an empty data
 //! directory at its address has taken its place. Its machine may then rejoin under a new ID.
 
 mod address_book;
@@ -25,13 +25,13 @@ use tokio::sync::watch;
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
 use crate::channel::{Change, Conflict, Directory, JoinRequest};
-use crate::cluster::{ClusterId, Evicted, LearnerReason, Member, PeerUrl, Process, Profile};
+use crate::cluster::{ClusterId, LearnerReason, Member, PeerUrl, Process, Profile, ReplacedMember};
 use crate::discovery::ClusterView;
 use crate::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
 use crate::wal::snapshot::Meta;
 
-/// Evicted members that are remembered. Older ones stay out, as if an operator had removed them.
-const EVICTED_MAX: usize = 64;
+/// Replaced members that are remembered. Older ones stay out, as if an operator had removed them.
+const REPLACED_MAX: usize = 64;
 
 /// The membership as this node knows it.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ pub struct Members {
     learner_reasons: BTreeMap<u64, LearnerReason>,
     removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
-    evicted: Vec<Evicted>,
+    replaced: Vec<ReplacedMember>,
     /// Each member's process, from a handshake or else from the log. The first directory ID wins.
     processes: BTreeMap<u64, Process>,
     /// Each member's process according to the replicated log.
@@ -107,7 +107,7 @@ impl Members {
         self.voters = meta.voters.iter().copied().collect();
         self.learner_reasons = meta.learner_reasons.clone();
         self.removed = meta.removed.clone();
-        self.evicted = meta.evicted.clone();
+        self.replaced = meta.replaced.clone();
         self.command_format = meta.command_format;
         self.logged = meta.processes.clone();
         for (id, process) in &self.logged {
@@ -140,7 +140,7 @@ impl Members {
             command_format: self.command_format,
             learner_reasons: self.learner_reasons.clone(),
             removed: self.removed.clone(),
-            evicted: self.evicted.clone(),
+            replaced: self.replaced.clone(),
         }
     }
 
@@ -246,8 +246,8 @@ impl Members {
     }
 
     /// Returns a removed member if its machine may rejoin.
-    pub fn evicted(&self, id: u64) -> Option<&Member> {
-        self.evicted.iter().map(|evicted| &evicted.member).find(|member| member.id == id)
+    pub fn replaced(&self, id: u64) -> Option<&Member> {
+        self.replaced.iter().map(|replaced| &replaced.member).find(|member| member.id == id)
     }
 
     pub fn removed(&self) -> impl Iterator<Item = u64> {
@@ -269,7 +269,7 @@ impl Members {
             members: self.list(),
             voters: self.voters.iter().copied().collect(),
             directories: self.processes.iter().map(|(id, process)| (*id, process.directory_id)).collect(),
-            evicted: self.evicted.clone(),
+            replaced: self.replaced.clone(),
             is_temporary: false,
             requirements: self.requirements(),
         }
@@ -467,8 +467,8 @@ impl Members {
             }
             Change::Remove(id) => {
                 // The machine must not rejoin with the directory of an earlier member at its URLs.
-                if let Some(removed) = self.get(*id).or(self.evicted(*id)).cloned() {
-                    self.evicted.retain(|evicted| !evicted.member.is_at(&removed.urls));
+                if let Some(removed) = self.get(*id).or(self.replaced(*id)).cloned() {
+                    self.replaced.retain(|replaced| !replaced.member.is_at(&removed.urls));
                 }
             }
             Change::Lead(_) => {}
@@ -489,9 +489,9 @@ impl Members {
     fn allow_rejoin(&mut self, id: u64) {
         let Some(member) = self.get(id).cloned() else { return };
         let directory_id = self.logged.get(&id).map(|process| process.directory_id);
-        self.evicted.push(Evicted { member, directory_id });
-        let surplus = self.evicted.len().saturating_sub(EVICTED_MAX);
-        self.evicted.drain(..surplus);
+        self.replaced.push(ReplacedMember { member, directory_id });
+        let surplus = self.replaced.len().saturating_sub(REPLACED_MAX);
+        self.replaced.drain(..surplus);
     }
 
     fn remove(&mut self, id: u64) {

@@ -346,18 +346,18 @@ fn removal_of_successor_keeps_predecessor_out() {
     let (mut three, conf_state) = (members(1, 3, false), ConfState::default());
     three.apply(&replacement(3, 4), &conf_state);
     three.apply(&replacement(2, 5), &conf_state);
-    assert!(three.evicted(3).is_some());
+    assert!(three.replaced(3).is_some());
     three.apply(&Change::Remove(4), &conf_state);
-    assert_eq!([2, 3, 4].map(|id| three.evicted(id).is_some()), [true, false, false]);
+    assert_eq!([2, 3, 4].map(|id| three.replaced(id).is_some()), [true, false, false]);
 }
 
 #[test]
-fn snapshot_has_only_the_newest_evictions() {
+fn snapshot_has_only_the_newest_replacements() {
     let (mut many, conf_state) = (members(1, 66, false), ConfState::default());
     (2..=66).for_each(|id| many.apply(&replacement(id, 100 + id), &conf_state));
     let mut other = members(1, 3, false);
     other.restore(&many.meta(9, 2, 0, &conf_state));
-    assert_eq!([2, 3, 66].map(|id| other.evicted(id).is_some()), [false, true, true]);
+    assert_eq!([2, 3, 66].map(|id| other.replaced(id).is_some()), [false, true, true]);
     assert!(other.is_removed(2));
 }
 

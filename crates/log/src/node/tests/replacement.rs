@@ -53,7 +53,7 @@ async fn wiped_member_returns_as_learner_with_new_id() {
     node.others.state().up.remove(&4);
     assert_eq!(tokio::join!(node.replace(3), node.replace(3)), (Ok(4), Ok(4)), "a retry gets the same ID");
     assert_eq!(node.members().await, (vec![1, 2, 4], vec![1, 2]));
-    assert_eq!(node.handshake(3).await, Err(PeerRejection::Evicted));
+    assert_eq!(node.handshake(3).await, Err(PeerRejection::MemberReplaced));
     node.others.state().up.insert(4);
     sleep(5 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 4]);
@@ -176,16 +176,16 @@ async fn members_can_swap_addresses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn evicted_member_rejoins_only_with_matching_log() {
+async fn replaced_member_rejoins_only_with_matching_log() {
     let node = TestNode::start(&MemoryDisk::new(), 4, Policy::default());
     node.lead().await;
     node.lose(4).await;
     let log = node.others.state().log.unwrap();
     node.replace(4).await.unwrap();
     for (log, expected) in [
-        (log, Err(PeerRejection::Evicted)),
-        (LogSummary { last: 1000, last_hash: 1, ..log }, Err(PeerRejection::Evicted)),
-        (LogSummary { last_term: 1, last_hash: 1, ..log }, Err(PeerRejection::Evicted)),
+        (log, Err(PeerRejection::MemberReplaced)),
+        (LogSummary { last: 1000, last_hash: 1, ..log }, Err(PeerRejection::MemberReplaced)),
+        (LogSummary { last_term: 1, last_hash: 1, ..log }, Err(PeerRejection::MemberReplaced)),
         (LogSummary { last_hash: 1, ..log }, Err(PeerRejection::Diverged)),
         (LogSummary { applied_hash: 1, ..log }, Err(PeerRejection::Diverged)),
         (LogSummary { applied: 1000, last: 1000, ..log }, Err(PeerRejection::Diverged)),

@@ -16,19 +16,19 @@
 //!   address.
 //! - A member with a corrupt or outdated directory *heals*: it sets its files aside, and joins
 //!   under a new ID.
-//! - An *evicted* member was removed automatically, not by an operator, and may rejoin.
+//! - A *replaced* member has lost its place to an empty directory at its address, and may rejoin.
 //! - `format` is the newest command format that this version can apply.
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
 use crate::channel::Conflict;
-use crate::cluster::{ClusterId, Evicted, Member, PeerUrl, format_members, format_urls, separation};
+use crate::cluster::{ClusterId, Member, PeerUrl, ReplacedMember, format_members, format_urls, separation};
 use crate::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 use crate::replica::options::{StartError, Startup};
 use crate::wal;
 use crate::wal::mark::Marked;
 
-/// What is left of a data directory that is corrupt, has lost entries, or was evicted.
+/// What is left of a data directory that is corrupt, has lost entries, or was replaced.
 #[derive(Debug, Clone)]
 pub struct UnsafeDirectory {
     pub marked: Marked,
@@ -45,7 +45,7 @@ pub struct UnsafeDirectory {
 #[derive(Debug, Clone, Copy)]
 enum Standing<'a> {
     Listed(&'a Member),
-    Evicted(&'a Evicted),
+    Replaced(&'a ReplacedMember),
     /// An operator has removed the member, or it has never belonged to this cluster.
     Unknown,
 }
@@ -60,10 +60,10 @@ impl UnsafeDirectory {
             Standing::Listed(member)
         } else if is_own_cluster && let Some(member) = view.member_at(&own.urls) {
             Standing::Listed(member)
-        } else if let Some(evicted) = view.evicted.iter().find(|evicted| is_own_directory(evicted.directory_id)) {
-            Standing::Evicted(evicted)
-        } else if is_own_cluster && let Some(evicted) = view.evicted_at(&own.urls) {
-            Standing::Evicted(evicted)
+        } else if let Some(replaced) = view.replaced.iter().find(|replaced| is_own_directory(replaced.directory_id)) {
+            Standing::Replaced(replaced)
+        } else if is_own_cluster && let Some(replaced) = view.replaced_at(&own.urls) {
+            Standing::Replaced(replaced)
         } else {
             Standing::Unknown
         }
@@ -208,7 +208,7 @@ impl Startup {
         let standing = old.standing(own, view);
         match standing {
             Standing::Listed(_) => {}
-            Standing::Evicted(evicted) => self.check_evicted(evicted)?,
+            Standing::Replaced(replaced) => self.check_replaced(replaced)?,
             // An operator lets a waiting member rejoin by removing its old ID. Without automatic
             // rejoining, a removal from before this start counts, too.
             Standing::Unknown if old.listed_by == view.cluster_id => {}
@@ -255,7 +255,7 @@ impl Startup {
         let Ok(Some((_, view))) = self.find_cluster(directory, survey) else { return None };
         match old.standing(own, view) {
             Standing::Listed(_) => view.cluster_id,
-            Standing::Evicted(_) | Standing::Unknown => None,
+            Standing::Replaced(_) | Standing::Unknown => None,
         }
     }
 
@@ -291,7 +291,7 @@ impl Startup {
         self.join.is_some()
             || self.members.len() <= 1
             || self.predecessor(own, directory_id, view, survey).is_some()
-            || view.evicted_at(&own.urls).is_some()
+            || view.replaced_at(&own.urls).is_some()
             || self.seeds_name_majority(view, survey)
     }
 
@@ -365,8 +365,8 @@ impl Startup {
 
         let views = Vec::from_iter(survey.views().filter(|(_, other)| other.cluster_id == view.cluster_id));
         let Some(predecessor) = self.predecessor(own, directory_id, view, survey) else {
-            if let Some(evicted) = view.evicted_at(&own.urls) {
-                self.check_evicted(evicted)?;
+            if let Some(replaced) = view.replaced_at(&own.urls) {
+                self.check_replaced(replaced)?;
             }
             return Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: own.clone(), replaces: None });
         };
@@ -419,14 +419,14 @@ impl Startup {
         Ok(())
     }
 
-    /// Checks that the machine of an evicted member may rejoin.
-    fn check_evicted(&self, evicted: &Evicted) -> Result<(), Blocked> {
+    /// Checks that the machine of a replaced member may rejoin.
+    fn check_replaced(&self, replaced: &ReplacedMember) -> Result<(), Blocked> {
         if !self.rejoins_manually {
             return Ok(());
         }
-        let id = evicted.member.id;
+        let id = replaced.member.id;
         let advice = format!("To admit this machine under a new ID, run `raftkv member remove {id}` at another member");
-        wait(Operator, format!("member {id} was evicted, and automatic rejoining is off. {advice}"))
+        wait(Operator, format!("member {id} was replaced, and automatic rejoining is off. {advice}"))
     }
 
     /// Bootstraps a new cluster, unless any other member may have data.

@@ -265,7 +265,7 @@ impl<'a, E: Environment> Opener<'a, E> {
         Ok(OpenedMember { opened, members: known.members, own_urls })
     }
 
-    /// Sets the files of a corrupt, rolled-back or evicted member aside, once it can rejoin.
+    /// Sets the files of a corrupt, rolled-back or replaced member aside, once it can rejoin.
     async fn set_aside<S: StateMachine>(&mut self, marked: Marked) -> Result<(), StartError> {
         let Opener { flags, data_dir, .. } = *self;
         self.read_former_member::<S>(data_dir.clone()).await?;
@@ -297,7 +297,7 @@ impl<'a, E: Environment> Opener<'a, E> {
     }
 
     /// Adds the peers in the `old` files to all later surveys. The flags may name only machines
-    /// that are gone, and no peer dials an evicted member.
+    /// that are gone, and no peer dials a replaced member.
     async fn read_former_member<S: StateMachine>(&mut self, old: DataDir) -> Result<(), wal::Error> {
         self.healing = blocking::run(move || old.former_member::<S>()).await?;
         self.environment.trust_hosts(&self.healing.peers);

@@ -63,7 +63,7 @@ async fn rejected_member_learns_the_reason() {
         PeerRejection::NotAMember,
         PeerRejection::OtherDirectory,
         PeerRejection::Removed,
-        PeerRejection::Evicted,
+        PeerRejection::MemberReplaced,
         PeerRejection::Diverged,
     ] {
         one.peer_checks.lock().unwrap().insert(2, Err(expected));

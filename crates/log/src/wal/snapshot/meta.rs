@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{BOOTSTRAP, ClusterId, Evicted, LearnerReason, LogPosition, Member, Process};
+use crate::cluster::{BOOTSTRAP, ClusterId, LearnerReason, LogPosition, Member, Process, ReplacedMember};
 
 /// A snapshot's log position, and the cluster membership at that position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +45,7 @@ pub struct Meta {
     /// The IDs of removed members. They are never used again.
     pub removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
-    pub evicted: Vec<Evicted>,
+    pub replaced: Vec<ReplacedMember>,
 }
 
 impl Meta {

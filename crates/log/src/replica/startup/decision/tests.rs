@@ -254,7 +254,7 @@ fn view(id: u64, leader: u64) -> ClusterView {
         members: members(NAMES),
         voters: vec![1, 2, 3],
         directories: [(1, 11), (2, 22), (3, 33)].into(),
-        evicted: Vec::new(),
+        replaced: Vec::new(),
         is_temporary: false,
         requirements: Default::default(),
     }
@@ -507,43 +507,43 @@ fn corrupt_member_at_new_address_awaits_removal() {
 }
 
 impl Facts {
-    /// Adds members 2 and 3, which have evicted member 1 at `host`.
-    fn evicted_at(self, host: &str) -> Self {
-        let evicted = vec![Evicted { member: member(1, host), directory_id: Some(11) }];
-        let view = |id| ClusterView { evicted: evicted.clone(), ..without_member_1(id) };
+    /// Adds members 2 and 3, which have replaced member 1 at `host`.
+    fn replaced_at(self, host: &str) -> Self {
+        let replaced = vec![ReplacedMember { member: member(1, host), directory_id: Some(11) }];
+        let view = |id| ClusterView { replaced: replaced.clone(), ..without_member_1(id) };
         self.running(view(2)).running(view(3))
     }
 }
 
 #[test]
-fn evicted_member_heals_at_any_address() {
-    check(without_id().evicted_at("kv1").check_healing(&corrupt()), Is(()));
-    check(without_id().evicted_at("kv9").check_healing(&corrupt()), Is(()));
+fn replaced_member_heals_at_any_address() {
+    check(without_id().replaced_at("kv1").check_healing(&corrupt()), Is(()));
+    check(without_id().replaced_at("kv9").check_healing(&corrupt()), Is(()));
     let in_cluster = |id| UnsafeDirectory { directory_id: None, cluster_id: ClusterId::new(id), ..corrupt() };
-    check(without_id().evicted_at("kv1").check_healing(&in_cluster(7)), Is(()));
-    check(without_id().evicted_at("kv1").check_healing(&in_cluster(8)), Waits("does not list"));
-    check(without_id().evicted_at("kv9").check_healing(&in_cluster(7)), Waits("does not list"));
+    check(without_id().replaced_at("kv1").check_healing(&in_cluster(7)), Is(()));
+    check(without_id().replaced_at("kv1").check_healing(&in_cluster(8)), Waits("does not list"));
+    check(without_id().replaced_at("kv9").check_healing(&in_cluster(7)), Waits("does not list"));
 }
 
 #[test]
-fn evicted_member_stays_out_after_its_removal() {
-    let old = without_id().evicted_at("kv1").after_waiting();
-    check(without_id().evicted_at("kv1").check_healing(&old), Is(()));
+fn replaced_member_stays_out_after_its_removal() {
+    let old = without_id().replaced_at("kv1").after_waiting();
+    check(without_id().replaced_at("kv1").check_healing(&old), Is(()));
     let removed = without_id().running(without_member_1(2)).running(without_member_1(3));
     check(removed.check_healing(&old), Waits("does not list"));
 }
 
 #[test]
-fn eviction_does_not_admit_a_manual_rejoin() {
+fn replacement_does_not_admit_a_manual_rejoin() {
     let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
-    check(manual().evicted_at("kv1").decide(), Waits("member 1 was evicted"));
-    check(manual().evicted_at("kv9").check_healing(&corrupt()), Waits("member 1 was evicted"));
+    check(manual().replaced_at("kv1").decide(), Waits("member 1 was replaced"));
+    check(manual().replaced_at("kv9").check_healing(&corrupt()), Waits("member 1 was replaced"));
 }
 
 #[test]
 fn without_seeds_only_the_former_cluster_counts() {
     let with_former_cluster = |id| {
-        let mut facts = Facts::new(list("kv1 kv8 kv9")).evicted_at("kv1");
+        let mut facts = Facts::new(list("kv1 kv8 kv9")).replaced_at("kv1");
         facts.survey.former_cluster = ClusterId::new(id);
         facts
     };

@@ -6,10 +6,10 @@ use crate::harness::*;
 use crate::membership::healing::{corrupt, has_set_aside, must_exit, remove};
 use crate::membership::startup::{ids, must_have_data, start_with_data};
 
-const EVICTED: &str = "has evicted this member";
+const REPLACED: &str = "has replaced this member";
 
 /// Runs a stopped member without its directory until it is replaced, and then puts the directory back.
-fn evict(node: &mut Node) {
+fn replace(node: &mut Node) {
     let unmounted = node.dir.with_extension("unmounted");
     fs::rename(&node.dir, &unmounted).unwrap();
     node.start();
@@ -40,9 +40,9 @@ fn member_rolled_back_to_its_old_id_heals_again() {
     node.wait_ready();
     node.wipe();
     copy_dir(&earlier, &node.dir);
-    // An earlier copy neither blocks an evicted member nor is lost.
+    // An earlier copy neither blocks a replaced member nor is lost.
     copy_dir(&earlier, &node.dir.join("set-aside"));
-    must_exit(node, EVICTED);
+    must_exit(node, REPLACED);
     node.start();
     must_have_data(&cluster);
     assert_eq!(ids(&cluster), [1, 2, 5]);
@@ -51,14 +51,14 @@ fn member_rolled_back_to_its_old_id_heals_again() {
 }
 
 #[test]
-fn operator_keeps_an_evicted_member_out() {
+fn operator_keeps_a_replaced_member_out() {
     let mut cluster = four_members();
     cluster.nodes[3].stop();
-    evict(&mut cluster.nodes[3]);
+    replace(&mut cluster.nodes[3]);
     cluster.must_agree();
     let node = &mut cluster.nodes[3];
     node.set_flags(&["--auto-rejoin=false"]);
-    must_exit(node, EVICTED);
+    must_exit(node, REPLACED);
     node.start();
     node.wait_logged("automatic rejoining is off", 1);
     node.kill();
@@ -78,7 +78,7 @@ fn operator_keeps_an_evicted_member_out() {
 
 /// Three machines are restored from VM snapshots, so only the fourth has the last write.
 #[test]
-fn evicted_member_with_lost_writes_keeps_its_files() {
+fn replaced_member_with_lost_writes_keeps_its_files() {
     let mut cluster = four_members();
     cluster.nodes.iter_mut().for_each(Node::kill);
     let earlier = |node: &Node| node.dir.with_extension("earlier");
@@ -93,7 +93,7 @@ fn evicted_member_with_lost_writes_keeps_its_files() {
         node.start();
     }
     cluster.nodes[..3].iter().for_each(Node::wait_ready);
-    evict(&mut cluster.nodes[3]);
+    replace(&mut cluster.nodes[3]);
     cluster.must_agree();
     let node = &mut cluster.nodes[3];
     node.start();

@@ -1,6 +1,6 @@
 //! Decides whether a removed member may rejoin.
 //!
-//! A member is evicted when an empty data directory at its address replaces it. If the old
+//! A member is replaced when an empty data directory at its address takes its place. If the old
 //! directory returns, the member sets its files aside and rejoins, unless its log contradicts the
 //! cluster's. Such a log may hold the only copy of acknowledged writes. Peers accept no messages
 //! from a removed member, so the handshake itself carries a summary of the log.
@@ -13,15 +13,15 @@ use crate::transport::{PeerCheck, PeerRejection};
 impl<A: Send + 'static> Node<A> {
     /// Returns why this member stops after it has applied its own removal.
     pub(super) fn removal(&self) -> Stopped {
-        if self.members.evicted(self.settings.id).is_some() { Stopped::Evicted } else { Stopped::Removed }
+        if self.members.replaced(self.settings.id).is_some() { Stopped::MemberReplaced } else { Stopped::Removed }
     }
 
-    /// Returns why this member stops after a peer has rejected it as evicted.
-    pub(super) fn reported_eviction(&self) -> Stopped {
+    /// Returns why this member stops after a peer has rejected it as replaced.
+    pub(super) fn reported_replacement(&self) -> Stopped {
         // During a bootstrap, the peer may belong to an older cluster. `Removed` is then the
         // harmless choice: it writes no mark into a data directory that has no cluster ID.
         let is_bootstrapping = self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none();
-        if is_bootstrapping { Stopped::Removed } else { Stopped::Evicted }
+        if is_bootstrapping { Stopped::Removed } else { Stopped::MemberReplaced }
     }
 
     /// Summarizes this member's log for its handshakes. Returns `None` while a snapshot is
@@ -35,22 +35,22 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Returns the response to the handshake of a removed peer. It is always a rejection, and only
-    /// `Evicted` tells the peer to rejoin.
+    /// `MemberReplaced` tells the peer to rejoin.
     pub(super) fn check_removed(&self, peer: u64, log: Option<LogSummary>) -> PeerCheck {
-        if self.members.evicted(peer).is_none() {
+        if self.members.replaced(peer).is_none() {
             return Err(PeerRejection::Removed);
         }
         match log {
             // The peer retries, and has a summary after its first tick.
             None => Err(PeerRejection::NotAMember),
             Some(log) if self.is_contradicted_by(log) => Err(PeerRejection::Diverged),
-            Some(_) => Err(PeerRejection::Evicted),
+            Some(_) => Err(PeerRejection::MemberReplaced),
         }
     }
 
-    /// Compares the log of an evicted peer with the entries that are still in memory.
+    /// Compares the log of a replaced peer with the entries that are still in memory.
     fn is_contradicted_by(&self, log: LogSummary) -> bool {
-        // With the same log, a peer that is ahead would have applied its eviction and stopped.
+        // With the same log, a peer that is ahead would have applied its replacement and stopped.
         if log.applied > self.commits.published() {
             return true;
         }
