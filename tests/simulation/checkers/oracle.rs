@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
-use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::store::{CommandResult, Page, State};
 use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use raftkv_log::internal::channel::Commit;
