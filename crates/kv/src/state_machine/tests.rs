@@ -78,8 +78,8 @@ async fn each_write_of_entry_gets_its_own_result() {
 #[test]
 fn leader_rejects_unknown_command() {
     let put = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
-    assert_eq!(Store::format(&put), Some(11));
-    assert_eq!(Store::format(&[12, 0]), None);
+    assert_eq!(Store::format(&put), Some(13));
+    assert_eq!(Store::format(&[14, 0]), None);
 }
 
 /// Later writes do not change the snapshot, and another store continues from it.

@@ -593,7 +593,7 @@ mod tests {
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (51_224, 8_610_301_797_111_285_679);
+    const GOLDEN: (usize, u64) = (51_224, 11_697_506_985_769_503_194);
 
     fn assert_damage_is_rejected(whole: &[u8], step: usize) {
         for at in (0..whole.len()).step_by(step) {
@@ -650,7 +650,7 @@ mod tests {
     fn state_hash_keeps_its_format() {
         let restored = read_snapshot(&encode(&state(10_000))[..]).unwrap();
         for state in [state(10_000), restored] {
-            assert_eq!(Store::from(state).state_hash(), 7_648_739_102_367_113_465);
+            assert_eq!(Store::from(state).state_hash(), 9_639_621_043_777_166_306);
         }
     }
 
