@@ -6,7 +6,7 @@ use raftkv_log::{Change, ChangeFailure, Conflict, Fitness};
 use tokio::time::sleep;
 
 use super::{OBSERVATION, SYNC_MILLIS, Scenario};
-use crate::startup::{wait_for, wait_until_all_serve};
+use crate::startup::wait_for;
 use crate::world::faults::pick;
 use crate::world::network::LinkFault;
 use crate::world::{Millis, World, lock};
@@ -96,8 +96,8 @@ impl Scenario {
     /// The only fit voter leads again within seconds of a graceful restart, and an operator cannot
     /// transfer leadership to a last resort.
     pub async fn restart_only_fit_voter(&mut self) {
-        self.pause_clients(self.is_idle);
         let fit = self.elect_only_fit_voter().await;
+        self.pause_clients(self.is_idle);
         for _ in 0..2 {
             self.restart_gracefully(fit).await;
             self.wait_until_leading(fit).await;
@@ -225,7 +225,7 @@ impl Scenario {
         self.restart(&self.hosts);
         self.begin(&[], &[]);
         self.reach("elected", LATE_ELECTION_MILLIS_MAX, |world| world.leader().is_some()).await;
-        wait_until_all_serve(&self.world).await;
+        self.converge().await;
         let leader = self.leader().await;
         (leader, self.hosts_except(leader))
     }
