@@ -47,14 +47,14 @@ fn auth_change() -> impl Strategy<Value = AuthChange> {
     let password = prop::option::of(any::<u8>().prop_map(|hash| PasswordHash(hash.to_string())));
     let keys = select(vec![KeyRange::ALL, KeyRange::Prefix(b"a".into())]).prop_map(|keys| Bounds::of(&keys));
     let access = select(&[Access::Read, Access::Write, Access::ReadWrite][..]);
-    (0..19, name(), name(), password, keys, access).prop_map(|(kind, user, role, password, keys, access)| match kind {
+    (0..21, name(), name(), password, keys, access).prop_map(|(kind, user, role, password, keys, access)| match kind {
         0 => AuthChange::Enable,
         1 => AuthChange::Disable,
         2..5 => AuthChange::AddUser { user, password },
         5 => AuthChange::DeleteUser { user },
         6 => AuthChange::SetPassword { user, password },
         7..9 => AuthChange::GrantRole { user, role },
-        9 => AuthChange::RevokeRole { user, role },
+        9 | 19.. => AuthChange::RevokeRole { user, role },
         10..12 => AuthChange::AddRole { role },
         12 => AuthChange::DeleteRole { role },
         13..16 => AuthChange::GrantPermission { role, keys, access },
@@ -93,7 +93,7 @@ fn actions() -> impl Strategy<Value = Vec<(Action, &'static str)>> {
     })
 }
 
-const KINDS: usize = 28;
+const KINDS: usize = 27;
 
 /// Names a command. Add a new kind to the generator, and count it in [`KINDS`].
 fn kind(command: &Command<'_>, before: &State) -> &'static str {
