@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raft::eraftpb::{Entry, EntryType, Message};
+use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raftkv_base::rare_paths::count_reached;
 use raftkv_kv::settings::{HISTORY_BYTES, MemberSettings, Setting};
 use raftkv_log::internal::cluster::{LogPosition, Process};
@@ -43,6 +43,9 @@ impl Automation {
     }
 
     pub fn sent(&mut self, message: &Message) {
+        if message.msg_type != MessageType::MsgAppend {
+            return;
+        }
         let now = Instant::now();
         for entry in &message.entries {
             let position = LogPosition { term: entry.term, index: entry.index };
