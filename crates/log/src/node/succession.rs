@@ -81,7 +81,7 @@ impl Succession {
             self.outranked_since = None;
             self.retry_at = 0;
         } else if !core.is_transferring() {
-            self.end_transfer(status.id, table, now);
+            self.end_transfer(core, table, now);
             self.transfer_if_outranked(core, table, now);
         }
     }
@@ -166,7 +166,7 @@ impl Succession {
     /// Records the winner of an election, and starts the backoff of a predecessor that has failed.
     pub fn on_elected(&mut self, leader: u64, core: &Core, table: &PeerTable, now: u64) {
         self.backoffs.retain(|id, _| core.conf_state().voters.contains(id));
-        self.end_transfer(leader, table, now);
+        self.end_transfer(core, table, now);
 
         let previous = mem::replace(&mut self.last_leader, leader);
         if previous == 0 || previous == leader {
@@ -174,31 +174,33 @@ impl Succession {
         }
         // A leader that shuts down gracefully stays connected until its successor is elected.
         if !table.is_up(previous, now) || table.silent_ticks(previous, now) >= SILENCE_TICKS_MIN {
-            self.back_off(previous, "was unreachable as the leader", table, now);
+            self.back_off(previous, "was unreachable as the leader", core, table, now);
         } else if fitness(previous, core, table, now) < Fitness::LastResort {
-            self.back_off(previous, "was unfit as the leader", table, now);
+            self.back_off(previous, "was unfit as the leader", core, table, now);
         }
     }
 
     /// Starts the backoff of the last transfer's target, unless that member has become the leader.
-    fn end_transfer(&mut self, leader: u64, table: &PeerTable, now: u64) {
+    fn end_transfer(&mut self, core: &Core, table: &PeerTable, now: u64) {
         if let Some(successor) = self.successor.take()
-            && successor != leader
+            && successor != core.status().leader
         {
-            self.back_off(successor, "did not take over", table, now);
+            self.back_off(successor, "did not take over", core, table, now);
         }
     }
 
     /// Passes `member` over for twice as long as the last time. The backoff starts over once its
     /// maximum has passed without a failure.
-    fn back_off(&mut self, member: u64, reason: &str, table: &PeerTable, now: u64) {
+    fn back_off(&mut self, member: u64, reason: &str, core: &Core, table: &PeerTable, now: u64) {
         let timeouts = match self.backoffs.get(&member) {
             Some(last) if now <= last.until + BACKOFF_TIMEOUTS_MAX * table.timeout_ticks() => {
                 BACKOFF_TIMEOUTS_MAX.min(2 * last.timeouts)
             }
             Some(_) | None => BACKOFF_TIMEOUTS_MIN,
         };
-        info!("member {member} {reason}: leadership transfers pass it over for {timeouts} election timeouts");
+        if core.is_leader() {
+            info!("member {member} {reason}, and is passed over for {timeouts} election timeouts");
+        }
         self.backoffs.insert(member, Backoff { timeouts, until: now + timeouts * table.timeout_ticks() });
     }
 
