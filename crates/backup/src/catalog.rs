@@ -243,18 +243,9 @@ impl<'a> Catalog<'a> {
     /// Returns the backup from which all moments should be restorable, or `None` if all files
     /// count.
     fn oldest_retained(&self) -> Option<Name> {
-        let first_listed = self.listing.scheduled_backups().next();
-        if let Some(claim) = self.selection.claim(&self.timelines) {
-            // A cluster's first claim names no backup yet.
-            return claim.oldest_backup().or(first_listed);
-        }
-
-        // Version 0.1 writes no claim, and leaves the markers of expired files behind. So an
-        // earlier file proves a loss only if more than its marker is left.
-        let first = first_listed?;
-        let mut earlier = self.listing.unusable().filter(|segment| segment.first.precedes(&first));
-        let has_loss = earlier.any(|segment| segment.last.damage() != Some(Damage::Missing));
-        if has_loss { None } else { Some(first) }
+        let claim = self.selection.claim(&self.timelines)?;
+        // A cluster's first claim names no backup yet.
+        claim.oldest_backup().or(self.listing.scheduled_backups().next())
     }
 
     /// Returns a line with the `flag` that selects this catalog, and with its last moment.

@@ -173,7 +173,7 @@ impl Fetch<'_> {
         if let Some(other) = listing.later_branch() {
             (self.notify)(format!(
                 "warning: {} has a later time, but does not lead to the newest state. Check the restored data: a file \
-                 is missing, a clock was wrong, or two clusters have written one timeline, as version 0.1 can",
+                 is missing, a clock was wrong, or two clusters have written one timeline",
                 scan.target.url_of(other)
             ));
         }

@@ -14,7 +14,7 @@ use super::{Checksum, Name, PARTIAL};
 pub struct ListedFile {
     pub name: Name,
     pub size_bytes: u64,
-    /// From the name or from a marker. Manual backups and the files of 0.1 have none.
+    /// From the name or from a marker. Manual backups have none.
     pub checksum: Option<Checksum>,
     pub condition: Condition,
 }
@@ -50,8 +50,7 @@ impl fmt::Display for Damage {
     }
 }
 
-/// A file whose name says something about another file. Version 0.1 ignores all markers except
-/// `Partial`.
+/// A file whose name says something about another file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Marker {
     /// `NAME.partial`

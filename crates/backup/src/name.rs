@@ -64,7 +64,7 @@ impl Hash {
 }
 
 impl Name {
-    /// Returns the name of an unencrypted file, as version 0.1 would write it.
+    /// Returns the name of an unencrypted file on the first timeline, without a checksum.
     pub fn new(cluster_id: ClusterId, time: Time, index: u64, revision: u64, kind: Kind) -> Self {
         Name {
             cluster_id,

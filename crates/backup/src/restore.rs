@@ -23,9 +23,6 @@ const CLOCK_MIN: Duration = Duration::from_secs(1_735_689_600);
 /// The highest average rate at which a lost cluster is assumed to have written.
 const REVISIONS_PER_SECOND: u128 = 100_000;
 
-/// The highest revision that clients in Lua can send, because lua-cjson rounds to 14 digits.
-const SHORT_REVISION_MAX: u64 = 10_u64.pow(14) - 1;
-
 /// The highest revision at which a new cluster may start. It leaves room for writes below 2^53,
 /// above which many JSON parsers lose precision.
 const BUMPED_REVISION_MAX: u64 = 1 << 52;
@@ -36,9 +33,6 @@ const EXPORT_MARGIN: Duration = Duration::from_secs(3600);
 /// The least default increase for a snapshot of etcd. Copying the file resets its time, so its age
 /// is unknown.
 const ETCD_BUMP_MIN: u64 = 1_000_000_000;
-
-/// The command format of version 0.1, whose restores jumped to the Unix time in microseconds.
-const FORMAT_OF_0_1: u32 = 11;
 
 /// How a new cluster chooses its first revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +135,6 @@ pub struct BackupHeader {
     /// The index of the last log entry in the backup.
     pub index: u64,
     pub revision: u64,
-    command_format: u32,
 }
 
 impl BackupHeader {
@@ -149,18 +142,7 @@ impl BackupHeader {
     pub fn read(backup: &Path) -> Result<Self, Error> {
         let file = offline::open_snapshot(backup, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
         let revision = read_revision(file.data)?;
-        Ok(BackupHeader {
-            cluster_id: file.cluster_id,
-            index: file.position.index,
-            revision,
-            command_format: file.command_format,
-        })
-    }
-
-    /// Whether a restore with version 0.1 may have taken the cluster far beyond the revision that
-    /// this version chooses for the backup.
-    pub fn may_precede_restore_by_0_1(&self) -> bool {
-        self.command_format <= FORMAT_OF_0_1 && self.revision <= SHORT_REVISION_MAX
+        Ok(BackupHeader { cluster_id: file.cluster_id, index: file.position.index, revision })
     }
 }
 
@@ -273,11 +255,7 @@ fn revision_from_clock(last: u64, written: Duration, now: Duration) -> u64 {
         let elapsed = now.saturating_sub(start.max(CLOCK_MIN));
         u64::try_from(elapsed.as_micros() * REVISIONS_PER_SECOND / 1_000_000).unwrap_or(u64::MAX)
     };
-    let revision = revisions_since(CLOCK_MIN).max(last.saturating_add(revisions_since(written)));
-    // Above 14 digits, use the Unix time in microseconds. Version 0.1 does so, and may have
-    // restored the same data. This needs a clock that is set, and a result above `last`.
-    let unix_micros = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-    if revision > SHORT_REVISION_MAX && unix_micros > last && now >= CLOCK_MIN { unix_micros } else { revision }
+    revisions_since(CLOCK_MIN).max(last.saturating_add(revisions_since(written)))
 }
 
 /// A surviving member of a cluster that has lost quorum.
@@ -412,13 +390,6 @@ mod tests {
         assert_eq!(restored(5_000_000, 8, 10), 5_200_000);
         assert_eq!(restored(950_000, 8, 10), 1_150_000);
         assert_eq!(restored(99_999_999_799_999, 8, 10), 99_999_999_999_999);
-    }
-
-    #[test]
-    fn long_revision_jumps_to_the_unix_microseconds() {
-        for last in [99_999_999_800_000, 1_735_689_600_000_000] {
-            assert_eq!(restored(last, 8, 10), 1_735_689_610_000_000);
-        }
         assert_eq!(restored(1_735_689_610_000_000, 8, 10), 1_735_689_610_200_000);
     }
 
@@ -445,12 +416,5 @@ mod tests {
     fn bump_for_etcd_allows_an_hour_of_writes() {
         let bump = bump_for_etcd(&state(9 * 10_u64.pow(13), UNIX_EPOCH.elapsed().unwrap())).unwrap();
         assert!((360_000_000..400_000_000).contains(&bump), "{bump}");
-    }
-
-    #[test]
-    fn only_short_revisions_of_0_1_need_a_warning() {
-        let header = |(command_format, revision)| BackupHeader { cluster_id: None, index: 2, revision, command_format };
-        let headers = [(11, 7), (12, 7), (11, 1 << 50)].map(header);
-        assert_eq!(headers.map(|header| header.may_precede_restore_by_0_1()), [true, false, false]);
     }
 }

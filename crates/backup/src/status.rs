@@ -16,8 +16,7 @@ use super::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span};
 /// The record names at most this many damaged files and other timelines.
 const NAMED_MAX: usize = 8;
 
-/// What the leader replicates to all members, as JSON in the store. Version 0.1 ignores the fields
-/// that it does not know.
+/// What the leader replicates to all members, as JSON in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
@@ -29,8 +28,6 @@ pub struct Record {
     pub archive: Option<Success>,
     /// The gaps within the retention, from old to new. Only the last can be open.
     pub gaps: Vec<Gap>,
-    /// The last of `gaps`, in the form of 0.1.
-    pub(super) gap: Option<LastGap>,
     /// The first and the last moment that can be restored. There may be gaps between them.
     pub oldest: Option<RestorePoint>,
     pub newest: Option<RestorePoint>,
@@ -128,29 +125,10 @@ pub struct FailedAttempt {
     pub message: String,
 }
 
-/// A [`Gap`] without revisions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LastGap {
-    after: Option<Time>,
-    until: Option<Time>,
-    reason: String,
-}
-
 impl Record {
-    /// Parses a record of any version. An unreadable one counts as empty.
+    /// Parses a record. An unreadable one counts as empty.
     pub fn parse(json: &str) -> Record {
-        let mut record: Record = serde_json::from_str(json).unwrap_or_default();
-        // Version 0.1 writes only `gap`.
-        if record.gaps.is_empty()
-            && let Some(LastGap { until, reason, .. }) = record.gap.clone()
-        {
-            // Until the next check finds its revisions, the gap may be anywhere before the last
-            // backup.
-            let is_closed = until.is_some();
-            let until = if is_closed { record.last_backup().map(RestorePoint::end_of) } else { None };
-            record.gaps.push(Gap { after: None, until, reason });
-        }
-        record
+        serde_json::from_str(json).unwrap_or_default()
     }
 
     pub(super) fn to_json(&self) -> String {
@@ -173,7 +151,7 @@ impl Record {
         let is_new = self.last.is_some() && !self.has_open_gap();
         if is_new {
             self.gaps.push(Gap { after, until: None, reason: reason.to_owned() });
-            self.gaps_changed();
+            Gap::limit(&mut self.gaps);
         }
         is_new
     }
@@ -183,16 +161,7 @@ impl Record {
         if let Some(gap) = self.gaps.last_mut() {
             gap.until.get_or_insert(RestorePoint::end_of(backup));
         }
-        self.gaps_changed();
-    }
-
-    fn gaps_changed(&mut self) {
         Gap::limit(&mut self.gaps);
-        self.gap = self.gaps.last().map(|gap| LastGap {
-            after: gap.after.map(|point| point.time),
-            until: gap.until.map(|point| point.time),
-            reason: gap.reason.clone(),
-        });
     }
 
     /// Replaces the gaps and the damaged files by those that a check of the target has found. So a
@@ -225,7 +194,7 @@ impl Record {
             }
         }
         self.gaps = [gaps, later].concat();
-        self.gaps_changed();
+        Gap::limit(&mut self.gaps);
 
         self.oldest = spans.first().map(|span| span.from);
         if let Some(open) = self.gaps.last().filter(|gap| gap.is_open()) {

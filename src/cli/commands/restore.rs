@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_backup::etcd_snapshot::{self, Loaded};
-use raftkv_backup::restore::{self, BackupHeader, FirstRevision};
+use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, Location};
 use raftkv_kv::backup::State;
-use raftkv_kv::moment::Time;
 use raftkv_log::{Member, PeerUrl};
 
 use crate::cli::client::block_on;
@@ -149,16 +148,6 @@ impl Restore {
         };
         let first = self.first_revision();
         let summary = restore::restore(source.path(), replay, &self.data_dir, own, first).map_err(failed)?;
-
-        if first == FirstRevision::FromClock
-            && BackupHeader::read(source.path()).map_err(failed)?.may_precede_restore_by_0_1()
-        {
-            warn(format_args!(
-                "this backup is from version 0.1. If that version has restored or recovered the cluster since, clients \
-                 have seen revisions of 16 digits; in that case, restore into a new directory with --bump-revision {}",
-                Time::now().0 * 1000
-            ));
-        }
         Ok(format!("{summary} restored"))
     }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::{files, text, wait_archived, wait_status};
+use super::{files, text, wait_archived, wait_last_gap, wait_status};
 use crate::harness::{Cluster, Node, command, copy_dir, stdout_of, wait_for};
 use crate::requirements::require_program;
 use crate::shell::{PASSWORD, Shell};
@@ -105,14 +105,14 @@ fn gap_shows_in_status_and_a_full_backup_follows() {
     node.must_put("k", "before the gap");
     (0..34).for_each(|_| node.must_put("large", vec![b'v'; 1 << 20]));
     node.must_put("k", "in the gap");
-    let gap = wait_status(node, "gap", Value::is_object);
+    let gap = wait_last_gap(node, Value::is_object);
     assert!(gap["until"].is_null() && gap["reason"].as_str().unwrap().contains("--history-bytes"), "{gap}");
     wait_status(node, "error", Value::is_object);
     shell.must_fail("status", 1, &["the backups have a gap after"]);
 
     fs::remove_file(&target).unwrap();
     fs::rename(moved, &target).unwrap();
-    wait_status(node, "gap", |gap| gap["until"].is_string());
+    wait_last_gap(node, |gap| gap["until"].is_object());
     assert_eq!(shell.must_run("get k --from backups --at 2"), "before the gap");
     assert_eq!(shell.must_run("get k --from backups"), "in the gap");
     shell.must_fail("get k --from backups --at 36", 3, &["does not cover revision 36"]);
@@ -127,7 +127,7 @@ fn vanished_file_or_rollback_starts_a_new_chain() {
     let (shell, earlier) = (Shell::new(&cluster), cluster.root.path().join("earlier"));
     let node = &mut cluster.nodes[0];
     let wait_gap = |node: &Node, reason| {
-        wait_status(node, "gap", |gap| gap["until"].is_string() && gap["reason"].as_str().unwrap().contains(reason))
+        wait_last_gap(node, |gap| gap["until"].is_object() && gap["reason"].as_str().unwrap().contains(reason))
     };
     fs::remove_file(put_archived(node, "k", "vanished")).unwrap();
     node.must_put("k", "old");

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use raftkv_backup::Name;
 use raftkv_kv::moment::Time;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::harness::{Cluster, Node, must_run, request, run, wait_for, wait_for_or};
@@ -41,6 +41,12 @@ pub fn wait_status(node: &Node, field: &str, condition: impl Fn(&Value) -> bool)
         || format!("backup.{field} of node {}: {:?}\n{}", node.id, node.status(), node.log()),
         || Some(node.status()?["backup"][field].clone()).filter(&condition),
     )
+}
+
+/// Waits until the newest gap meets a condition, and returns it.
+fn wait_last_gap(node: &Node, condition: impl Fn(&Value) -> bool) -> Value {
+    let last = |gaps: &Value| gaps.as_array()?.last().cloned();
+    last(&wait_status(node, "gaps", |gaps| last(gaps).is_some_and(|gap| condition(&gap)))).unwrap()
 }
 
 /// Waits for a backup that has all writes so far.
@@ -76,7 +82,7 @@ fn elections_add_no_backup_and_no_gap() {
     cluster.nodes[0].put_with_retries("c", "value");
     wait_archived(&cluster.nodes[0]);
     let backups = files(target.path()).into_iter().filter(|name| name.ends_with(".backup"));
-    assert_eq!((backups.count(), &cluster.nodes[0].status().unwrap()["backup"]["gap"]), (1, &Value::Null));
+    assert_eq!((backups.count(), &cluster.nodes[0].status().unwrap()["backup"]["gaps"]), (1, &json!([])));
     let report = must_run(&["inspect", text(target.path())]);
     assert!(report.contains("archive files: 3 keys") || report.contains(" 1 archive file: 3 keys"), "{report}");
 }
@@ -93,7 +99,7 @@ fn clean_stop_archives_the_last_writes() {
         node.start();
         node.wait_ready();
     }
-    assert_eq!(cluster.nodes[0].status().unwrap()["backup"]["gap"], Value::Null);
+    assert_eq!(cluster.nodes[0].status().unwrap()["backup"]["gaps"], json!([]));
 
     // Only a follower is left, without a quorum.
     let follower = cluster.follower();
@@ -139,7 +145,7 @@ fn new_leader_backs_up_to_its_own_directory() {
     cluster.nodes[leader].kill();
     let second = wait_status(&cluster.nodes[follower], "last", |last| last["member"] != first["member"]);
     assert!(Name::parse(second["url"].as_str().unwrap().rsplit('/').next().unwrap()).is_some(), "{second}");
-    wait_status(&cluster.nodes[follower], "gap", |gap| gap["until"] == second["time"]);
+    wait_last_gap(&cluster.nodes[follower], |gap| gap["until"]["time"] == second["time"]);
 }
 
 #[test]
@@ -252,7 +258,7 @@ fn unarchived_changes_give_way_to_the_log() {
     (0..12).for_each(put);
     wait_status(node, "error", |error| error.to_string().contains("the space for the log"));
     (12..17).for_each(put);
-    wait_status(node, "gap", |gap| gap["reason"].to_string().contains("no room"));
+    wait_last_gap(node, |gap| gap["reason"].to_string().contains("no room"));
     wait_status(node, "unarchived_bytes", |bytes| bytes == 0);
     node.must_put("later", "value");
 }

@@ -234,7 +234,7 @@ fn any_revision_is_restored_despite_kills_and_pauses() {
     });
     let leader = cluster.leader();
     wait_archived(&cluster.nodes[leader]);
-    assert_eq!(cluster.nodes[leader].status().unwrap()["backup"]["gap"], Value::Null);
+    assert_eq!(cluster.nodes[leader].status().unwrap()["backup"]["gaps"], json!([]));
     cluster.nodes.iter_mut().for_each(Node::wipe);
 
     let last = *changes.last_key_value().unwrap().0;

@@ -107,7 +107,7 @@ fn leader_without_target_is_reported_and_adds_no_gap() {
     without.wait_logged("keeps the changes for a leader", 1);
     lead(with_target);
     wait_archived(with_target);
-    assert_eq!(with_target.status().unwrap()["backup"]["gap"], Value::Null);
+    assert_eq!(with_target.status().unwrap()["backup"]["gaps"], Value::Array(Vec::new()));
 }
 
 #[test]

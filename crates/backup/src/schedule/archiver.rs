@@ -256,19 +256,17 @@ impl ArchiveFile {
         record: &Record,
         journal: &Journal,
     ) -> Result<Self, Error> {
-        // Subdirectories and checksums in names are used only once no member runs version 0.1.
-        let are_all_upgraded = scheduler.are_all_upgraded();
         let has_long_retention = scheduler.policy().retention > FLAT_RETENTION_MAX;
         let mut name = Name {
             is_encrypted: scheduler.requires_encryption(),
             timeline: record.timeline.id,
-            is_nested: are_all_upgraded && has_long_retention && matches!(target, Target::Directory(_)),
+            is_nested: has_long_retention && matches!(target, Target::Directory(_)),
             ..archive::name(cluster_id, journal.start(), journal.end())
         };
         let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
         let mut parts = archive::encode(journal, previous);
         // A larger file is encrypted during its upload, which saves a copy in memory.
-        if are_all_upgraded && journal.size_bytes() <= SINGLE_PUT_BYTES_MAX {
+        if journal.size_bytes() <= SINGLE_PUT_BYTES_MAX {
             let stored = scheduler.encrypt(name, stream::iter(parts).map(Ok))?.try_collect().await;
             parts = stored.map_err(|source| Error::Content { url: target.url_of(name), source })?;
             name.checksum = Some(Checksum::of(&parts));

@@ -190,9 +190,7 @@ async fn lead_without_schedule(source: &BackupSource, term: u64) {
 
 /// Records a failure if the cluster has backups, so that the members with a schedule show it.
 async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), ServiceError> {
-    // While a member runs 0.1, only the journal shows that some voter has a target.
-    let has_backups =
-        source.read_settings(|settings| settings.value(BACKUP_TO)) == Some(1) || source.journal().is_recording();
+    let has_backups = source.read_settings(|settings| settings.value(BACKUP_TO)) == Some(1);
     if !has_backups || !source.leads(term).await? {
         return Ok(());
     }
@@ -240,12 +238,6 @@ impl Scheduler {
 
     async fn target(&self) -> Result<&Target, Error> {
         self.target.get_or_try_init(|| Target::open(&self.schedule.location)).await
-    }
-
-    /// Whether no member runs 0.1, which cannot read names with a timeline or a checksum. Until
-    /// all are upgraded, the voters announce no shared settings, so any announcement proves it.
-    fn are_all_upgraded(&self) -> bool {
-        self.source.read_settings(|settings| settings.by_voter(BACKUP_TO).next().is_some())
     }
 
     /// Returns the hour from which a listing includes the last backup, the newest archive file and

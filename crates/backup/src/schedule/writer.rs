@@ -43,7 +43,7 @@ pub struct Writer<'a> {
 #[derive(Default)]
 struct State {
     compared: Option<Comparison>,
-    /// The current token, once it is replicated. There is none while a member runs 0.1.
+    /// The current token, once it is replicated.
     token: Option<Token>,
     /// The claims at the last read.
     seen: Option<Timelines>,
@@ -80,7 +80,7 @@ impl<'a> Writer<'a> {
     pub async fn claim(&self, target: &Target) -> Result<(), Error> {
         let mut state = self.state.lock().await;
         let stored = self.examine_locked(&mut state, target).await?;
-        let Some(token) = state.token else { return Ok(()) };
+        let token = state.token.expect("the examination has issued a token");
         let record = self.leader.record.lock().clone();
         let mut claim = Claim {
             token,
@@ -135,7 +135,7 @@ impl<'a> Writer<'a> {
             state.token = None;
         }
 
-        if state.token.is_none() && leader.scheduler.are_all_upgraded() {
+        if state.token.is_none() {
             let token = leader.record.lock().tokens.issue(self.nonce());
             leader.replicate(JournalChange::None).await?;
             leader.confirm().await?;
@@ -168,14 +168,12 @@ impl<'a> Writer<'a> {
     /// Leaves the timeline to the other history. A full backup then starts the new one.
     fn diverge(&self, timelines: &Timelines) {
         let leader = self.leader;
-        if leader.scheduler.are_all_upgraded() {
-            let head = leader.head();
-            // The ID 0 belongs to the first timeline.
-            let id = TimelineId(self.nonce().max(1));
-            warn!(old = %head.id, new = %id, "{DIVERGED}: the backups continue on a new timeline");
-            let mut record = leader.record.lock();
-            record.timeline = record.timeline.branch(head, id, timelines.next_sequence());
-        }
+        let head = leader.head();
+        // The ID 0 belongs to the first timeline.
+        let id = TimelineId(self.nonce().max(1));
+        warn!(old = %head.id, new = %id, "{DIVERGED}: the backups continue on a new timeline");
+        let timeline = leader.record.lock().timeline.branch(head, id, timelines.next_sequence());
+        leader.record.lock().timeline = timeline;
         leader.record.lock().has_diverged = true;
         leader.open_gap(DIVERGED);
     }

@@ -42,7 +42,7 @@ async fn chain_follows_the_branch_that_ends_later() {
     assert!(listing.leads_to(&[backup], backup.hash().unwrap()));
 }
 
-/// A copy that runs 0.1 knows no timelines, and has made fewer changes.
+/// A copy has made fewer changes, and its upload has landed on the original's timeline.
 #[tokio::test]
 async fn shorter_branch_with_a_later_time_is_noticed() {
     let files = Files::new();

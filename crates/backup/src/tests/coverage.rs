@@ -165,19 +165,3 @@ fn closest_gaps_merge_and_stay_known() {
     assert!(merged.len() == 16 && [(300, 355), (600, 655), (856, 0)].iter().all(|gap| merged.contains(gap)));
     assert!(record.apply_check(&record.clone(), found(&gaps)).is_empty());
 }
-
-#[test]
-fn gap_survives_a_leader_of_the_previous_version() {
-    let through_old_leader = |record: &Record| {
-        let mut json = json!(record);
-        json.as_object_mut().unwrap().remove("gaps");
-        minutes_of_gaps(&Record::parse(&json.to_string()).gaps)
-    };
-    let mut record = record_with(&[]);
-    record.open_gap(Some(point(10)), "a test");
-    assert_eq!(json!(record)["gap"], json!({ "after": point(10).time, "until": null, "reason": "a test" }));
-    assert_eq!(through_old_leader(&record), [(0, 0)]);
-    record.close_gap(Files::new().backup(20));
-    assert_eq!(through_old_leader(&record), [(0, 900)]);
-    assert_eq!(Record::parse(&record.to_json()), record);
-}

@@ -26,7 +26,6 @@ fn record_keeps_its_field_names() {
         "error": failure,
         "archive": success,
         "gaps": [{ "after": point, "until": point, "reason": "why" }],
-        "gap": { "after": TIME, "until": TIME, "reason": "why" },
         "oldest": point,
         "newest": point,
         "requires_encryption": true,

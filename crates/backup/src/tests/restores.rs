@@ -150,7 +150,7 @@ async fn inspect_counts_what_it_cannot_verify() {
     assert!(first.newest.is_none() && first.coverage.damaged.is_empty());
     assert_eq!((first.files, first.size_bytes, first.unverified_files), (1, 6, 0));
 
-    // Version 0.1 wrote no checksums, and these lack the format of their names, too.
+    // These files have lost their checksum markers, and lack the format of their names, too.
     files.write(Name { index: 11, ..name }, "not age");
     files.write(Name { index: 12, is_encrypted: false, ..name }, "not a snapshot");
     let second = verification().await;
@@ -172,13 +172,4 @@ async fn unreadable_file_is_damaged_if_others_are_not() {
     assert!(find().await.is_err());
     announce_newest(&files, 10).await;
     assert_eq!(find().await.unwrap(), Some(Damage::Corrupt));
-}
-
-#[tokio::test]
-async fn marker_that_an_old_leader_has_left_is_no_loss() {
-    let files = Files::new();
-    files.remove(files.backup(10));
-    files.backup(20);
-    let verification = files.fetch(None).verify_all(&files.location()).await.unwrap().unwrap();
-    assert!(verification.coverage.gaps.is_empty() && verification.coverage.damaged.is_empty());
 }
