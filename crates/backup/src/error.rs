@@ -27,8 +27,13 @@ pub enum Error {
          storage"
     )]
     Mismatch { url: String, read_bytes: u64, written_bytes: u64 },
-    #[error("cannot write to {url}: it needs {missing} more, after keeping the space for the log; free some space")]
+    #[error("cannot write to {url}: it needs {missing} more; free some space, or shorten --backup-retention")]
     NoRoom { url: String, missing: ByteSize },
+    #[error(
+        "cannot write to {url}: backups share the disk of the log, and need {missing} more, after keeping the space \
+         for the log and for the store to double; free some space, shorten --backup-retention, or use another disk"
+    )]
+    NoRoomBesideLog { url: String, missing: ByteSize },
     #[error(
         "cannot write to {url}: it has too few free inodes, after keeping those for the log; shorten \
          --backup-retention, or use another disk"

@@ -15,7 +15,6 @@ pub struct Metrics {
     /// `None` without `--backup-to`.
     status: Mutex<Option<BackupStatus>>,
     pub(super) failures: Counter,
-    pub(super) early_deletions: Counter,
     oldest: Gauge,
     newest: Gauge,
     failing: Gauge,
@@ -36,7 +35,6 @@ impl Metrics {
         Metrics {
             status: Mutex::default(),
             failures: add(to, "backup_failures", "Scheduled backups and archive files that failed on this member"),
-            early_deletions: add(to, "backup_early_deletions", "Times that backups were deleted to save the log"),
             oldest: add(to, "backup_oldest_restorable_timestamp_seconds", "Unix time of the oldest restorable moment"),
             newest: add(to, "backup_newest_restorable_timestamp_seconds", "Unix time of the newest restorable moment"),
             failing: add(to, "backup_failing", "1 if the cluster's last attempt at a backup or an archive file failed"),

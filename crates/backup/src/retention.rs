@@ -10,8 +10,7 @@ use raftkv_kv::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::Policy;
-use super::room::{Room, Space};
-use super::segment::{Segment, count_files};
+use super::segment::Segment;
 use super::{Listing, Name, TimelineId};
 
 /// The number of recent backups that all have a receipt.
@@ -103,45 +102,6 @@ impl<'a> Retention<'a> {
         })?;
         receipts.drain(..first_kept);
         self.find(&receipts[0])
-    }
-
-    /// Returns the oldest files to delete so that the log has room on a shared disk. The newest
-    /// backup always stays.
-    ///
-    /// If deleting all older files would not make room for the log's peak size, something else is
-    /// filling the disk. Then this frees only the space that the log needs urgently.
-    pub fn files_to_free(&self, room: &Room, receipts: &[Receipt]) -> Vec<Segment> {
-        let Some(newest) = self.newest_own_backup(receipts) else { return Vec::new() };
-
-        let mut shortage = room.reserved.saturating_sub(room.free);
-        if !self.frees(newest, shortage) {
-            shortage = room.urgent.saturating_sub(room.free);
-        }
-        if shortage.is_zero() {
-            return Vec::new();
-        }
-        let older = &self.scheduled[..self.position(newest)];
-        let first_kept = older.partition_point(|backup| !self.frees(*backup, shortage));
-        self.files_before(self.scheduled[first_kept])
-    }
-
-    /// Returns the newest backup that this cluster has written.
-    fn newest_own_backup(&self, receipts: &[Receipt]) -> Option<Name> {
-        let last = receipts.last()?.name()?;
-        if let Some(backup) = receipts.iter().rev().find_map(|receipt| self.find(receipt)) {
-            return Some(backup);
-        }
-        // The local directory of a former leader may only have backups from before all receipts.
-        // Those after the last receipt do not count, because they may be another cluster's.
-        self.scheduled.iter().copied().rfind(|name| name.index < last.index)
-    }
-
-    /// Whether the files before a backup take at least this much space.
-    fn frees(&self, first_kept: Name, space: Space) -> bool {
-        let segments = self.files_before(first_kept);
-        let bytes = segments.iter().map(|segment| segment.disk_bytes).sum();
-        let files = count_files(&segments);
-        space.saturating_sub(Space { bytes, files }).is_zero()
     }
 
     /// Returns the files that precede the backup `first_kept`, and that no later backup needs.

@@ -16,9 +16,6 @@ use super::directory::existing_ancestor;
 const LOG_FILES: u64 = 32;
 const LOG_FILE_BYTES: u64 = 16 << 20;
 
-/// Besides its next snapshot, the log soon needs this much for its next WAL segment.
-const NEXT_SEGMENT_BYTES: u64 = 64 << 20;
-
 /// An amount of disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Space {
@@ -43,15 +40,12 @@ pub struct Room {
     pub free: Space,
     /// What the log may still need at its peak. It is zero if the log is on another disk.
     pub reserved: Space,
-    /// The part of `reserved` without which the log stops soon.
-    pub urgent: Space,
 }
 
 impl Room {
     pub const UNLIMITED: Room = Room {
         free: Space { bytes: u64::MAX, files: u64::MAX },
         reserved: Space { bytes: 0, files: 0 },
-        urgent: Space { bytes: 0, files: 0 },
     };
 
     /// Measures the disk of a directory, which need not exist yet. This blocks. `state_bytes` is
@@ -65,14 +59,13 @@ impl Room {
         if fs::metadata(&existing)?.dev() != fs::metadata(log.data_dir())?.dev() {
             return Ok(Room { free, ..Room::default() });
         }
-        Ok(Room::shared(free, log.growth_bytes_max(state_bytes).map_err(io::Error::other)?, state_bytes))
+        Ok(Room::shared(free, log.growth_bytes_max(state_bytes).map_err(io::Error::other)?))
     }
 
     /// Returns the room on the disk of a log that may grow by `growth_bytes`.
-    pub fn shared(free: Space, growth_bytes: u64, state_bytes: u64) -> Room {
+    pub fn shared(free: Space, growth_bytes: u64) -> Room {
         let reserved = Space { bytes: growth_bytes, files: LOG_FILES + growth_bytes / LOG_FILE_BYTES };
-        let urgent = Space { bytes: growth_bytes.min(state_bytes + NEXT_SEGMENT_BYTES), files: LOG_FILES };
-        Room { free, reserved, urgent }
+        Room { free, reserved }
     }
 
     /// Returns what is missing for the log, and for new files that take `wanted`.

@@ -16,22 +16,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::name::Hash;
 use super::{ListedFile, Name};
 
-/// The usual block size of file systems. Most archive files are smaller.
-const BLOCK_BYTES: u64 = 4096;
-
 /// One file, or consecutive archive files from one hour that are in the same condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
     pub first: Name,
     pub last: ListedFile,
     pub files: u64,
-    /// The space that the files take on a disk.
-    pub disk_bytes: u64,
 }
 
 impl Segment {
     pub(super) fn of(file: ListedFile) -> Self {
-        Segment { first: file.name, last: file, files: 1, disk_bytes: file.size_bytes.next_multiple_of(BLOCK_BYTES) }
+        Segment { first: file.name, last: file, files: 1 }
     }
 
     /// Summarizes the files of one hour. No segment continues past a hash in `boundaries`.
@@ -70,7 +65,6 @@ impl Segment {
     fn push(&mut self, file: ListedFile) {
         self.last = file;
         self.files += 1;
-        self.disk_bytes += Segment::of(file).disk_bytes;
     }
 
     /// Finds this segment's files among those of its hour. Returns `None` if one has disappeared.

@@ -16,6 +16,10 @@ use super::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span};
 /// The record names at most this many damaged files and other timelines.
 const NAMED_MAX: usize = 8;
 
+/// What [`BackupStatus::fills_log_disk`] means to an operator.
+pub const FILLS_LOG_DISK: &str =
+    "backups take disk space that the log needs; enlarge the disk, or move the backups to another one";
+
 /// What the leader replicates to all members, as JSON in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -248,8 +252,8 @@ pub struct BackupStatus {
     pub encrypted: bool,
     /// The size of the changes that are not archived yet.
     pub unarchived_bytes: u64,
-    /// How often this member has deleted backups to make room for its log, since its start.
-    pub early_deletions: u64,
+    /// Whether this member has backups on the disk of its log, and the log may outgrow the rest.
+    pub fills_log_disk: bool,
     /// The moments that can be restored, from old to new.
     pub spans: Vec<Span>,
     #[serde(flatten)]

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
-use raftkv_backup::Record;
+use raftkv_backup::{FILLS_LOG_DISK, Record};
 use raftkv_base::counted;
 use raftkv_client::{Client, Error};
 use raftkv_kv::MemoryStatus;
@@ -236,8 +236,8 @@ fn report_upgrade(status: &Value) {
 
 /// Adds failing backups to `problems`, and prints what they can restore to stderr.
 fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
-    for status in statuses.iter().filter(|status| status["backup"]["early_deletions"].as_u64() > Some(0)) {
-        warn(format_args!("member {} has deleted backups early, to make room for its log", status["id"]));
+    for status in statuses.iter().filter(|status| status["backup"]["fills_log_disk"] == true) {
+        problems.push(format!("member {}, {}: {FILLS_LOG_DISK}", status["id"], status["backup"]["to"]));
     }
     let scheduled = statuses.iter().filter(|status| status["backup"].is_object());
     let Some(status) = scheduled.max_by_key(|status| status["applied"].as_u64()) else { return };

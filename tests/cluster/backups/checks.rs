@@ -196,7 +196,7 @@ fn backups_leave_inodes_for_the_log() {
     for nth in 0..7 {
         fs::write(node.path(disk.join(nth.to_string())), "").unwrap();
     }
-    wait_status(node, "early_deletions", |count| count.as_u64() > Some(0));
+    wait_status(node, "fills_log_disk", |fills| fills == true);
 }
 
 #[test]

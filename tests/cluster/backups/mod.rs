@@ -265,7 +265,7 @@ fn unarchived_changes_give_way_to_the_log() {
 
 /// No backup is due, as on a former leader.
 #[test]
-fn old_backups_give_way_to_a_growing_store() {
+fn backups_that_fill_the_disk_are_reported_and_stay() {
     let mut cluster = Cluster::new(1);
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
     let Some(unshare) = require_mount_namespace() else { return };
@@ -281,9 +281,13 @@ fn old_backups_give_way_to_a_growing_store() {
     fs::write(&oldest, vec![0; 58 << 20]).unwrap();
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
-    wait_for("the oldest backup is deleted", || (!oldest.exists()).then_some(()));
-    assert!(newest.exists());
-    wait_status(node, "early_deletions", |count| count.as_u64() == Some(1));
+    wait_status(node, "fills_log_disk", |fills| fills == true);
+    let (code, _, why) = run(&["status", "--endpoints", &node.endpoint()]);
+    assert!(code == Some(1) && why.contains("backups take disk space that the log needs"), "{why}");
+    assert!(oldest.exists() && newest.exists());
+
+    fs::remove_file(oldest).unwrap();
+    wait_status(node, "fills_log_disk", |fills| fills == false);
 }
 
 #[test]

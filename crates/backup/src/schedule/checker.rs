@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::writer::Writer;
-use super::{Leader, Poller, deletion};
+use super::{Leader, Poller};
 use crate::file::Condition;
 use crate::name::Hash;
 use crate::retention::Retention;
-use crate::segment::count_files;
+use crate::segment::{Segment, count_files};
 use crate::status::Record;
-use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Target};
+use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Scan, Target};
 
 /// The time between two checks of a small target, unless the backup interval is shorter.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,6 +35,9 @@ const RETRY_PAUSE_FACTOR: u32 = 10;
 /// shorter. The default retention has about 125,000.
 const FILES_PER_INTERVAL: f64 = 150_000.0;
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
+/// A deletion has the files of this many segments, so of at most as many hours, in memory at a time.
+const BATCH_SEGMENTS: usize = 16;
 
 pub struct Checker<'a> {
     pub leader: &'a Leader<'a>,
@@ -183,6 +186,21 @@ impl Checker<'_> {
         }
         let files = count_files(&segments);
         info!(files, before = %first_kept.time, "deleting the backups that have left the retention");
-        deletion::delete(leader.scan(target), &segments).await
+        delete(leader.scan(target), &segments).await
     }
+}
+
+/// Deletes files, from the last to the first. One failure does not stop the deletion of the others.
+/// Returns the first error.
+async fn delete(scan: Scan<'_>, segments: &[Segment]) -> Result<(), Error> {
+    let mut outcome = Ok(());
+    for batch in segments.rchunks(BATCH_SEGMENTS) {
+        for file in scan.files_of(batch).await?.into_iter().rev() {
+            let deleted = scan.target.delete(file).await;
+            if outcome.is_ok() {
+                outcome = deleted;
+            }
+        }
+    }
+    outcome
 }

@@ -7,7 +7,6 @@
 //! writer.rs        claims the timeline before each upload
 //! checker.rs       lists the target, records what it can restore, and applies the retention
 //! verifier.rs      reads the files again
-//! deletion.rs      deletes old files, also to make room for the log
 //! leader.rs        what they share during a term
 //! poller.rs        how they wait
 //! ```
@@ -18,7 +17,6 @@
 
 mod archiver;
 mod checker;
-mod deletion;
 mod full_backups;
 mod leader;
 mod poller;
@@ -47,7 +45,7 @@ use self::poller::{Flag, Poller};
 use self::writer::Writer;
 use super::room::Space;
 use super::scan::start_of_hour;
-use super::status::{BackupStatus, FailedAttempt, Record};
+use super::status::{BackupStatus, FILLS_LOG_DISK, FailedAttempt, Record};
 use super::timeline::Tokens;
 use super::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Target};
 
@@ -56,6 +54,9 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// How often a leader without a schedule checks that the journal is off.
 const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often a member checks whether its backups fill the disk of its log.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Stops the journal, and discards its changes.
 const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
@@ -89,7 +90,7 @@ impl Schedule {
         log: DiskUsage,
         metrics: Arc<Metrics>,
     ) -> io::Result<impl Future<Output = ()> + use<>> {
-        metrics.show(self.status(&source, &metrics, Record::default()));
+        metrics.show(self.status(&source, Record::default()));
 
         // `stop` asks for a clean stop, `abort` ends the thread at once, and `stopped` reports its
         // end.
@@ -120,7 +121,7 @@ impl Schedule {
     /// member has applied, which needs no quorum and takes less than 5 s.
     pub async fn run(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>, stop: CancellationToken) {
         let scheduler =
-            Scheduler { schedule: self, source, log, metrics, target: OnceCell::new(), needs_check: Flag::default() };
+            Scheduler { schedule: self, source, log, metrics, target: OnceCell::new(), needs_check: Flag::default(), fills_log_disk: Flag::default() };
         stop.run_until_cancelled(scheduler.run()).await;
         match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
             Ok(Ok(())) => {}
@@ -129,7 +130,7 @@ impl Schedule {
         }
     }
 
-    fn status(&self, source: &BackupSource, metrics: &Metrics, record: Record) -> BackupStatus {
+    fn status(&self, source: &BackupSource, record: Record) -> BackupStatus {
         let policy = source.read_settings(Policy::in_effect);
         BackupStatus {
             to: self.location.to_string(),
@@ -138,7 +139,7 @@ impl Schedule {
             keep: policy.keep,
             encrypted: !self.recipients.is_empty(),
             unarchived_bytes: source.journal().size_bytes(),
-            early_deletions: metrics.early_deletions.get(),
+            fills_log_disk: false,
             spans: record.spans(),
             // The status omits the record's internal fields.
             record: Record {
@@ -213,12 +214,14 @@ struct Scheduler {
     target: OnceCell<Target>,
     /// Set if the target may differ from what the record says about it.
     needs_check: Flag,
+    /// See [`BackupStatus::fills_log_disk`].
+    fills_log_disk: Flag,
 }
 
 impl Scheduler {
     async fn run(&self) {
         let lead = self.source.while_leading(|term| self.lead(term));
-        tokio::join!(self.observe(), deletion::keep_room_for_log(self), lead);
+        tokio::join!(self.observe(), self.observe_disk(), lead);
     }
 
     /// Copies the replicated record of the backups to the status and the metrics.
@@ -232,8 +235,33 @@ impl Scheduler {
             if !self.source.journal().is_recording() {
                 record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
             }
-            self.metrics.show(self.schedule.status(&self.source, &self.metrics, record));
+            let status = self.schedule.status(&self.source, record);
+            self.metrics.show(BackupStatus { fills_log_disk: self.fills_log_disk.is_set(), ..status });
         }
+    }
+
+    /// Reports when backups take space that the log needs. Followers do so too, because they keep
+    /// the backups from their time as leader.
+    async fn observe_disk(&self) {
+        let Location::Path(path) = &self.schedule.location else { return };
+        loop {
+            sleep(SPACE_CHECK_INTERVAL).await;
+            match self.is_log_short_beside_backups().await {
+                Ok(false) => self.fills_log_disk.clear(),
+                Ok(true) if self.fills_log_disk.is_set() => {}
+                Ok(true) => {
+                    self.fills_log_disk.set();
+                    warn!(directory = %path.display(), "{FILLS_LOG_DISK}");
+                }
+                Err(error) => debug!(%error, "cannot check the space for the log; the next backup reports why"),
+            }
+        }
+    }
+
+    async fn is_log_short_beside_backups(&self) -> Result<bool, Error> {
+        let target = self.target().await?;
+        let room = target.room(&self.log, self.snapshot_bytes()).await?;
+        Ok(!room.shortage(Space::default()).is_zero() && !target.clusters().await?.is_empty())
     }
 
     async fn target(&self) -> Result<&Target, Error> {
@@ -278,13 +306,16 @@ impl Scheduler {
         Ok(self.schedule.recipients.encrypt(parts))
     }
 
-    /// Fails unless the target can take this much more.
+    /// Fails unless the target can take this much more. On the disk of the log, the store must
+    /// still have room to double, because no backup is deleted before it expires.
     async fn check_room(&self, target: &Target, wanted: Space) -> Result<(), Error> {
         let url = target.url("");
-        match target.room(&self.log, self.snapshot_bytes()).await?.shortage(wanted) {
+        let room = target.room(&self.log, self.snapshot_bytes() + self.source.size_bytes()).await?;
+        match room.shortage(wanted) {
             Space { bytes: 0, files: 0 } => Ok(()),
             Space { bytes: 0, .. } => Err(Error::NoInodes { url }),
-            Space { bytes, .. } => Err(Error::NoRoom { url, missing: ByteSize(bytes) }),
+            Space { bytes, .. } if room.reserved.is_zero() => Err(Error::NoRoom { url, missing: ByteSize(bytes) }),
+            Space { bytes, .. } => Err(Error::NoRoomBesideLog { url, missing: ByteSize(bytes) }),
         }
     }
 

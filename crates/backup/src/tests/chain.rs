@@ -79,7 +79,7 @@ async fn segment_ends_at_backup_branch_damage_and_hour() {
         assert!(bounds(chain.clone()).ends_with(&[(59, 59), (60, 74), (75, 75)]));
         let found = files.scan().files_of(&chain).await.unwrap();
         assert_eq!(Vec::from_iter(found.iter().map(|file| file.name)), names);
-        assert_eq!((chain[0].files, chain[0].disk_bytes), (5, 5 * 4096));
+        assert_eq!(chain[0].files, 5);
 
         names[24..27].iter().for_each(|name| files.write(name, ""));
         assert_eq!(bounds(files.listing().await.damaged), [(65, 67)]);

@@ -1,4 +1,4 @@
-//! Which files expire, and which give way to the log.
+//! Which files expire, and how much space the log reserves.
 
 use std::time::Duration;
 
@@ -71,28 +71,11 @@ async fn leftovers_expire_and_other_timelines_stay() {
     assert_eq!(expired(&files, None, 120, 120).await, [10, 1, 2, 4, 15, 16]);
 }
 
-#[tokio::test]
-async fn early_deletion_frees_only_what_helps_the_log() {
-    let (files, receipts) = filled();
-    files.backup(59);
-    let listing = files.listing().await;
-    let retention = Retention::new(&listing, TimelineId::default());
-    let blocks = |count: u64| Space { bytes: count * 4096, files: 0 };
-    let inodes = |files| Space { bytes: 0, files };
-    for space in [blocks, inodes] {
-        for (reserved, urgent, deleted) in [(1, 0, 0), (3, 0, 2), (4, 0, 4), (5, 0, 4), (6, 1, 0), (6, 2, 2), (9, 9, 4)]
-        {
-            let room = Room { free: space(1), reserved: space(reserved), urgent: space(urgent) };
-            assert_eq!(retention.files_to_free(&room, &receipts).len(), deleted, "{room:?}");
-        }
-    }
-}
-
 #[test]
 fn log_reserves_bytes_and_inodes() {
     let space = |mebibytes: u64, files| Space { bytes: mebibytes << 20, files };
-    let room = Room::shared(space(170, 45), 160 << 20, 10 << 20);
-    assert_eq!((room.reserved, room.urgent), (space(160, 42), space(74, 32)));
+    let room = Room::shared(space(170, 45), 160 << 20);
+    assert_eq!(room.reserved, space(160, 42));
     assert_eq!((room.shortage(space(10, 3)), room.shortage(space(11, 5))), (space(0, 0), space(1, 2)));
 }
 
