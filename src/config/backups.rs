@@ -8,7 +8,7 @@ use raftkv_kv::settings::MemberSettings;
 
 use super::kind::Declare;
 use super::ranges;
-use super::values::{duration, number, value};
+use super::values::{duration, value};
 
 /// Where and how often the leader takes backups. Without `backup_to`, it takes none.
 #[derive(Debug, Clone, Args)]
@@ -25,8 +25,6 @@ pub struct BackupFlags {
     pub backup_to: Option<String>,
 
     /// Time between full backups
-    ///
-    /// The longest value among the voters applies.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = duration(ranges::BACKUP_INTERVAL))]
     pub backup_interval: Duration,
 
@@ -36,12 +34,6 @@ pub struct BackupFlags {
     #[arg(long, protective(), value_name = "TIME", default_value = "7d")]
     #[arg(value_parser = duration(ranges::BACKUP_RETENTION))]
     pub backup_retention: Duration,
-
-    /// Maximum number of full backups to keep, even if that shortens the retention [default: none]
-    ///
-    /// It takes effect once all voters have it. The largest value applies.
-    #[arg(long, value_name = "BACKUPS", value_parser = number(ranges::BACKUP_KEEP))]
-    pub backup_keep: Option<usize>,
 
     /// Time in which the leader reads all retained files again, or 0 for never [default: the
     /// retention]
@@ -86,15 +78,13 @@ impl BackupFlags {
             Some(Duration::ZERO) => VerifyInterval::Never,
             Some(interval) => VerifyInterval::Every(interval),
         };
-        Ok(Some(Schedule { location, recipients, verify_interval }))
+        Ok(Some(Schedule { location, interval: self.backup_interval, recipients, verify_interval }))
     }
 
     /// Returns this member's values for the flags that all voters share.
     pub fn shared_settings(&self) -> MemberSettings {
         let policy = Policy {
-            interval: self.backup_interval,
             retention: self.backup_retention,
-            keep: self.backup_keep,
             allows_plaintext: self.backup_allow_plaintext,
         };
         policy.to_settings(self.backup_to.is_some())

@@ -34,7 +34,6 @@ pub const ETCD_PROGRESS_INTERVAL: RangeInclusive<Duration> =
 pub const BACKUP_INTERVAL: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * DAY_SECONDS);
 pub const BACKUP_RETENTION: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3660 * DAY_SECONDS);
 pub const BACKUP_VERIFY_INTERVAL: RangeInclusive<Duration> = Duration::ZERO..=*BACKUP_RETENTION.end();
-pub const BACKUP_KEEP: RangeInclusive<usize> = 1..=100_000;
 
 /// Checks each numeric setting. The error names the first one that is out of its range.
 pub fn check(config: &Config) -> Result<(), String> {
@@ -55,8 +54,7 @@ pub fn check(config: &Config) -> Result<(), String> {
     within("etcd-progress-interval", config.etcd.etcd_progress_interval, ETCD_PROGRESS_INTERVAL)?;
     within("backup-interval", config.backups.backup_interval, BACKUP_INTERVAL)?;
     within("backup-retention", config.backups.backup_retention, BACKUP_RETENTION)?;
-    within("backup-verify-interval", config.backups.backup_verify_interval, BACKUP_VERIFY_INTERVAL)?;
-    within("backup-keep", config.backups.backup_keep, BACKUP_KEEP)
+    within("backup-verify-interval", config.backups.backup_verify_interval, BACKUP_VERIFY_INTERVAL)
 }
 
 fn within<T: Debug + PartialOrd>(

@@ -85,7 +85,7 @@ def start_members(setup, seed, count, security, directory):
     urls = ",".join(f"http://{HOST}:{peer_port}" for _, _, peer_port in ports)
     flags = [f"--cluster={urls}", "--wal-segment-bytes=16MiB"]
     if count > 1:
-        flags += [f"--backup-to={directory}/backups", "--backup-interval=5s", "--backup-keep=2"]
+        flags += [f"--backup-to={directory}/backups", "--backup-interval=5s", "--backup-retention=5s"]
         # An election on a busy machine could end the watches.
         flags += ["--election-ticks=50", "--snapshot-log-bytes=16MiB"]
     ca = ""

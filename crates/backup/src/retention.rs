@@ -16,7 +16,7 @@ use super::{Listing, Name, TimelineId};
 /// The number of recent backups that all have a receipt.
 const RECENT_RECEIPTS: usize = 16;
 
-/// Older receipts are thinned to about this many per retention, or per `--backup-keep` backups.
+/// Older receipts are thinned to about this many per retention.
 const STEPS: u64 = 32;
 
 /// Beyond this many receipts, the oldest receipt is dropped, which can only delay a deletion.
@@ -28,16 +28,12 @@ pub struct Receipt {
     name: String,
     /// The cluster's monotonic clock when the backup was complete.
     clock_millis: u64,
-    /// Counts the backups. A second backup of the same state has the number of the first.
-    number: u64,
 }
 
 impl Receipt {
     /// Appends the receipt for a new backup, and thins out the older ones.
     pub fn append(receipts: &mut Vec<Receipt>, name: Name, clock_millis: u64, policy: &Policy) {
-        let has_changed = |last: &Receipt| last.name().is_none_or(|last| last.hash() != name.hash());
-        let number = receipts.last().map_or(0, |last| last.number + u64::from(has_changed(last)));
-        receipts.push(Receipt { name: name.to_string(), clock_millis, number });
+        receipts.push(Receipt { name: name.to_string(), clock_millis });
 
         // Of the last three older receipts, drop the middle one if its neighbors are close
         // together.
@@ -51,12 +47,10 @@ impl Receipt {
         }
     }
 
-    /// Whether a `later` receipt follows within one of the [`STEPS`], both in time and in number.
+    /// Whether a `later` receipt follows within one of the [`STEPS`].
     fn is_within_step_of(&self, later: &Receipt, policy: &Policy) -> bool {
         let step_millis = policy.retention.as_millis() as u64 / STEPS;
-        let is_close_in_time = later.clock_millis <= self.clock_millis + step_millis;
-        let is_close_in_number = policy.keep.is_none_or(|keep| later.number <= self.number + keep as u64 / STEPS);
-        is_close_in_time && is_close_in_number
+        later.clock_millis <= self.clock_millis + step_millis
     }
 
     pub fn name(&self) -> Option<Name> {
@@ -93,13 +87,10 @@ impl<'a> Retention<'a> {
     /// Returns the first backup to keep, and drops the receipts before it. Returns `None` if the
     /// policy lets no file expire yet.
     pub fn expire(&self, receipts: &mut Vec<Receipt>, policy: &Policy, now: Time, clock_millis: u64) -> Option<Name> {
-        let count = receipts.last()?.number + 1;
         // The newest expired backup is itself kept: restoring the oldest moments within the
         // retention starts from it.
-        let first_kept = receipts.iter().rposition(|receipt| {
-            let keeps_enough = policy.keep.is_some_and(|keep| count - receipt.number >= keep as u64);
-            (keeps_enough || receipt.is_expired(policy, now, clock_millis)) && self.find(receipt).is_some()
-        })?;
+        let is_expired = |receipt: &Receipt| receipt.is_expired(policy, now, clock_millis);
+        let first_kept = receipts.iter().rposition(|receipt| is_expired(receipt) && self.find(receipt).is_some())?;
         receipts.drain(..first_kept);
         self.find(&receipts[0])
     }

@@ -248,7 +248,6 @@ pub struct BackupStatus {
     pub to: String,
     pub interval_seconds: u64,
     pub retention_seconds: u64,
-    pub keep: Option<usize>,
     pub encrypted: bool,
     /// The size of the changes that are not archived yet.
     pub unarchived_bytes: u64,

@@ -15,12 +15,8 @@ use tracing::{info, warn};
 pub const HISTORY_BYTES: &str = "history-bytes";
 /// 1 if the member has a target for scheduled backups, or else 0.
 pub const BACKUP_TO: &str = "backup-to";
-/// The milliseconds between full backups, or 0 on a member without a target.
-pub const BACKUP_INTERVAL: &str = "backup-interval";
 /// The milliseconds for which a moment stays restorable.
 pub const BACKUP_RETENTION: &str = "backup-retention";
-/// The maximum number of full backups.
-pub const BACKUP_KEEP: &str = "backup-keep";
 /// 0 if the member allows unencrypted backups, or else 1. The flag is inverted because the largest
 /// value among the voters takes effect, and that must be the safe choice.
 pub const BACKUP_ALLOW_PLAINTEXT: &str = "backup-allow-plaintext";
@@ -32,9 +28,7 @@ const GENERAL: &[Definition] = &[(QUOTA_BYTES, bytes), (HISTORY_BYTES, bytes)];
 
 const BACKUPS: &[Definition] = &[
     (BACKUP_TO, |value| if value == 0 { "none" } else { "set" }.to_owned()),
-    (BACKUP_INTERVAL, duration),
     (BACKUP_RETENTION, duration),
-    (BACKUP_KEEP, |count| if count == UNLIMITED { "unlimited".to_owned() } else { count.to_string() }),
     (BACKUP_ALLOW_PLAINTEXT, |value| (value == 0).to_string()),
 ];
 

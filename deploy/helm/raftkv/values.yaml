@@ -68,8 +68,6 @@ backup:
   # The time between full backups, and how far back a moment can be restored. These are the defaults.
   # interval: 1h
   # retention: 7d
-  # Limits the number of full backups, even if that shortens the retention.
-  keep: null
   # Encrypts the backups for these public keys from age-keygen.
   # recipients: [age1...]
   # A Secret with variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.

@@ -26,7 +26,7 @@ const RESERVED: [&str; 11] = [
 /// Returns the section and the key of a flag in the chart's values.
 fn place(flag: &str) -> (&str, &str) {
     match flag.strip_prefix("backup-") {
-        Some(key @ ("to" | "interval" | "retention" | "keep" | "recipients")) => ("backup", key),
+        Some(key @ ("to" | "interval" | "retention" | "recipients")) => ("backup", key),
         _ => ("settings", flag),
     }
 }

@@ -50,7 +50,7 @@ fn ordinary_flags() -> [Value; 4] {
             "max-txn-ops": 200, "client-memory-bytes": "1GiB", "worker-threads": 2, "log-format": "json",
             "log-level": "warn",
         }),
-        json!({"backup-interval": "1d", "backup-keep": 3, "backup-verify-interval": "2d", "backup-allow-plaintext": true}),
+        json!({"backup-interval": "1d", "backup-verify-interval": "2d", "backup-allow-plaintext": true}),
         json!({"etcd-metrics": true, "etcd-version": "3.5.13", "etcd-progress-interval": "5s"}),
     ]
 }

@@ -128,15 +128,18 @@ fn encrypted_backup_without_checksum_is_replaced() {
 #[test]
 fn gap_leaves_with_the_retention() {
     let mut cluster = Cluster::start(1);
-    let target = schedule(&mut cluster, &["--backup-interval=1s", "--backup-keep=3"]);
+    let target = schedule(&mut cluster, &["--backup-interval=1s"]);
     let node = &cluster.nodes[0];
     let [cut, _] = put_backed_up(node, "2");
     fs::write(&cut, "").unwrap();
     put_backed_up(node, "3");
     wait_spans(node, json!([[1, 1], [2, 3]]));
     put_backed_up(node, "4");
-    wait_spans(node, json!([[2, 4]]));
-    wait_for("three backups and two archive files", || (files(&target).len() == 5).then_some(()));
+
+    schedule(&mut cluster, &["--backup-interval=1s", "--backup-retention=1s"]);
+    let node = &cluster.nodes[0];
+    wait_spans(node, json!([[4, 4]]));
+    wait_for("only the newest backup", || (files(&target).len() == 1).then_some(()));
     assert_eq!(["gaps", "damaged_files"].map(|name| metric(node, name)), [0, 0]);
 }
 

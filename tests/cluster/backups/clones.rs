@@ -26,7 +26,7 @@ fn clone_machine() -> (Cluster, PathBuf, Cluster) {
 
 /// Starts the copy with flags that would delete all older files.
 fn start_clone(node: &mut Node, target: &Path) {
-    node.set_flags(&["--backup-to", text(target), "--backup-interval=1s", "--backup-keep=1"]);
+    node.set_flags(&["--backup-to", text(target), "--backup-interval=1s", "--backup-retention=1s"]);
     node.use_free_peer_port();
     node.start();
     node.wait_ready();

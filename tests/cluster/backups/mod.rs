@@ -194,14 +194,14 @@ fn retention_deletes_only_own_scheduled_backups() {
     }
 
     node.stop();
-    node.set_flags(&["--backup-to", &format!("file://{}", text(&target)), "--backup-interval=1s", "--backup-keep=2"]);
+    node.set_flags(&["--backup-to", &format!("file://{}", text(&target)), "--backup-interval=1s", "--backup-retention=1s"]);
     node.start();
     for value in ["1", "2", "3"] {
         node.put_with_retries("key", value);
         wait_backup(node);
     }
-    let kept = wait_for("two backups, and the archive file between them", || {
-        Some(&files(&target) - &foreign).filter(|kept| kept.len() == 3)
+    let kept = wait_for("only the newest backup", || {
+        Some(&files(&target) - &foreign).filter(|kept| kept.len() == 1)
     });
     node.kill();
     let now = files(&target);
@@ -211,10 +211,10 @@ fn retention_deletes_only_own_scheduled_backups() {
 }
 
 /// Runs a node with a tmpfs of this size at `disk`. Returns `None` if the test is skipped.
-fn start_with_small_disk(node: &mut Node, disk: &Path, size: &str, keep: &str) -> Option<()> {
+fn start_with_small_disk(node: &mut Node, disk: &Path, size: &str) -> Option<()> {
     node.mount_tmpfs(require_mount_namespace()?, disk, size);
     let target = disk.join("backups");
-    node.set_flags(&["--backup-to", text(&target), "--backup-interval=1s", "--backup-keep", keep]);
+    node.set_flags(&["--backup-to", text(&target), "--backup-interval=1s"]);
     node.start();
     node.put_with_retries("key", &"v".repeat(1 << 20));
     Some(())
@@ -224,7 +224,7 @@ fn start_with_small_disk(node: &mut Node, disk: &Path, size: &str, keep: &str) -
 fn full_target_fails_and_deletes_nothing() {
     let mut cluster = Cluster::new(1);
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
-    let Some(()) = start_with_small_disk(node, &disk, "7m", "10") else { return };
+    let Some(()) = start_with_small_disk(node, &disk, "7m") else { return };
     let first = node.path(wait_backup(node)["url"].as_str().unwrap());
     wait_for("a second failure", || {
         node.must_put("small", "value");
@@ -238,7 +238,7 @@ fn backups_leave_room_for_the_log() {
     let mut cluster = Cluster::new(1);
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
     node.dir = disk.join("data");
-    let Some(()) = start_with_small_disk(node, &disk, "64m", "100") else { return };
+    let Some(()) = start_with_small_disk(node, &disk, "64m") else { return };
     let error = wait_status(node, "error", Value::is_object);
     assert!(error["message"].as_str().unwrap().contains("the space for the log"), "{error}");
     node.must_put("later", "value");
@@ -250,7 +250,7 @@ fn unarchived_changes_give_way_to_the_log() {
     let mut cluster = Cluster::new(1);
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
     node.dir = disk.join("data");
-    let Some(()) = start_with_small_disk(node, &disk, "152m", "100") else { return };
+    let Some(()) = start_with_small_disk(node, &disk, "152m") else { return };
     // Only an archive that has begun can have a gap, and the larger store leaves no room to begin one.
     wait_backup(node);
     // The writes are limited, because their history would fill the disk even without a journal.
@@ -357,7 +357,6 @@ fn invalid_backup_settings_exit_with_2() {
         (&["restore", "https://id:hunter2@host/b", "--data-dir=unused"], "unknown scheme"),
         (&["--backup-to=b", "--backup-interval=0s"], "from 1s"),
         (&["--backup-to=b", "--backup-interval=1.5s"], "whole seconds"),
-        (&["--backup-to=b", "--backup-keep=0"], "from 1"),
         (&["--backup-to=b", "--backup-recipients=AGE-SECRET-KEY-hunter2"], "use public keys"),
     ] {
         let (code, _, why) = run(args);

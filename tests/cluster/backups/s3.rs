@@ -254,7 +254,7 @@ fn secured_cluster_is_restored_after_total_loss() {
     let Some(s3) = S3::start() else { return };
     let mut cluster = Cluster::start_secured(3, &[]);
     client(&cluster.nodes[0], &["put", "key", "precious"]);
-    s3.schedule(&mut cluster, &["--backup-interval=1s", "--backup-keep=2"]);
+    s3.schedule(&mut cluster, &["--backup-interval=1s", "--backup-retention=1s"]);
     let first = wait_backup(&cluster.nodes[0])["url"].as_str().unwrap().to_owned();
     write_until_deleted(&s3, &cluster.nodes[0], &first);
     let lost = cluster.nodes[0].status().unwrap()["cluster_id"].as_str().unwrap().to_owned();

@@ -47,7 +47,7 @@ fn write_mebibytes(node: &Node, count: usize, key: impl Fn(usize) -> String) {
 fn shorter_retention_applies_once_all_voters_have_it() {
     let target = tempfile::tempdir().unwrap();
     let to = format!("--backup-to={}", target.path().display());
-    let short = [&to, "--backup-interval=1s", "--backup-retention=1s", "--backup-keep=1"];
+    let short = [&to, "--backup-interval=1s", "--backup-retention=1s"];
     let mut cluster = Cluster::with_flags(3, &short);
     cluster.nodes[0].set_flags(&[&to, "--backup-interval=1s", "--backup-retention=90d"]);
     cluster.start_all();
@@ -79,7 +79,7 @@ fn shorter_retention_applies_once_all_voters_have_it() {
 fn voter_that_never_started_suspends_the_retention() {
     let target = tempfile::tempdir().unwrap();
     let to = format!("--backup-to={}", target.path().display());
-    let mut cluster = Cluster::with_flags(3, &[&to, "--backup-interval=1s", "--backup-keep=1"]);
+    let mut cluster = Cluster::with_flags(3, &[&to, "--backup-interval=1s", "--backup-retention=1s"]);
     cluster.nodes[..2].iter_mut().for_each(Node::start);
     let node = &cluster.nodes[0];
     (0..3).for_each(|_| back_up(node));

@@ -39,9 +39,7 @@ const INTERVAL_MILLIS: Millis = 8000;
 const RETENTION_MILLIS: Millis = 20_000;
 
 const POLICY: Policy = Policy {
-    interval: Duration::from_millis(INTERVAL_MILLIS),
     retention: Duration::from_millis(RETENTION_MILLIS),
-    keep: None,
     allows_plaintext: false,
 };
 

@@ -12,7 +12,7 @@ use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::faults::choose_flags;
-use super::{Checked, STEP_MILLIS};
+use super::{Checked, INTERVAL_MILLIS, STEP_MILLIS};
 use crate::world::{Millis, World};
 
 /// The time that a clean stop may take to archive the last writes.
@@ -118,6 +118,7 @@ impl Running {
     fn start(world: &mut World, id: u64) -> Self {
         let schedule = Schedule {
             location: MemoryTarget::location(),
+            interval: Duration::from_millis(INTERVAL_MILLIS),
             recipients: Recipients::default(),
             verify_interval: VerifyInterval::Every(Duration::from_secs(4)),
         };

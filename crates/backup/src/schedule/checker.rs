@@ -60,7 +60,7 @@ impl Checker<'_> {
             let mut files = 0;
             let outcome = self.check(&mut files).await;
 
-            let interval = scheduler.policy().interval.min(INTERVAL_MAX);
+            let interval = scheduler.schedule.interval.min(INTERVAL_MAX);
             // `earliest` is the rate limit, and `due` is the next periodic check.
             let mut earliest = began + interval.mul_f64(files as f64 / FILES_PER_INTERVAL);
             let mut due = began + interval.min(CHECK_INTERVAL);

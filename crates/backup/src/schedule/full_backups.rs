@@ -55,7 +55,7 @@ impl FullBackups<'_> {
     pub async fn run(&self) {
         let leader = self.leader;
         let source = &leader.scheduler.source;
-        let delay_max = (leader.scheduler.policy().interval / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let delay_max = (leader.scheduler.schedule.interval / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, delay_max);
         let mut retry_at = Instant::now();
         // A new leader may have another directory than its predecessor.
@@ -90,7 +90,12 @@ impl FullBackups<'_> {
     /// Whether the record lacks a backup from the current interval.
     fn is_due(&self) -> bool {
         let record = self.leader.record.lock();
-        record.last.as_ref().is_none_or(|last| self.leader.scheduler.policy().is_due(last.time, self.leader.now()))
+        record.last.as_ref().is_none_or(|last| self.is_outdated(last.time))
+    }
+
+    /// Whether a backup of this time does not count for the current interval.
+    fn is_outdated(&self, time: Time) -> bool {
+        is_due(self.leader.scheduler.schedule.interval, time, self.leader.now())
     }
 
     /// Opens a gap if the journal has stopped recording.
@@ -146,7 +151,7 @@ impl FullBackups<'_> {
                 // If the target refuses deletes, each retry would leave another copy behind. So an
                 // unfinished file from the current interval fails this backup. An older one only
                 // causes a warning.
-                Err(error) if !leader.scheduler.policy().is_due(name.time, leader.now()) => return Err(error),
+                Err(error) if !self.is_outdated(name.time) => return Err(error),
                 discarded => warn_if_not_discarded(discarded),
             }
         }
@@ -168,7 +173,7 @@ impl FullBackups<'_> {
         }
 
         let now = leader.now();
-        if !leader.scheduler.policy().is_due(file.name.time, now) {
+        if !is_due(schedule.interval, file.name.time, now) {
             return Ok(Some(last));
         }
         if file.name.hash() != Some(Hash::of(journal.end())) {
@@ -265,5 +270,33 @@ impl FullBackups<'_> {
             self.archiver.upload(&guard, target, &journal).await?;
         }
         Ok(Snapshot { parts, time, position: journal.end(), ends_gap })
+    }
+}
+
+/// Whether the interval that contains `now` lacks a backup. Intervals count from the Unix epoch.
+///
+/// A last backup in the near future comes from a leader whose clock is ahead. One that is more than
+/// an interval ahead proves a wrong clock, which must not stop the backups.
+fn is_due(interval: Duration, last: Time, now: Time) -> bool {
+    let interval = interval.as_secs();
+    let is_later_interval = now.seconds() / interval > last.seconds() / interval;
+    let is_clock_wrong = last.seconds() > now.seconds() + interval;
+    is_later_interval || is_clock_wrong
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_is_due_once_per_interval_despite_skew() {
+        for (now, expected, story) in [
+            (1099, false, "the same interval"),
+            (1100, true, "the next interval"),
+            (990, false, "a new leader's clock is behind"),
+            (900, true, "the clock has jumped back"),
+        ] {
+            assert_eq!(is_due(Duration::from_secs(100), Time(1_001_000), Time(now * 1000)), expected, "{story}");
+        }
     }
 }

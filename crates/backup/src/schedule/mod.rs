@@ -65,6 +65,8 @@ const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
 #[derive(Debug)]
 pub struct Schedule {
     pub location: Location,
+    /// The time between full backups, in whole seconds and at least 1 s.
+    pub interval: Duration,
     pub recipients: Recipients,
     pub verify_interval: VerifyInterval,
 }
@@ -134,9 +136,8 @@ impl Schedule {
         let policy = source.read_settings(Policy::in_effect);
         BackupStatus {
             to: self.location.to_string(),
-            interval_seconds: policy.interval.as_secs(),
+            interval_seconds: self.interval.as_secs(),
             retention_seconds: policy.retention.as_secs(),
-            keep: policy.keep,
             encrypted: !self.recipients.is_empty(),
             unarchived_bytes: source.journal().size_bytes(),
             fills_log_disk: false,

@@ -38,7 +38,7 @@ fn record_keeps_its_field_names() {
         "last_loss": TIME,
         "timeline": timeline(),
         "other_timelines": [{ "id": "00000000", "is_live": true }],
-        "receipts": [{ "name": "file", "clock_millis": 100, "number": 1 }],
+        "receipts": [{ "name": "file", "clock_millis": 100 }],
         "tokens": [{ "number": 1, "nonce": 2 }],
         "round": { "number": 1, "clock_millis": 100 },
         "has_diverged": true,

@@ -7,10 +7,7 @@ use crate::Policy;
 use crate::retention::{Receipt, Retention};
 use crate::room::{Room, Space};
 
-fn policy(keep: Option<usize>) -> Policy {
-    let interval = Duration::from_millis(100 * MINUTE);
-    Policy { interval, retention: interval, keep, allows_plaintext: false }
-}
+const POLICY: Policy = Policy { retention: Duration::from_millis(100 * MINUTE), allows_plaintext: false };
 
 /// Returns a target with backups at the minutes 10, 20 and 30, and their receipts.
 fn filled() -> (Files, Vec<Receipt>) {
@@ -18,26 +15,26 @@ fn filled() -> (Files, Vec<Receipt>) {
     files.archives([10, 15, 25, 35]);
     let mut receipts = Vec::new();
     for (state, minute) in [(10, 10), (15, 20), (25, 30)] {
-        Receipt::append(&mut receipts, files.backup_of(at(state), minute), minute * MINUTE, &policy(None));
+        Receipt::append(&mut receipts, files.backup_of(at(state), minute), minute * MINUTE, &POLICY);
     }
     (files, receipts)
 }
 
-async fn expired(files: &Files, keep: Option<usize>, unix_minute: u64, clock_minute: u64) -> Vec<u64> {
+async fn expired(files: &Files, unix_minute: u64, clock_minute: u64) -> Vec<u64> {
     let listing = files.listing().await;
     let retention = Retention::new(&listing, TimelineId::default());
     let (_, mut receipts) = filled();
-    let kept = retention.expire(&mut receipts, &policy(keep), Time(unix_minute * MINUTE), clock_minute * MINUTE);
+    let kept = retention.expire(&mut receipts, &POLICY, Time(unix_minute * MINUTE), clock_minute * MINUTE);
     kept.into_iter().flat_map(|kept| retention.files_before(kept)).map(|segment| segment.first.index).collect()
 }
 
 #[tokio::test]
 async fn file_expires_only_if_both_clocks_agree() {
     let (files, _) = filled();
-    assert!(expired(&files, None, 999, 119).await.is_empty());
-    assert!(expired(&files, None, 119, 999).await.is_empty());
-    assert_eq!(expired(&files, None, 120, 120).await, [10, 15]);
-    assert_eq!(expired(&files, None, 999, 999).await, [10, 20, 15, 25]);
+    assert!(expired(&files, 999, 119).await.is_empty());
+    assert!(expired(&files, 119, 999).await.is_empty());
+    assert_eq!(expired(&files, 120, 120).await, [10, 15]);
+    assert_eq!(expired(&files, 999, 999).await, [10, 20, 15, 25]);
 }
 
 #[tokio::test]
@@ -45,15 +42,15 @@ async fn foreign_backup_causes_no_deletion() {
     let (files, _) = filled();
     files.backup(16);
     files.backup(59);
-    assert!(expired(&files, Some(3), 119, 119).await.is_empty());
-    assert_eq!(expired(&files, Some(2), 0, 0).await, [10, 16, 15]);
+    assert!(expired(&files, 119, 119).await.is_empty());
+    assert_eq!(expired(&files, 120, 120).await, [10, 16, 15]);
 }
 
 #[tokio::test]
 async fn lost_backup_keeps_its_predecessor() {
     let (files, receipts) = filled();
     files.remove(receipts[1].name().unwrap());
-    assert!(expired(&files, None, 125, 125).await.is_empty());
+    assert!(expired(&files, 125, 125).await.is_empty());
 }
 
 #[tokio::test]
@@ -68,7 +65,7 @@ async fn leftovers_expire_and_other_timelines_stay() {
     files.timeline = TimelineId(7);
     files.backup(6);
     files.archives([6, 7]);
-    assert_eq!(expired(&files, None, 120, 120).await, [10, 1, 2, 4, 15, 16]);
+    assert_eq!(expired(&files, 120, 120).await, [10, 1, 2, 4, 15, 16]);
 }
 
 #[test]
@@ -84,7 +81,7 @@ fn receipts_stay_few_and_evenly_spaced() {
     let backup = Files::new().backup(10);
     let mut receipts = Vec::new();
     for step in 0..1000 {
-        Receipt::append(&mut receipts, backup, step * MINUTE / 10, &policy(None));
+        Receipt::append(&mut receipts, backup, step * MINUTE / 10, &POLICY);
     }
     let times = Vec::from_iter(receipts.iter().map(|receipt| json!(receipt)["clock_millis"].as_u64().unwrap()));
     assert!(times.len() < 60 && times[0] == 0, "{times:?}");

@@ -11,7 +11,7 @@
 {{- fail (printf "settings.%s is not allowed: the chart sets the membership, the ports and the data directory" .) }}
 {{- end }}
 {{- end }}
-{{- range $flag, $value := dict "secret-file" "security.existingSecret" "tls-name" "security.extraNames" "backup-to" "backup.to" "backup-interval" "backup.interval" "backup-retention" "backup.retention" "backup-keep" "backup.keep" "backup-recipients" "backup.recipients" "listen-redis" "redis.enabled" }}
+{{- range $flag, $value := dict "secret-file" "security.existingSecret" "tls-name" "security.extraNames" "backup-to" "backup.to" "backup-interval" "backup.interval" "backup-retention" "backup.retention" "backup-recipients" "backup.recipients" "listen-redis" "redis.enabled" }}
 {{- if hasKey $.Values.settings $flag }}
 {{- fail (printf "settings.%s is not allowed; set %s instead" $flag $value) }}
 {{- end }}
