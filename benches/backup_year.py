@@ -44,7 +44,8 @@ class OldFiles:
         state = hour * 720 + nth
         written = time.strftime("%Y%m%dT%H%M%S", time.gmtime(self.start + 5 * state - (nth > 0)))
         end = f"{state - 1:016x}-{state:016x}-s500-c{0:032x}.archive" if nth else f"{state:016x}.backup"
-        return f"raftkv-{self.cluster_id}-{written}.000Z-i1-r1-{end}"
+        start = f"raftkv-{self.cluster_id}-"
+        return f"{start}{written[:11]}Z/{start}{written}.000Z-i1-r1-{end}"
 
 
 class S3(BaseHTTPRequestHandler):

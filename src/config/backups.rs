@@ -83,10 +83,7 @@ impl BackupFlags {
 
     /// Returns this member's values for the flags that all voters share.
     pub fn shared_settings(&self) -> MemberSettings {
-        let policy = Policy {
-            retention: self.backup_retention,
-            allows_plaintext: self.backup_allow_plaintext,
-        };
+        let policy = Policy { retention: self.backup_retention, allows_plaintext: self.backup_allow_plaintext };
         policy.to_settings(self.backup_to.is_some())
     }
 }

@@ -19,7 +19,7 @@ story(async ({ page, see, click, check }) => {
   // The target loses its oldest backup, and the operator puts it back.
   await see('Restorable from');
   const { backup } = await (await fetch(`${members[0]}/status`)).json();
-  const oldest = `${backup.to}/${fs.readdirSync(backup.to).find((name) => name.endsWith('.backup'))}`;
+  const oldest = `${backup.to}/${fs.readdirSync(backup.to, { recursive: true }).sort().find((name) => name.endsWith('.backup'))}`;
   fs.renameSync(oldest, `${oldest}.moved`);
   await see('The backups have a gap');
   await see('Damaged files: 1');

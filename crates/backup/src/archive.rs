@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 use super::name::{Hash, Kind, Name};
 
 const MAGIC: &[u8] = b"raftkvA\n";
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const CHECKSUM_BYTES: usize = 16;
 
 /// A header takes less than 1 KiB.

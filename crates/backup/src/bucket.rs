@@ -61,7 +61,7 @@ impl Bucket {
         let options = PaginatedListOptions { delimiter: Some("/".into()), ..PaginatedListOptions::default() };
         let page =
             self.client.list_paginated(Some(&self.directory()), options).await.map_err(self.failed("list", ""))?;
-        Ok(!page.result.objects.is_empty() || page.page_token.is_some())
+        Ok(!page.result.objects.is_empty() || !page.result.common_prefixes.is_empty() || page.page_token.is_some())
     }
 
     /// Lists raftkv's objects in a range of paths. It requests up to 1,000 objects at a time.

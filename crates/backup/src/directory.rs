@@ -3,7 +3,7 @@
 //! The directory may be on a network file system that hangs. So all I/O runs in short [`step`]s,
 //! each on a blocking thread and with a timeout.
 
-use std::collections::BinaryHeap;
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, ReadDir};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout};
 
 use super::checksum::Digest;
 use super::file::Marker;
-use super::name::is_hour_prefix;
+use super::name::is_hour_directory;
 use super::partial_file::PartialFile;
 use super::room::Room;
 use super::target::{Content, Entries};
@@ -31,10 +31,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An fsync of more than this could delay those of the WAL on the same disk.
 const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
-
-/// A listing must be sorted, but a file system returns names in any order. To bound memory, each
-/// pass over a directory selects only the next page of this many names, about 6 MiB.
-const PAGE_NAMES: usize = if cfg!(test) { 5 } else { 32_768 };
 
 /// One step of a listing reads about this many names or sizes, so that uploads get their turn.
 const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
@@ -108,37 +104,37 @@ impl Directory {
     /// yet is empty.
     pub fn list(&self, paths: Range<String>) -> Entries<'_> {
         Box::pin(async_stream::try_stream! {
-            let mut rest = paths.clone();
-            loop {
-                let names = self.first_names(rest.clone()).await?;
-                // Only a full page can have a successor. Appending a zero byte gives the first
-                // possible name after this page.
-                let next = names.get(PAGE_NAMES - 1).map(|last| format!("{last}\0"));
-                let mut names = names.into_iter();
-                while names.len() > 0 {
-                    let path = self.path.clone();
-                    let sizes;
-                    (sizes, names) = step("list", &self.path, move || Ok((next_sizes(&path, &mut names)?, names))).await?;
-                    for entry in sizes {
-                        yield entry;
-                    }
+            let mut names = self.sorted_names(paths).await?.into_iter();
+            while names.len() > 0 {
+                let path = self.path.clone();
+                let sizes;
+                (sizes, names) = step("list", &self.path, move || Ok((next_sizes(&path, &mut names)?, names))).await?;
+                for entry in sizes {
+                    yield entry;
                 }
-                let Some(next) = next else { break };
-                rest.start = next;
             }
             self.check_reachable().await?;
         })
     }
 
-    /// Returns the first page of the names in a range.
-    async fn first_names(&self, range: Range<String>) -> Result<Vec<String>, Error> {
+    /// Returns the names in a range, without those in subdirectories. A year has 8,760 hours, so
+    /// they fit into memory.
+    async fn sorted_names(&self, range: Range<String>) -> Result<Vec<String>, Error> {
         let path = self.path.clone();
         let entries = step("list", &self.path, move || if_exists(fs::read_dir(path))).await?;
-        let mut page = Page { range, entries, names: BinaryHeap::new() };
-        while page.entries.is_some() {
-            page = step("list", &self.path, move || page.read_more().map(|()| page)).await?;
+        let Some(mut entries) = entries else { return Ok(Vec::new()) };
+        let mut names = Vec::new();
+        loop {
+            let batch;
+            (batch, entries) = step("list", &self.path, move || Ok((next_names(&mut entries)?, entries))).await?;
+            if batch.is_empty() {
+                names.sort();
+                return Ok(names);
+            }
+            names.extend(
+                batch.into_iter().filter_map(|name| name.into_string().ok()).filter(|name| range.contains(name)),
+            );
         }
-        Ok(page.names.into_sorted_vec())
     }
 
     pub async fn room(&self, log: &DiskUsage, state_bytes: u64) -> Result<Room, Error> {
@@ -155,7 +151,7 @@ impl Directory {
         // copy a random index.
         let unfinished = if name.is_archive() { Name { index: RandomState::new().hash_one(0), ..name } } else { name };
         let directory = self.create_parent(&path).await?;
-        let file_name = Name { is_nested: false, ..unfinished }.to_string();
+        let file_name = unfinished.file_name();
         let mut file = step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
         let mut written = Digest::default();
         while let Some(part) = parts.next().await {
@@ -255,33 +251,9 @@ impl Directory {
     }
 }
 
-/// Selects the first [`PAGE_NAMES`] names in a range while it reads a directory.
-struct Page {
-    range: Range<String>,
-    /// `None` once all are read.
-    entries: Option<ReadDir>,
-    names: BinaryHeap<String>,
-}
-
-impl Page {
-    fn read_more(&mut self) -> io::Result<()> {
-        for _ in 0..STEP_NAMES {
-            let Some(entry) = self.entries.as_mut().and_then(Iterator::next) else {
-                self.entries = None;
-                break;
-            };
-            let Ok(name) = entry?.file_name().into_string() else { continue };
-            if !self.range.contains(&name) {
-                continue;
-            }
-            self.names.push(name);
-            if self.names.len() > PAGE_NAMES {
-                // Drop the largest name. No name from there on can be in this page.
-                self.range.end = self.names.pop().expect("the page is full");
-            }
-        }
-        Ok(())
-    }
+/// Returns the next few names in a directory.
+fn next_names(entries: &mut ReadDir) -> io::Result<Vec<OsString>> {
+    entries.take(STEP_NAMES).map(|entry| Ok(entry?.file_name())).collect()
 }
 
 /// Returns the sizes of the next few files in a directory. For the subdirectory of an hour, it
@@ -295,7 +267,7 @@ fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io:
         let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
         if !metadata.is_dir() {
             sizes.push((name, metadata.len()));
-        } else if is_hour_prefix(&name) {
+        } else if is_hour_directory(&name) {
             for entry in if_exists(fs::read_dir(&path))?.into_iter().flatten() {
                 let entry = entry?;
                 let nested = format!("{name}/{}", entry.file_name().to_string_lossy());

@@ -95,7 +95,7 @@ pub use self::listing::Listing;
 pub use self::local::LocalBackup;
 pub use self::location::{Location, S3Url};
 pub use self::metrics::Metrics;
-pub use self::name::{Kind, Name};
+pub use self::name::{Kind, Name, is_hour_directory};
 pub use self::partial_file::PartialFile;
 pub use self::policy::Policy;
 pub use self::s3_error::S3Error;

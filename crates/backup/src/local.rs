@@ -145,7 +145,7 @@ impl LocalFile {
     }
 
     fn name(&self) -> Option<Name> {
-        Name::parse(self.url.file_name()?.to_str()?)
+        Name::parse_file_name(self.url.file_name()?.to_str()?)
     }
 
     /// Decrypts `content`. Returns `None` if it is not encrypted and plaintext is allowed.

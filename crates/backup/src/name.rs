@@ -3,6 +3,9 @@
 //! A name says which cluster wrote the file, which moment the file ends at, and which file it
 //! continues. So listing, retention and planning a restore need neither the content nor a private
 //! key.
+//!
+//! The schedule writes each file into the directory of its hour, such as `raftkv-ID-20260301T14Z/`.
+//! Manual backups are beside those directories.
 
 use std::fmt;
 
@@ -32,8 +35,9 @@ pub struct Name {
     pub timeline: TimelineId,
     /// The checksum, if it is part of the name. Only the names of archive files can have it.
     pub checksum: Option<Checksum>,
-    /// Whether the file is in the subdirectory of its hour, such as `raftkv-ID-20260301T14/`.
-    pub is_nested: bool,
+    /// Whether this scheduled backup is outside the directory of its hour, where version 0.2 wrote
+    /// it. The paths of that version's archive files do not parse, so no listing has them.
+    pub is_from_0_2: bool,
 }
 
 /// What a file contains. Retention leaves manual backups alone.
@@ -75,7 +79,7 @@ impl Name {
             is_encrypted: false,
             timeline: TimelineId::default(),
             checksum: None,
-            is_nested: false,
+            is_from_0_2: false,
         }
     }
 
@@ -117,9 +121,16 @@ impl Name {
         if let Kind::Archive { previous, .. } = self.kind { Some(previous) } else { None }
     }
 
-    /// Returns `None` unless raftkv would write exactly this path.
+    /// Returns `None` unless raftkv would write exactly this path in a target.
     pub fn parse(path: &str) -> Option<Self> {
         let file_name = path.rsplit('/').next()?;
+        let mut name = Name::parse_file_name(file_name)?;
+        name.is_from_0_2 = file_name == path && matches!(name.kind, Kind::Scheduled { .. });
+        if name.to_string() == path { Some(name) } else { None }
+    }
+
+    /// Parses a name without its directory.
+    pub(crate) fn parse_file_name(file_name: &str) -> Option<Self> {
         let (start, rest) = file_name.split_once("Z-")?;
         let (cluster_id, time) = start.strip_prefix("raftkv-")?.split_once('-')?;
         let (fields, extension) = rest.split_once('.')?;
@@ -146,10 +157,16 @@ impl Name {
             is_encrypted: extension.ends_with(".age"),
             timeline: timeline.parse().ok()?,
             checksum: hashes.get(2).and_then(|field| Checksum::parse(field)),
-            is_nested: file_name != path,
+            is_from_0_2: false,
         };
         // This rejects everything that the parser above has tolerated, such as a wrong extension.
-        if name.to_string() == path { Some(name) } else { None }
+        if name.file_name() == file_name { Some(name) } else { None }
+    }
+
+    /// Returns the name without its directory.
+    pub(crate) fn file_name(&self) -> String {
+        let path = self.to_string();
+        path.split_once('/').map_or(path.as_str(), |(_, file_name)| file_name).to_owned()
     }
 
     /// Parses the end of a file's URL.
@@ -163,10 +180,11 @@ pub fn hour_prefix(cluster_id: ClusterId, time: Time) -> String {
     format!("raftkv-{cluster_id}-{}", &format_time(time)[.."20260301T14".len()])
 }
 
-/// Whether a name is the [`hour_prefix`] of any cluster and time.
-pub fn is_hour_prefix(name: &str) -> bool {
+/// Whether a name is that of the directory of an hour, of any cluster.
+pub fn is_hour_directory(name: &str) -> bool {
     // Complete the prefix to a whole name, and let the parser check it.
-    Name::parse(&format!("{name}0000.000Z-i0-r0.manual.backup")).is_some()
+    name.strip_suffix('Z')
+        .is_some_and(|prefix| Name::parse(&format!("{prefix}0000.000Z-i0-r0.manual.backup")).is_some())
 }
 
 fn parse_hash(field: &str) -> Option<Hash> {
@@ -186,9 +204,9 @@ fn parse_time(field: &str) -> Option<Time> {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, checksum, is_nested } = self;
-        if *is_nested {
-            write!(f, "{}/", hour_prefix(*cluster_id, *time))?;
+        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, checksum, is_from_0_2 } = self;
+        if *kind != Kind::Manual && !is_from_0_2 {
+            write!(f, "{}Z/", hour_prefix(*cluster_id, *time))?;
         }
         write!(f, "raftkv-{cluster_id}-{}", format_time(*time))?;
         if *timeline != TimelineId::default() {
@@ -212,14 +230,14 @@ mod tests {
     #[test]
     fn only_exact_names_are_backups() {
         let text = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711-00000000000000aa.backup";
-        let name = Name::parse(text).unwrap();
+        let name = Name::parse_file_name(text).unwrap();
         assert_eq!((name.time, name.index, name.revision), (Time(1_772_373_600_250), 5120, 4711));
         for (from, to, kind) in [
             (".backup", ".backup.age", Kind::Scheduled { hash: Hash(0xaa) }),
             ("-00000000000000aa", ".manual", Kind::Manual),
             (".backup", "-00000000000000bb.archive", Kind::Archive { previous: Hash(0xaa), hash: Hash(0xbb) }),
         ] {
-            assert_eq!(Name::parse(&text.replace(from, to)).unwrap().kind, kind);
+            assert_eq!(Name::parse_file_name(&text.replace(from, to)).unwrap().kind, kind);
         }
         for (from, to) in [
             ("backup", "backup.gz"),
@@ -229,7 +247,25 @@ mod tests {
             ("0301", "1301"),
             ("T1", "é"),
         ] {
-            assert_eq!(Name::parse(&text.replace(from, to)), None, "{to}");
+            assert_eq!(Name::parse_file_name(&text.replace(from, to)), None, "{to}");
+        }
+    }
+
+    #[test]
+    fn only_full_backups_of_0_2_are_listed() {
+        let start = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711";
+        let [backup, archive] = ["-00000000000000aa.backup", "-00000000000000aa-00000000000000bb.archive"];
+        for (directory, end, is_from_0_2) in [
+            ("raftkv-5f0c2a9be1d34c77-20260301T14Z/", backup, Some(false)),
+            ("raftkv-5f0c2a9be1d34c77-20260301T14Z/", archive, Some(false)),
+            ("raftkv-5f0c2a9be1d34c77-20260301T15Z/", archive, None),
+            ("", ".manual.backup", Some(false)),
+            ("", backup, Some(true)),
+            ("", archive, None),
+            ("raftkv-5f0c2a9be1d34c77-20260301T14/", archive, None),
+        ] {
+            let path = format!("{directory}{start}{end}");
+            assert_eq!(Name::parse(&path).map(|name| name.is_from_0_2), is_from_0_2, "{path}");
         }
     }
 }

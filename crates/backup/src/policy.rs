@@ -6,7 +6,9 @@
 
 use std::time::Duration;
 
-use raftkv_kv::settings::{BACKUP_ALLOW_PLAINTEXT, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings};
+use raftkv_kv::settings::{
+    BACKUP_ALLOW_PLAINTEXT, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings,
+};
 
 /// How long the cluster keeps backups, and whether it may stop encrypting them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,14 +53,8 @@ impl Policy {
 mod tests {
     use super::*;
 
-    const CAUTIOUS: Policy = Policy {
-        retention: Duration::from_secs(1000),
-        allows_plaintext: false,
-    };
-    const MISTYPED: Policy = Policy {
-        retention: Duration::from_secs(3),
-        allows_plaintext: true,
-    };
+    const CAUTIOUS: Policy = Policy { retention: Duration::from_secs(1000), allows_plaintext: false };
+    const MISTYPED: Policy = Policy { retention: Duration::from_secs(3), allows_plaintext: true };
 
     fn agreed_with_mistyped(other: MemberSettings) -> Option<Policy> {
         let own = MISTYPED.to_settings(true);

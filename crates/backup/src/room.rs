@@ -43,10 +43,8 @@ pub struct Room {
 }
 
 impl Room {
-    pub const UNLIMITED: Room = Room {
-        free: Space { bytes: u64::MAX, files: u64::MAX },
-        reserved: Space { bytes: 0, files: 0 },
-    };
+    pub const UNLIMITED: Room =
+        Room { free: Space { bytes: u64::MAX, files: u64::MAX }, reserved: Space { bytes: 0, files: 0 } };
 
     /// Measures the disk of a directory, which need not exist yet. This blocks. `state_bytes` is
     /// the estimated size of the log's next snapshot.

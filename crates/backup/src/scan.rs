@@ -14,7 +14,7 @@ use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
 use tokio::time::sleep;
 
-use super::name::{Hash, hour_prefix};
+use super::name::{Hash, hour_prefix, is_hour_directory};
 use super::segment::Segment;
 use super::{Error, ListedFile, Listing, Name, Target};
 
@@ -180,7 +180,9 @@ impl Target {
             if let Some(name) = Name::parse(&path) {
                 clusters.push(name.cluster_id);
                 entries = list_from(after(&format!("raftkv-{}", name.cluster_id)));
-            } else if let Some((other_target, _)) = path.split_once('/') {
+            } else if let Some((other_target, _)) = path.split_once('/')
+                && !is_hour_directory(other_target)
+            {
                 // Skip a subdirectory with foreign files. The `max` ensures progress even if this
                 // path sorts after the `~` that `after` appends.
                 entries = list_from(after(&format!("{other_target}/")).max(after(&path)));

@@ -11,7 +11,7 @@ use clap::Args;
 use raftkv_backup::fetch::Verification;
 use raftkv_backup::inspect::{Findings, inspect};
 use raftkv_backup::restore::summarize;
-use raftkv_backup::{Coverage, Damage, LocalBackup, Location, Name};
+use raftkv_backup::{Coverage, Damage, LocalBackup, Location, Name, is_hour_directory};
 use raftkv_base::counted;
 
 use crate::cli::client::block_on;
@@ -122,7 +122,9 @@ fn replay(backup: &LocalBackup) -> Result<Findings> {
 
 /// Whether `path` is a directory with a member's identity, or without any backup.
 fn is_data_directory(path: &Path) -> bool {
-    let is_backup = |file: DirEntry| file.file_name().to_str().and_then(Name::parse).is_some();
+    let is_backup = |file: DirEntry| {
+        file.file_name().to_str().is_some_and(|name| is_hour_directory(name) || Name::parse(name).is_some())
+    };
     let has_backup = || path.read_dir().is_ok_and(|files| files.flatten().any(is_backup));
     path.is_dir() && (path.join(raftkv_log::offline::IDENTITY).exists() || !has_backup())
 }

@@ -1,7 +1,7 @@
 //! Tests continuous backup: restores to a moment, corrupt archives, gaps and encryption.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
@@ -214,7 +214,7 @@ fn encrypted_backups_need_the_private_key() {
     let copy = cluster.root.path().join("copy");
     copy_dir(&target, &copy);
     let whole = fs::read(&archived).unwrap();
-    fs::write(copy.join(archived.rsplit('/').next().unwrap()), &whole[..whole.len() - 1]).unwrap();
+    fs::write(copy.join(Path::new(&archived).strip_prefix(&target).unwrap()), &whole[..whole.len() - 1]).unwrap();
     shell.must_fail("revert --all --from copy --identity key", 3, &[".archive.age was truncated"]);
 
     let first = wait_status(&cluster.nodes[0], "last", Value::is_object);

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::archive::{put_archived, schedule};
-use super::{files, metric, text, wait_backup, wait_status};
+use super::{all_files, files, metric, text, wait_backup, wait_status};
 use crate::harness::{Cluster, Node, wait_for};
 use crate::requirements::require_mount_namespace;
 use crate::shell::Shell;
@@ -118,7 +118,7 @@ fn encrypted_backup_without_checksum_is_replaced() {
     let target = schedule(&mut cluster, &["--backup-interval=1s", RECIPIENTS]);
     let node = &cluster.nodes[0];
     let first = wait_status(node, "last", Value::is_object);
-    let mut paths = target.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let mut paths = all_files(&target).into_iter().map(|path| target.join(path));
     fs::remove_file(paths.find(|path| text(path).ends_with(".checksum")).unwrap()).unwrap();
     wait_status(node, "last", |last| last["url"] != first["url"]);
     wait_status(node, "unverifiable_files", |files| files == 1);
@@ -174,11 +174,14 @@ fn moments_in_a_mistyped_target_are_a_gap() {
 }
 
 #[test]
-fn long_retention_has_a_directory_for_each_hour() {
+fn target_has_a_directory_for_each_hour() {
     let mut cluster = Cluster::start(1);
-    let target = schedule(&mut cluster, &["--backup-retention=8d"]);
+    let target = schedule(&mut cluster, &[]);
     let archive = put_archived(&cluster.nodes[0], "k", "v");
-    assert_eq!(Path::new(&archive).ancestors().nth(2), Some(target.as_path()));
+    let backup = wait_status(&cluster.nodes[0], "last", Value::is_object);
+    for url in [&archive, backup["url"].as_str().unwrap()] {
+        assert_eq!(Path::new(url).ancestors().nth(2), Some(target.as_path()));
+    }
     assert_eq!(Shell::new(&cluster).must_run("get k --from backups"), "v");
 }
 

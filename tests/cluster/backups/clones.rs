@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::archive::{put_archived, schedule};
 use super::checks::wait_check;
-use super::{files, metric, text, wait_backup, wait_status};
+use super::{all_files, files, metric, text, wait_backup, wait_status};
 use crate::harness::{Cluster, Node, copy_dir, wait_for};
 use crate::shell::Shell;
 
@@ -81,7 +81,7 @@ fn rollback_needs_no_question_and_deletes_nothing() {
     let shell = Shell::new(&cluster);
     cluster.nodes[0].must_put("owner", "abandoned");
     cluster.nodes[0].stop();
-    let abandoned = Vec::from_iter(target.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+    let abandoned = Vec::from_iter(all_files(&target).into_iter().map(|path| target.join(path)));
 
     let node = &mut copy.nodes[0];
     start_clone(node, &target);

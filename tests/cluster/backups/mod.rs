@@ -10,7 +10,7 @@ mod s3;
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use raftkv_backup::Name;
 use raftkv_kv::moment::Time;
@@ -26,13 +26,36 @@ fn text(path: &Path) -> &str {
 
 /// Whether a file only says something about other files.
 fn is_metadata(name: &str) -> bool {
-    name.ends_with(".checksum") || name.ends_with(".timelines") || name.starts_with("raftkv-partial-")
+    name.ends_with(".checksum") || name.ends_with(".timelines") || name.contains("raftkv-partial-")
 }
 
-/// Returns the names in a directory, without the metadata.
-fn files(directory: &Path) -> BTreeSet<String> {
-    let entries = fs::read_dir(directory).into_iter().flatten();
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).filter(|name| !is_metadata(name)).collect()
+/// Returns the paths of the files in a directory and its subdirectories.
+fn all_files(directory: &Path) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    for entry in fs::read_dir(directory).into_iter().flatten().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        if entry.file_type().unwrap().is_dir() {
+            paths.extend(all_files(&entry.path()).into_iter().map(|path| format!("{name}/{path}")));
+        } else {
+            paths.insert(name);
+        }
+    }
+    paths
+}
+
+/// Like [`all_files`], without the metadata.
+pub fn files(directory: &Path) -> BTreeSet<String> {
+    all_files(directory).into_iter().filter(|path| !is_metadata(path)).collect()
+}
+
+/// Writes a file where the schedule of a cluster would, and returns its path. `rest` is the name
+/// from its time on.
+fn plant(target: &Path, cluster_id: &str, rest: &str, content: &[u8]) -> PathBuf {
+    let directory = target.join(format!("raftkv-{cluster_id}-{}Z", &rest[.."20260301T14".len()]));
+    fs::create_dir_all(&directory).unwrap();
+    let path = directory.join(format!("raftkv-{cluster_id}-{rest}"));
+    fs::write(&path, content).unwrap();
+    path
 }
 
 /// Waits until `last` or `error` in a member's backup status meets a condition, and returns it.
@@ -144,7 +167,7 @@ fn new_leader_backs_up_to_its_own_directory() {
     let first = wait_status(&cluster.nodes[follower], "last", |last| last["member"] == cluster.nodes[leader].id);
     cluster.nodes[leader].kill();
     let second = wait_status(&cluster.nodes[follower], "last", |last| last["member"] != first["member"]);
-    assert!(Name::parse(second["url"].as_str().unwrap().rsplit('/').next().unwrap()).is_some(), "{second}");
+    assert!(Name::from_url(second["url"].as_str().unwrap()).is_some(), "{second}");
     wait_last_gap(&cluster.nodes[follower], |gap| gap["until"]["time"] == second["time"]);
 }
 
@@ -180,9 +203,10 @@ fn retention_deletes_only_own_scheduled_backups() {
     node.must_put("key", "value");
     must_run(&["backup", text(&target), "--endpoints", &node.endpoint()]);
     let own = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
-    let other = "raftkv-00000000000000aa-20200101T000000.000Z-i1-r1-00000000000000aa.backup";
-    for name in ["notes", other, &format!("{other}.partial"), &(other.replacen("00000000000000aa", &own, 1) + ".gz")] {
-        fs::write(target.join(name), "").unwrap();
+    let old = "20200101T000000.000Z-i1-r1-00000000000000aa.backup";
+    fs::write(target.join("notes"), "").unwrap();
+    for (cluster_id, suffix) in [("00000000000000aa", ""), ("00000000000000aa", ".partial"), (&own, ".gz")] {
+        plant(&target, cluster_id, &format!("{old}{suffix}"), b"");
     }
     let foreign = files(&target);
     // The oldest backup is from a clock that was far ahead, and a crash has left a partial file.
@@ -190,19 +214,22 @@ fn retention_deletes_only_own_scheduled_backups() {
         "20990101T000000.000Z-i1-r1-00000000000000aa.backup",
         "20200101T000000.000Z-i2-r1-00000000000000bb.backup.partial",
     ] {
-        fs::write(target.join(format!("raftkv-{own}-{rest}")), "").unwrap();
+        plant(&target, &own, rest, b"");
     }
 
     node.stop();
-    node.set_flags(&["--backup-to", &format!("file://{}", text(&target)), "--backup-interval=1s", "--backup-retention=1s"]);
+    node.set_flags(&[
+        "--backup-to",
+        &format!("file://{}", text(&target)),
+        "--backup-interval=1s",
+        "--backup-retention=1s",
+    ]);
     node.start();
     for value in ["1", "2", "3"] {
         node.put_with_retries("key", value);
         wait_backup(node);
     }
-    let kept = wait_for("only the newest backup", || {
-        Some(&files(&target) - &foreign).filter(|kept| kept.len() == 1)
-    });
+    let kept = wait_for("only the newest backup", || Some(&files(&target) - &foreign).filter(|kept| kept.len() == 1));
     node.kill();
     let now = files(&target);
     assert!(now.is_superset(&foreign) && !kept.iter().any(|name| name.contains("-2099")), "{now:?}");
@@ -276,9 +303,8 @@ fn backups_that_fill_the_disk_are_reported_and_stay() {
     node.start();
     let newest = node.path(wait_status(node, "last", Value::is_object)["url"].as_str().unwrap());
     let cluster_id = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
-    let oldest =
-        node.path(target.join(format!("raftkv-{cluster_id}-20200101T000000.000Z-i1-r1-00000000000000aa.backup")));
-    fs::write(&oldest, vec![0; 58 << 20]).unwrap();
+    let name = "20200101T000000.000Z-i1-r1-00000000000000aa.backup";
+    let oldest = plant(&node.path(&target), &cluster_id, name, &vec![0; 58 << 20]);
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
     wait_status(node, "fills_log_disk", |fills| fills == true);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::backups::{wait_archived, wait_status};
+use crate::backups::{files, wait_archived, wait_status};
 use crate::harness::{Cluster, Node, block_on, must_run, request, run, wait_for, wait_for_or};
 
 fn lead(node: &Node) {
@@ -26,8 +26,7 @@ pub(super) fn wait_reported(node: &Node, text: &str) -> Option<i32> {
 }
 
 fn full_backups(target: &Path) -> Vec<String> {
-    let names = fs::read_dir(target).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    names.filter(|name| name.ends_with(".backup")).collect()
+    files(target).into_iter().filter(|name| name.ends_with(".backup")).collect()
 }
 
 /// Makes this member take a full backup of a new revision.

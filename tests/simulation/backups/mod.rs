@@ -38,10 +38,7 @@ use crate::world::{Millis, Shared, lock, run_for};
 const INTERVAL_MILLIS: Millis = 8000;
 const RETENTION_MILLIS: Millis = 20_000;
 
-const POLICY: Policy = Policy {
-    retention: Duration::from_millis(RETENTION_MILLIS),
-    allows_plaintext: false,
-};
+const POLICY: Policy = Policy { retention: Duration::from_millis(RETENTION_MILLIS), allows_plaintext: false };
 
 /// The members' readings of the cluster's clock differ by less than this.
 const MARGIN_MILLIS: Millis = 2000;

@@ -133,7 +133,9 @@ impl Scenario {
     fn copy_target(&self) -> TempDir {
         let copy = TempDir::new().expect("the temporary directory is writable");
         for (name, content) in &self.target.lock().files {
-            fs::write(copy.path().join(name), content).expect("the temporary directory is writable");
+            let path = copy.path().join(name);
+            fs::create_dir_all(path.parent().expect("it is in the copy")).expect("the temporary directory is writable");
+            fs::write(path, content).expect("the temporary directory is writable");
         }
         copy
     }

@@ -43,10 +43,6 @@ pub const FILE_BYTES: u64 = 4 << 20;
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
 
-/// With a longer retention, a directory gets a subdirectory for each hour. Listing one hour of a
-/// flat directory reads all of its names, and ext4 limits their number.
-const FLAT_RETENTION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-
 /// The inodes for an archive file and for its subdirectory.
 pub const ARCHIVE_FILES: u64 = 2;
 
@@ -256,11 +252,9 @@ impl ArchiveFile {
         record: &Record,
         journal: &Journal,
     ) -> Result<Self, Error> {
-        let has_long_retention = scheduler.policy().retention > FLAT_RETENTION_MAX;
         let mut name = Name {
             is_encrypted: scheduler.requires_encryption(),
             timeline: record.timeline.id,
-            is_nested: has_long_retention && matches!(target, Target::Directory(_)),
             ..archive::name(cluster_id, journal.start(), journal.end())
         };
         let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);

@@ -122,8 +122,15 @@ impl Schedule {
     /// Runs the schedule until `stop` is cancelled. Then it archives the last writes that this
     /// member has applied, which needs no quorum and takes less than 5 s.
     pub async fn run(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>, stop: CancellationToken) {
-        let scheduler =
-            Scheduler { schedule: self, source, log, metrics, target: OnceCell::new(), needs_check: Flag::default(), fills_log_disk: Flag::default() };
+        let scheduler = Scheduler {
+            schedule: self,
+            source,
+            log,
+            metrics,
+            target: OnceCell::new(),
+            needs_check: Flag::default(),
+            fills_log_disk: Flag::default(),
+        };
         stop.run_until_cancelled(scheduler.run()).await;
         match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
             Ok(Ok(())) => {}

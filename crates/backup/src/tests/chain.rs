@@ -66,26 +66,24 @@ async fn files_after_a_rollback_sort_last() {
 
 #[tokio::test]
 async fn segment_ends_at_backup_branch_damage_and_hour() {
-    for is_nested in [false, true] {
-        let files = Files { is_nested, ..Files::new() };
-        let backup = files.backup(40);
-        let names = files.archives(40..=75);
-        files.backup(45);
-        files.archive(at(50), JournalPosition { log_hash: 0, ..at(51) }, None);
-        let listing = files.listing().await;
-        let chain = Vec::from_iter(listing.chain(&backup));
-        assert!(chain.len() <= 7, "{:?}", bounds(chain));
-        assert_eq!(bounds(chain.clone())[..2], [(41, 45), (46, 50)]);
-        assert!(bounds(chain.clone()).ends_with(&[(59, 59), (60, 74), (75, 75)]));
-        let found = files.scan().files_of(&chain).await.unwrap();
-        assert_eq!(Vec::from_iter(found.iter().map(|file| file.name)), names);
-        assert_eq!(chain[0].files, 5);
+    let files = Files::new();
+    let backup = files.backup(40);
+    let names = files.archives(40..=75);
+    files.backup(45);
+    files.archive(at(50), JournalPosition { log_hash: 0, ..at(51) }, None);
+    let listing = files.listing().await;
+    let chain = Vec::from_iter(listing.chain(&backup));
+    assert!(chain.len() <= 7, "{:?}", bounds(chain));
+    assert_eq!(bounds(chain.clone())[..2], [(41, 45), (46, 50)]);
+    assert!(bounds(chain.clone()).ends_with(&[(59, 59), (60, 74), (75, 75)]));
+    let found = files.scan().files_of(&chain).await.unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(|file| file.name)), names);
+    assert_eq!(chain[0].files, 5);
 
-        names[24..27].iter().for_each(|name| files.write(name, ""));
-        assert_eq!(bounds(files.listing().await.damaged), [(65, 67)]);
-        files.remove(names[2]);
-        assert!(files.scan().files_of(&chain).await.is_err());
-    }
+    names[24..27].iter().for_each(|name| files.write(name, ""));
+    assert_eq!(bounds(files.listing().await.damaged), [(65, 67)]);
+    files.remove(names[2]);
+    assert!(files.scan().files_of(&chain).await.is_err());
 }
 
 /// The clock was hours ahead or behind for one backup.

@@ -51,14 +51,13 @@ struct Files {
     /// These apply to the next files.
     timeline: TimelineId,
     has_checksums: bool,
-    is_nested: bool,
 }
 
 impl Files {
     fn new() -> Self {
         let directory = TempDir::new().unwrap();
         let target = Target::Directory(Directory::new(directory.path().to_owned()));
-        Files { directory, target, timeline: TimelineId::default(), has_checksums: true, is_nested: false }
+        Files { directory, target, timeline: TimelineId::default(), has_checksums: true }
     }
 
     fn write(&self, path: impl ToString, content: impl AsRef<[u8]>) {
@@ -113,7 +112,6 @@ impl Files {
         let name = Name {
             timeline: self.timeline,
             checksum: self.has_checksums.then(|| Checksum::of(&parts)),
-            is_nested: self.is_nested,
             ..archive::name(cluster_id(), start, end)
         };
         self.write(name, parts.concat());

@@ -35,10 +35,11 @@ async fn restore_lists_old_files_only_if_it_needs_them() {
     assert_fails(files.plan_revision(newest + 1).await, "no later change is archived");
 }
 
-/// Adds a symbolic link to itself, so that each listing of its hour fails.
+/// Makes the directory of an hour a symbolic link to itself, so that each listing of it fails.
 async fn forbid_listing(files: &Files, minute: u64) {
-    let path = files.target.url_of(Files::new().backup(minute));
-    std::os::unix::fs::symlink(&path, &path).unwrap();
+    let backup = files.target.url_of(Files::new().backup(minute));
+    let (path, _) = backup.rsplit_once('/').unwrap();
+    std::os::unix::fs::symlink(path, path).unwrap();
     assert!(files.scan().list(Some).await.is_err());
 }
 

@@ -38,7 +38,7 @@ async fn markers_show_what_has_happened_to_a_file() {
 #[tokio::test]
 async fn subdirectory_comes_and_goes_with_its_files() {
     let files = Files::new();
-    let names = Files { is_nested: true, timeline: TimelineId(7), ..Files::new() }.archives(1..=3);
+    let names = Files { timeline: TimelineId(7), ..Files::new() }.archives(1..=3);
     for &name in &names {
         files.target.put(name, 0, stream::empty()).await.unwrap();
         assert_eq!(Name::from_url(&files.target.url_of(name)), Some(name));
@@ -53,16 +53,17 @@ async fn subdirectory_comes_and_goes_with_its_files() {
 
 #[tokio::test]
 async fn clusters_are_found_among_other_files() {
-    let files = Files { is_nested: true, ..Files::new() };
+    let files = Files::new();
     files.archives(1..=9);
     let others = [1, u64::MAX].map(|id| ClusterId::new(id).unwrap());
     for cluster_id in others {
         files.add_backup(Name { cluster_id, ..Files::new().backup(10) });
     }
+    files.write(Marker::Partial.path(Files::new().backup(0)), "");
     files.write("raftkv-backups.txt", "");
     files.write(format!("raftkv-dev/{}", Files::new().backup(10)), "");
     assert_eq!(files.target.clusters().await.unwrap(), [others[0], cluster_id(), others[1]]);
-    assert_eq!(listed(&files).await.len(), 8);
+    assert_eq!(listed(&files).await.len(), 9);
     assert_fails(files.plan_newest().await, format!("--cluster-id {}   1970-01-01T00:10", others[1]));
 }
 
