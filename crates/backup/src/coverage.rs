@@ -10,7 +10,7 @@ use raftkv_kv::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::segment::Segment;
-use super::{Damage, Kind, Listing, Name};
+use super::{ARCHIVE_OF_0_2, Damage, Kind, Listing, Name};
 
 /// The replicated [`Record`](super::Record) is in the log and in every snapshot, so it has at most
 /// this many gaps.
@@ -246,5 +246,6 @@ fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<Res
     {
         return Gap { after, until, reason: format!("{} {damage}", segment.first) };
     }
-    Gap { after, until, reason: FILES_MISSING.to_owned() }
+    let reason = if listing.is_from_0_2() { ARCHIVE_OF_0_2 } else { FILES_MISSING };
+    Gap { after, until, reason: reason.to_owned() }
 }

@@ -26,7 +26,7 @@ use super::location::Location;
 use super::name::{Kind, Name};
 use super::segment::Segment;
 use super::target::Target;
-use super::{Error, ListedFile, TimelineId, archive};
+use super::{ARCHIVE_OF_0_2, Error, ListedFile, TimelineId, archive};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
@@ -201,7 +201,14 @@ impl Fetch<'_> {
         let file = self.decrypt(stored)?;
         let files = self.download(target, &archives).await?;
         let archives = archives.iter().map(|file| file.name).zip(files).collect();
-        Ok(LocalBackup { file, name: Some(base), archives, until: self.until, identities: self.identities.clone() })
+        Ok(LocalBackup {
+            file,
+            name: Some(base),
+            archives,
+            until: self.until,
+            identities: self.identities.clone(),
+            notify: self.notify,
+        })
     }
 
     fn single_file(self, file: LocalFile) -> Result<LocalBackup, Error> {
@@ -214,8 +221,8 @@ impl Fetch<'_> {
         }
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
-        let Fetch { until, identities, .. } = self;
-        Ok(LocalBackup { file, name: None, archives: Vec::new(), until, identities })
+        let Fetch { until, identities, notify, .. } = self;
+        Ok(LocalBackup { file, name: None, archives: Vec::new(), until, identities, notify })
     }
 
     /// Fails if a file after the chain of `base` is damaged, or lacks its predecessor.
@@ -257,6 +264,7 @@ impl Fetch<'_> {
         };
         self.check_nothing_missing(catalog, base).await?;
         let why = match later.iter().find(|name| name.kind != Kind::Manual) {
+            _ if listing.is_from_0_2() => ARCHIVE_OF_0_2.to_owned(),
             Some(&next) => self.explain_gap(catalog, next).await?,
             None => "no later change is archived, so omit the moment for the newest state".to_owned(),
         };

@@ -112,6 +112,10 @@ const PARTIAL: &str = ".partial";
 /// both, because the backup has checksums of its own.
 const ETCDCTL_TRAILER: Trailer = Trailer::Optional(snapshot_trailer::size_bytes);
 
+/// Why only the full backups of version 0.2 restore, and how to get the moments between them.
+const ARCHIVE_OF_0_2: &str = "this version cannot replay the archive of version 0.2. If you need it, restore and start \
+                              the cluster with 0.2, and run `raftkv backup`";
+
 const READ_BYTES: u64 = 256 << 10;
 
 /// The content of a backup. An error ends it.

@@ -116,6 +116,11 @@ impl Listing {
         self.backup_names().filter(|name| name.kind != Kind::Manual)
     }
 
+    /// Whether version 0.2 wrote the scheduled backups. Their archive files are not listed.
+    pub(super) fn is_from_0_2(&self) -> bool {
+        self.scheduled_backups().next_back().is_some_and(|name| name.is_from_0_2)
+    }
+
     /// Returns the usable backups of the schedule from the backup `oldest` on, or all of them.
     pub(super) fn retained_backups(&self, oldest: Option<Name>) -> Vec<Name> {
         self.scheduled_backups().filter(|backup| backup.is_retained(oldest)).collect()

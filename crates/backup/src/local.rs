@@ -13,12 +13,12 @@ use std::sync::Arc;
 
 use raftkv_kv::backup::{PastChange, State};
 use raftkv_kv::moment::Moment;
-use raftkv_log::offline;
+use raftkv_log::offline::{self, SnapshotFile};
 use tempfile::NamedTempFile;
 
 use super::encryption::Identities;
 use super::name::{Hash, Name};
-use super::{Error, archive, etcd_snapshot, restore};
+use super::{ARCHIVE_OF_0_2, Error, archive, etcd_snapshot, restore};
 
 /// A backup in a local file, with the archive files that lead from there to a moment.
 pub struct LocalBackup {
@@ -28,6 +28,7 @@ pub struct LocalBackup {
     pub(super) archives: Vec<(Name, LocalFile)>,
     pub(super) until: Option<Moment>,
     pub(super) identities: Identities,
+    pub(super) notify: fn(String),
 }
 
 /// A backup or an archive file that can be read on this machine.
@@ -78,15 +79,27 @@ impl LocalBackup {
 
     /// Applies the archive files to the state of the backup, up to the moment.
     pub fn replay(&self, state: &mut State) -> Result<(), Error> {
-        self.replay_with_changes(state, &|_| false).map(drop)
+        self.replay_with_changes(state, &|_| false)?;
+        let url = self.url();
+        if self.open()?.is_from_0_2 {
+            (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {ARCHIVE_OF_0_2}"));
+        } else if self.name.is_some_and(|name| name.is_from_0_2) {
+            (self.notify)(format!(
+                "warning: leaving out the archive and all writes after {url}, which is not in the subdirectory of its \
+                 hour; give the whole target, with its subdirectories"
+            ));
+        }
+        Ok(())
+    }
+
+    fn open(&self) -> Result<SnapshotFile, Error> {
+        offline::open_snapshot(self.path(), crate::ETCDCTL_TRAILER).map_err(|why| self.file.unusable(why))
     }
 
     /// Checks that the backup, which has this state, is what its name says.
     fn check_name(&self, state: &State) -> Result<(), Error> {
         let Some(name) = self.file.name() else { return Ok(()) };
-        let cluster_id = offline::open_snapshot(self.path(), crate::ETCDCTL_TRAILER)
-            .map_err(|why| self.file.unusable(why))?
-            .cluster_id;
+        let cluster_id = self.open()?.cluster_id;
         let end = state.journal().end();
         let has_hash = name.hash().is_none_or(|hash| hash == Hash::of(end));
         if !has_hash || cluster_id != Some(name.cluster_id) || state.revision() != name.revision {

@@ -4,6 +4,7 @@ mod archive;
 mod checks;
 mod clones;
 mod disaster_recovery;
+mod from_0_2;
 mod lost_files;
 mod s3;
 
