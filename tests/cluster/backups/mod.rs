@@ -18,7 +18,7 @@ use raftkv_kv::moment::Time;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, Node, must_run, request, run, wait_for, wait_for_or};
+use crate::harness::{Cluster, Node, disk_bytes, must_run, request, run, wait_for, wait_for_or};
 use crate::requirements::require_mount_namespace;
 
 fn text(path: &Path) -> &str {
@@ -270,6 +270,23 @@ fn backups_leave_room_for_the_log() {
     let error = wait_status(node, "error", Value::is_object);
     assert!(error["message"].as_str().unwrap().contains("the space for the log"), "{error}");
     node.must_put("later", "value");
+}
+
+/// The log needs 120 MiB, and three snapshots that each have the store and 4 MiB of journal. That
+/// leaves 78 MiB beside a store of 10 MiB, and 48 MiB beside one that has doubled.
+#[test]
+fn backups_leave_the_store_room_to_double() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    node.dir = disk.join("data");
+    let Some(()) = start_with_small_disk(node, &disk, "240m") else { return };
+    (0..9).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
+    wait_for("a lack of space", || {
+        node.must_put("small", "value");
+        node.status()?["backup"]["error"].to_string().contains("backups share the disk of the log").then_some(())
+    });
+    let backup_bytes = disk_bytes(&node.path(disk.join("backups")));
+    assert!((30 << 20..60 << 20).contains(&backup_bytes), "{backup_bytes}");
 }
 
 /// The snapshots contain the journal, which grows while the target fails.
