@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn wrong_clock_needs_explicit_bump() {
-        let wrong = [(7, Duration::from_secs(60)), (1 << 47, CLOCK_MIN / 2), (900_000, time(8)), (7, 3 * CLOCK_MIN)];
+        let wrong = [(7, Duration::from_secs(60)), (1 << 47, CLOCK_MIN / 2), (900_000, time(8)), (7, 30 * CLOCK_MIN)];
         for (last, now) in wrong {
             assert!(first_revision(&state(last, time(9)), FirstRevision::FromClock, now).is_err(), "{last} at {now:?}");
             assert_eq!(first_revision(&state(last, time(9)), FirstRevision::BumpBy(5), now).unwrap(), last + 5);
