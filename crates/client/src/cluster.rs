@@ -144,13 +144,12 @@ impl Client {
         self.field(Request::new(Method::GET, "/status"), "cluster_id").await
     }
 
-    /// Returns how many bytes the store can grow before it reaches its quota, or `None` if the
-    /// server runs raftkv 0.1, which does not report it.
+    /// Returns how many bytes the store can grow before it reaches its quota.
     ///
     /// # Errors
     ///
     /// Only the [common errors](Error#common-errors).
-    pub async fn quota_room_bytes(&self) -> Result<Option<u64>, Error> {
+    pub async fn quota_room_bytes(&self) -> Result<u64, Error> {
         self.field(Request::new(Method::GET, "/status"), "quota_room_bytes").await
     }
 

@@ -212,15 +212,16 @@ impl<'r> Plan<'r> {
 /// Fails if the store would reach its quota before the last transaction.
 async fn check_quota(client: &Client, writes: &[Difference<'_>]) -> Result<()> {
     let growth_bytes = writes.iter().map(Difference::growth_bytes).sum::<i64>().max(0).unsigned_abs();
-    match client.quota_room_bytes().await? {
-        Some(room_bytes) if growth_bytes > room_bytes => Err(CommandError::Failed(format!(
+    let room_bytes = client.quota_room_bytes().await?;
+    if growth_bytes > room_bytes {
+        return Err(CommandError::Failed(format!(
             "nothing was written; the keys need {}, but the store has room for {}. Delete other keys, or raise \
              --quota-bytes",
             ByteSize(growth_bytes),
             ByteSize(room_bytes)
-        ))),
-        Some(_) | None => Ok(()),
+        )));
     }
+    Ok(())
 }
 
 /// Returns how many of the first keys an interrupted undo can have written. Each of its
