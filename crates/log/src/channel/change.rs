@@ -149,7 +149,7 @@ pub enum Conflict {
     Behind(u64),
     #[error("member {0} is still catching up, and members are replaced one at a time")]
     ReplacementInProgress(u64),
-    #[error("member {0} did not take over leadership; check that it is running")]
+    #[error("member {0} did not take over leadership; check that it is running, and that its disk responds")]
     DoesNotTakeOver(u64),
     #[error(
         "member {member} {fitness}, so it would at once transfer leadership to member {fitter}; change that first, or \

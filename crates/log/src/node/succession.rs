@@ -33,10 +33,6 @@ const SLOW_MILLIS_MIN: u32 = 50;
 /// time. An election pauses writes for several fsyncs, and may never end if one exceeds its timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
-/// Election timeouts between the starts of two transfers. Raft gives a transfer up after one, and
-/// accepts no writes until then.
-const RETRY_TIMEOUTS: u64 = 2;
-
 /// The length of a backoff, in election timeouts.
 const BACKOFF_TIMEOUTS_MIN: u64 = 60;
 const BACKOFF_TIMEOUTS_MAX: u64 = 3600;
@@ -52,7 +48,7 @@ pub struct Succession {
     is_slow: bool,
     /// Since when a fitter voter could have taken over from this leader.
     outranked_since: Option<u64>,
-    /// The earliest start of this leader's next transfer.
+    /// When this leader may follow a failed transfer with another one.
     retry_at: u64,
     /// The fitter voter to which this member is transferring leadership.
     successor: Option<u64>,
@@ -103,7 +99,6 @@ impl Succession {
         count_reached("node: an outranked leader transfers leadership");
         warn!(?fitter, "transferring leadership to a fitter voter, because this member {fitness}");
         self.successor = self.transfer_among(&fitter, core, table, now);
-        self.retry_at = now + RETRY_TIMEOUTS * table.timeout_ticks();
     }
 
     /// Starts a transfer to the best other voter, because this leader is leaving. Returns false if
@@ -130,8 +125,11 @@ impl Succession {
 
     /// Starts a transfer to the best of `voters`, and returns that one.
     fn transfer_among(&self, voters: &[u64], core: &mut Core, table: &PeerTable, now: u64) -> Option<u64> {
-        // A lagging voter would not take over in time, however fit it is.
-        let rank = |id| (self.has_caught_up(id, core, table), self.fitness_as_successor(id, core, table, now));
+        // A lagging voter would not take over in time, but one that cannot store writes is worse.
+        let rank = |id| {
+            let fitness = self.fitness_as_successor(id, core, table, now);
+            (fitness > Fitness::FullDisk, self.has_caught_up(id, core, table), fitness)
+        };
         let best_rank = voters.iter().copied().map(rank).max()?;
         let best = Vec::from_iter(voters.iter().copied().filter(|id| rank(*id) == best_rank));
         core.transfer_leadership(|id| best.contains(&id))
@@ -186,6 +184,10 @@ impl Succession {
             && successor != core.status().leader
         {
             self.back_off(successor, "did not take over", core, table, now);
+            // Raft accepts no writes during a transfer. So even a leader that must use this member
+            // again first serves for one election timeout, and twice as long after each failure.
+            let pause_timeouts = self.backoffs[&successor].timeouts / BACKOFF_TIMEOUTS_MIN;
+            self.retry_at = now + pause_timeouts * table.timeout_ticks();
         }
     }
 
@@ -389,8 +391,12 @@ mod tests {
 
     #[test]
     fn leaving_leader_picks_the_best_caught_up_voter() {
-        for (followers, expected) in [(&ALL[..], 3), (&[2], 2)] {
-            let mut cluster = Cluster::new([FIT, SLOW, LAST_RESORT], followers);
+        for (health, followers, expected) in [
+            ([FIT, SLOW, LAST_RESORT], &ALL[..], 3),
+            ([FIT, SLOW, LAST_RESORT], &[2], 2),
+            ([FIT, CONGESTED, FULL], &ALL, 2),
+        ] {
+            let mut cluster = Cluster::new(health, followers);
             assert!(cluster.succession.transfer_to_best(&mut cluster.core, &cluster.table, 0));
             assert_eq!(cluster.targets(), [expected]);
         }
@@ -444,6 +450,12 @@ mod tests {
         assert_eq!(cluster.transfers(0..2000), [(10, 2), (630, 2), (1850, 2)]);
         let mut cluster = Cluster::new([FULL, FIT, LAST_RESORT], &ALL);
         assert_eq!(cluster.transfers(0..40), [(0, 2), (20, 3)]);
+    }
+
+    #[test]
+    fn failing_leader_retries_less_and_less_often() {
+        let mut cluster = Cluster::new([CORRUPT, FIT, FULL], &ALL);
+        assert_eq!(cluster.transfers(0..1000), [0, 20, 50, 100, 190, 360, 690].map(|tick| (tick, 2)));
     }
 
     #[test]
