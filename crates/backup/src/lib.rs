@@ -101,7 +101,7 @@ pub use self::policy::Policy;
 pub use self::s3_error::S3Error;
 pub use self::scan::Scan;
 pub use self::schedule::{Schedule, VerifyInterval, run_without_schedule};
-pub use self::status::{BackupStatus, FILLS_LOG_DISK, Record};
+pub use self::status::{BackupStatus, LOG_LACKS_SPACE, Record};
 pub use self::target::Target;
 pub use self::timeline::TimelineId;
 

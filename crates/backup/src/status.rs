@@ -16,9 +16,9 @@ use super::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span};
 /// The record names at most this many damaged files and other timelines.
 const NAMED_MAX: usize = 8;
 
-/// What [`BackupStatus::fills_log_disk`] means to an operator.
-pub const FILLS_LOG_DISK: &str =
-    "backups take disk space that the log needs; enlarge the disk, or move the backups to another one";
+/// What [`BackupStatus::log_lacks_space`] means to an operator.
+pub const LOG_LACKS_SPACE: &str =
+    "the log is short of space, and backups share its disk; free some space, or move the backups to another disk";
 
 /// What the leader replicates to all members, as JSON in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -252,7 +252,7 @@ pub struct BackupStatus {
     /// The size of the changes that are not archived yet.
     pub unarchived_bytes: u64,
     /// Whether this member has backups on the disk of its log, and the log may outgrow the rest.
-    pub fills_log_disk: bool,
+    pub log_lacks_space: bool,
     /// The moments that can be restored, from old to new.
     pub spans: Vec<Span>,
     #[serde(flatten)]

@@ -233,7 +233,7 @@ fn write_hint(rejection: Rejection) -> &'static str {
         Rejection::NoLeader | Rejection::Busy => "; try again",
         Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung => "; try another member",
         Rejection::DiskFull => {
-            "; reads and deletes still work. If backups fill the disk, `raftkv status` says so: move them. Otherwise \
+            "; reads and deletes still work. `raftkv status` tells if backups share the disk. Free some space, or \
              delete keys, then send POST /v1/compact?revision=N with the revision of the last delete: the history \
              keeps deleted values until then"
         }

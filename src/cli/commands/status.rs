@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
-use raftkv_backup::{FILLS_LOG_DISK, Record};
+use raftkv_backup::{LOG_LACKS_SPACE, Record};
 use raftkv_base::counted;
 use raftkv_client::{Client, Error};
 use raftkv_kv::MemoryStatus;
@@ -236,8 +236,8 @@ fn report_upgrade(status: &Value) {
 
 /// Adds failing backups to `problems`, and prints what they can restore to stderr.
 fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
-    for status in statuses.iter().filter(|status| status["backup"]["fills_log_disk"] == true) {
-        problems.push(format!("member {}, {}: {FILLS_LOG_DISK}", status["id"], status["backup"]["to"]));
+    for status in statuses.iter().filter(|status| status["backup"]["log_lacks_space"] == true) {
+        problems.push(format!("member {}, {}: {LOG_LACKS_SPACE}", status["id"], status["backup"]["to"]));
     }
     let scheduled = statuses.iter().filter(|status| status["backup"].is_object());
     let Some(status) = scheduled.max_by_key(|status| status["applied"].as_u64()) else { return };

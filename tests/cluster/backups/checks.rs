@@ -202,7 +202,7 @@ fn backups_leave_inodes_for_the_log() {
     for nth in 0..7 {
         fs::write(node.path(disk.join(nth.to_string())), "").unwrap();
     }
-    wait_status(node, "fills_log_disk", |fills| fills == true);
+    wait_status(node, "log_lacks_space", |lacks| lacks == true);
 }
 
 #[test]

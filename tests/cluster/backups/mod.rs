@@ -325,13 +325,13 @@ fn backups_that_fill_the_disk_are_reported_and_stay() {
     let oldest = plant(&node.path(&target), &cluster_id, name, &vec![0; 58 << 20]);
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
-    wait_status(node, "fills_log_disk", |fills| fills == true);
+    wait_status(node, "log_lacks_space", |lacks| lacks == true);
     let (code, _, why) = run(&["status", "--endpoints", &node.endpoint()]);
-    assert!(code == Some(1) && why.contains("backups take disk space that the log needs"), "{why}");
+    assert!(code == Some(1) && why.contains("the log is short of space, and backups share its disk"), "{why}");
     assert!(oldest.exists() && newest.exists());
 
     fs::remove_file(oldest).unwrap();
-    wait_status(node, "fills_log_disk", |fills| fills == false);
+    wait_status(node, "log_lacks_space", |lacks| lacks == false);
 }
 
 #[test]

@@ -45,7 +45,7 @@ use self::poller::{Flag, Poller};
 use self::writer::Writer;
 use super::room::Space;
 use super::scan::start_of_hour;
-use super::status::{BackupStatus, FILLS_LOG_DISK, FailedAttempt, Record};
+use super::status::{BackupStatus, FailedAttempt, LOG_LACKS_SPACE, Record};
 use super::timeline::Tokens;
 use super::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Target};
 
@@ -129,7 +129,7 @@ impl Schedule {
             metrics,
             target: OnceCell::new(),
             needs_check: Flag::default(),
-            fills_log_disk: Flag::default(),
+            log_lacks_space: Flag::default(),
         };
         stop.run_until_cancelled(scheduler.run()).await;
         match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
@@ -147,7 +147,7 @@ impl Schedule {
             retention_seconds: policy.retention.as_secs(),
             encrypted: !self.recipients.is_empty(),
             unarchived_bytes: source.journal().size_bytes(),
-            fills_log_disk: false,
+            log_lacks_space: false,
             spans: record.spans(),
             // The status omits the record's internal fields.
             record: Record {
@@ -222,8 +222,8 @@ struct Scheduler {
     target: OnceCell<Target>,
     /// Set if the target may differ from what the record says about it.
     needs_check: Flag,
-    /// See [`BackupStatus::fills_log_disk`].
-    fills_log_disk: Flag,
+    /// See [`BackupStatus::log_lacks_space`].
+    log_lacks_space: Flag,
 }
 
 impl Scheduler {
@@ -244,22 +244,22 @@ impl Scheduler {
                 record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
             }
             let status = self.schedule.status(&self.source, record);
-            self.metrics.show(BackupStatus { fills_log_disk: self.fills_log_disk.is_set(), ..status });
+            self.metrics.show(BackupStatus { log_lacks_space: self.log_lacks_space.is_set(), ..status });
         }
     }
 
-    /// Reports when backups take space that the log needs. Followers do so too, because they keep
+    /// Reports when the log is short of space beside backups. Followers do so too, because they keep
     /// the backups from their time as leader.
     async fn observe_disk(&self) {
         let Location::Path(path) = &self.schedule.location else { return };
         loop {
             sleep(SPACE_CHECK_INTERVAL).await;
             match self.is_log_short_beside_backups().await {
-                Ok(false) => self.fills_log_disk.clear(),
-                Ok(true) if self.fills_log_disk.is_set() => {}
+                Ok(false) => self.log_lacks_space.clear(),
+                Ok(true) if self.log_lacks_space.is_set() => {}
                 Ok(true) => {
-                    self.fills_log_disk.set();
-                    warn!(directory = %path.display(), "{FILLS_LOG_DISK}");
+                    self.log_lacks_space.set();
+                    warn!(directory = %path.display(), "{LOG_LACKS_SPACE}");
                 }
                 Err(error) => debug!(%error, "cannot check the space for the log; the next backup reports why"),
             }

@@ -189,7 +189,7 @@ function backup({ backup, cluster_id }, result, report) {
       last && h('p.muted', {}, h('code', {}, last.url)),
       backup?.archive && h('p.muted', {}, `Changes are archived up to revision ${integer(backup.archive.revision)}.`),
       backup && coverage(backup),
-      backup?.fills_log_disk && notice('error', 'On this member, backups take disk space that the log needs.'),
+      backup?.log_lacks_space && notice('error', 'On this member, the log is short of space, and backups share its disk.'),
       backup?.error && notice('error', `The last attempt failed: ${backup.error.message}`),
     ),
     h('div.actions', {}, session.isAdmin && button('Download a backup', () => downloadBackup(cluster_id, report))),
