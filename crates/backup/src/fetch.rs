@@ -204,6 +204,7 @@ impl Fetch<'_> {
         Ok(LocalBackup {
             file,
             name: Some(base),
+            is_from_flat_target: catalog.listing.is_from_0_2(),
             archives,
             until: self.until,
             identities: self.identities.clone(),
@@ -222,7 +223,15 @@ impl Fetch<'_> {
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
         let Fetch { until, identities, notify, .. } = self;
-        Ok(LocalBackup { file, name: None, archives: Vec::new(), until, identities, notify })
+        Ok(LocalBackup {
+            file,
+            name: None,
+            is_from_flat_target: false,
+            archives: Vec::new(),
+            until,
+            identities,
+            notify,
+        })
     }
 
     /// Fails if a file after the chain of `base` is damaged, or lacks its predecessor.

@@ -25,6 +25,8 @@ pub struct LocalBackup {
     pub(super) file: LocalFile,
     /// Its name, if it was chosen from a listing.
     pub(super) name: Option<Name>,
+    /// Whether that listing has scheduled backups at its top level, where no archive file is read.
+    pub(super) is_from_flat_target: bool,
     pub(super) archives: Vec<(Name, LocalFile)>,
     pub(super) until: Option<Moment>,
     pub(super) identities: Identities,
@@ -83,10 +85,10 @@ impl LocalBackup {
         let url = self.url();
         if self.open()?.is_from_0_2 {
             (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {ARCHIVE_OF_0_2}"));
-        } else if self.name.is_some_and(|name| name.is_from_0_2) {
+        } else if self.is_from_flat_target {
             (self.notify)(format!(
-                "warning: leaving out the archive and all writes after {url}, which is not in the subdirectory of its \
-                 hour; give the whole target, with its subdirectories"
+                "warning: leaving out the archive and all writes after {url}, because the scheduled backups are not in \
+                 the subdirectories of their hours; give the whole target, with its subdirectories"
             ));
         }
         Ok(())
