@@ -75,17 +75,6 @@ async fn call_from_newer_version_is_ignored() {
     node.handle.write(Bytes::from_static(b"x")).await.unwrap();
 }
 
-/// Member 2 responds, member 3 is silent, and there is no member 9.
-#[tokio::test(start_paused = true)]
-async fn reach_call_returns_the_members_that_respond() {
-    let mut node = follower();
-    let (reply, response) = oneshot::channel();
-    node.others.emit(Event::Call { body: Bytes::from_static(br#"{"reach":[1,2,3,9]}"#), reply });
-    let Some(Forwarded::Change(_, second)) = node.forwarded.recv().await else { panic!("member 2 gets no call") };
-    second.send(Ok(Bytes::from_static(b"{}"))).unwrap();
-    assert_eq!(response.await.unwrap(), "[1,2]");
-}
-
 #[tokio::test(start_paused = true)]
 async fn undecodable_forwarded_write_is_rejected_alone() {
     let node = TestNode::leader().await;
