@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -191,9 +192,14 @@ fn undo_from_backups_needs_every_later_revision() {
     let archived = member.write([delete("a")]);
     wait_archived(archived);
     // The copy is an archive that lags behind.
-    for file in fs::read_dir(&target).unwrap().map(Result::unwrap) {
-        if file.path().extension().is_some_and(|extension| extension != "partial") {
-            fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+    let entries = |directory: &Path| fs::read_dir(directory).unwrap().map(Result::unwrap);
+    for hour in entries(target.path()).filter(|entry| entry.path().is_dir()) {
+        let copied_hour = copy.path().join(hour.file_name());
+        fs::create_dir(&copied_hour).unwrap();
+        for file in entries(&hour.path()) {
+            if file.path().extension().is_some_and(|extension| extension != "partial") {
+                fs::copy(file.path(), copied_hour.join(file.file_name())).unwrap();
+            }
         }
     }
     member.write([put("b", "again")]);
