@@ -120,7 +120,7 @@ impl Client {
         self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()
     }
 
-    /// Returns the version of raftkv at one endpoint, such as `0.2.0`.
+    /// Returns the version of raftkv at one endpoint, such as `0.3.0`.
     ///
     /// # Errors
     ///
