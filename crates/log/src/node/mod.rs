@@ -463,12 +463,12 @@ impl<A: Send + 'static> Node<A> {
         }
 
         self.peers.set_leader(leader);
+        self.succession.leader_changed(leader, &self.core, &self.peer_table, self.now);
         self.peer_table.leader_changed();
         self.changes.leader_changed();
         self.proposals.leader_changed(leader);
         if leader != 0 {
             self.reads.leader_changed();
-            self.succession.on_elected(leader, &self.core, &self.peer_table, self.now);
         }
     }
 

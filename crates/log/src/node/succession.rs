@@ -54,6 +54,8 @@ pub struct Succession {
     successor: Option<u64>,
     /// The last known leader, or 0.
     last_leader: u64,
+    /// Whether that leader was still reachable when its leadership ended, or during the election.
+    was_reachable: bool,
     backoffs: BTreeMap<u64, Backoff>,
 }
 
@@ -161,17 +163,24 @@ impl Succession {
         has_entries && !table.get(member).health.is_congested
     }
 
-    /// Records the winner of an election, and starts the backoff of a predecessor that has failed.
-    pub fn on_elected(&mut self, leader: u64, core: &Core, table: &PeerTable, now: u64) {
+    /// Records a new term or leader, and starts the backoff of a predecessor that has failed.
+    pub fn leader_changed(&mut self, leader: u64, core: &Core, table: &PeerTable, now: u64) {
+        // A leader that shuts down gracefully exits as soon as it has a successor, which may be
+        // before this member hears from that successor. So the start of the election counts, too.
+        let previous = self.last_leader;
+        self.was_reachable |= table.is_up(previous, now) && table.silent_ticks(previous, now) < SILENCE_TICKS_MIN;
+        if leader == 0 {
+            return;
+        }
+
         self.backoffs.retain(|id, _| core.conf_state().voters.contains(id));
         self.end_transfer(core, table, now);
-
-        let previous = mem::replace(&mut self.last_leader, leader);
+        self.last_leader = leader;
+        let was_reachable = mem::take(&mut self.was_reachable);
         if previous == 0 || previous == leader {
             return;
         }
-        // A leader that shuts down gracefully stays connected until its successor is elected.
-        if !table.is_up(previous, now) || table.silent_ticks(previous, now) >= SILENCE_TICKS_MIN {
+        if !was_reachable {
             self.back_off(previous, "was unreachable as the leader", core, table, now);
         } else if fitness(previous, core, table, now) < Fitness::LastResort {
             self.back_off(previous, "was unfit as the leader", core, table, now);
@@ -338,7 +347,7 @@ mod tests {
             self.table.note_health(2, health);
             self.table.note_message(2, heard_at);
             for leader in [2, 1] {
-                self.succession.on_elected(leader, &self.core, &self.table, now);
+                self.succession.leader_changed(leader, &self.core, &self.table, now);
             }
             self.table.note_health(2, FIT);
         }
@@ -421,6 +430,20 @@ mod tests {
             let mut cluster = Cluster::new([LAST_RESORT; 3], &ALL);
             cluster.succeed(health, heard_at, 100);
             assert_eq!(cluster.transfers(100..711)[0], (expected, 2), "{health:?}, heard at {heard_at}");
+        }
+    }
+
+    #[test]
+    fn leader_that_exits_during_its_transfer_has_not_failed() {
+        for (exits_first, expected) in [(false, 10), (true, 610)] {
+            let mut cluster = Cluster::new([LAST_RESORT, FIT, LAST_RESORT], &ALL);
+            for leader in [2, 0, 3] {
+                if leader == 3 || (leader == 0 && exits_first) {
+                    cluster.table.note_unreachable(2);
+                }
+                cluster.succession.leader_changed(leader, &cluster.core, &cluster.table, 0);
+            }
+            assert_eq!(cluster.transfers(0..611)[0], (expected, 2));
         }
     }
 
