@@ -288,9 +288,12 @@ async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<
             // A member that has never started has no name.
             let name = if member.name.is_empty() { member.urls.join(" ") } else { member.name };
             let id = member.id;
-            problems.push(format!(
-                "member {id} ({name}) is unreachable: start it, or run `raftkv member remove {id}` if it is gone for good"
-            ));
+            let mut problem = format!("member {id} ({name}) is unreachable");
+            // A removal needs a quorum.
+            if has_leader {
+                problem += &format!("; if it is gone for good, run `raftkv member remove {id}`");
+            }
+            problems.push(problem);
         }
     }
     Ok(problems)
