@@ -21,7 +21,8 @@ use xxhash_rust::xxh3::Xxh3Default;
 use super::{Contents, Scope};
 use crate::cli::printer::describe;
 
-const FORMATS_HINT: &str = "; it must be a backup, a snapshot of etcd, or the output of `raftkv export`";
+const FORMATS_HINT: &str =
+    "; it must be the output of `raftkv export`, or a regular file with a backup or a snapshot of etcd";
 
 /// The field `export_end`.
 #[derive(Serialize, Deserialize)]
@@ -55,7 +56,7 @@ impl KeyDigest {
     /// Compares the keys of a file with the marker of its last entry.
     fn scope(&self, marker: Option<EndMarker>) -> Scope {
         match marker {
-            None => Scope::Incomplete("its last entry has no end marker".to_owned()),
+            None => Scope::Incomplete("its last entry has no end marker with a count and a checksum".to_owned()),
             Some(EndMarker { count, .. }) if count != self.count => {
                 Scope::Incomplete(format!("the number of its keys is {}, but its end marker says {count}", self.count))
             }
