@@ -175,7 +175,7 @@ impl Restore {
         let name = database.display();
         // Only the revision matters, so the filter selects no key.
         match etcd_snapshot::read(&database, |_| false) {
-            Ok((newest, _)) if newest > revision => {
+            Ok(etcd_snapshot::Keys { revision: newest, .. }) if newest > revision => {
                 let problem = format!("the snapshot has revision {revision}, but {name} has {newest}");
                 if self.keep_revision {
                     return Err(CommandError::Failed(format!("{problem}; restore that file, or omit --keep-revision")));

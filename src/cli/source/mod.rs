@@ -236,7 +236,15 @@ impl BackupAccess {
         if start == SNAPSHOT_MAGIC || local.is_listed() {
             Ok(Contents::of(&load_backup(&local)?, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
-            let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
+            let etcd_snapshot::Keys { revision, keys, has_checksum } =
+                etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
+            if !has_checksum {
+                warn(format_args!(
+                    "warning: {} has no checksum, so corrupt values would go unnoticed; prefer a file from `etcdctl \
+                     snapshot save`",
+                    local.url()
+                ));
+            }
             let entries = keys.into_iter().map(etcd_entry).collect();
             Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) })
         } else {

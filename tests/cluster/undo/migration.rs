@@ -50,6 +50,11 @@ fn etcd_snapshot_has_the_keys_of_the_running_etcd() {
     for part in ["does not carry over versions", "must list their keys again", "raftkv restore"] {
         assert!(warnings.contains(part), "{warnings}");
     }
+    assert!(!warnings.contains("has no checksum"), "{warnings}");
+    let saved = fs::read(cluster.root.path().join("etcd.db")).unwrap();
+    fs::write(cluster.root.path().join("bare.db"), &saved[..saved.len() - 32]).unwrap();
+    let (_, _, warnings) = shell.run("import bare.db --dry-run");
+    assert!(warnings.contains("bare.db has no checksum"), "{warnings}");
 
     let mut restored = Cluster::new(3);
     shell.must_run(&format!("restore etcd.db --keep-revision --data-dir {}", restored.nodes[1].dir.display()));

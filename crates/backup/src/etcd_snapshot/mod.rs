@@ -80,8 +80,18 @@ pub fn is_snapshot(path: &Path) -> bool {
     read.is_ok() && magic == bolt::MAGIC
 }
 
-/// Returns the revision of a snapshot, and its current keys that `is_wanted`, in order.
-pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<(u64, Vec<KeyValue>)> {
+/// What [`read`] has found in a snapshot.
+pub struct Keys {
+    /// The revision of the snapshot.
+    pub revision: u64,
+    /// The current keys, in order.
+    pub keys: Vec<KeyValue>,
+    /// False for a member's own database, whose content could not be verified.
+    pub has_checksum: bool,
+}
+
+/// Returns the revision of a snapshot, and its current keys that `is_wanted`.
+pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Keys> {
     let snapshot = Snapshot::open(path)?;
     let mut newest = 1;
     let mut keys = BTreeMap::<Bytes, KeyValue>::new();
@@ -94,7 +104,7 @@ pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<(u64, 
     })?;
     // A compaction may have removed the newest change, if that was a deletion.
     let revision = newest.max(snapshot.compacted()?);
-    Ok((revision, keys.into_values().collect()))
+    Ok(Keys { revision, keys: keys.into_values().collect(), has_checksum: snapshot.has_checksum })
 }
 
 /// A snapshot, or `member/snap/db` of a stopped etcd, which has no SHA-256.

@@ -221,7 +221,8 @@ fn bump_by_etcdutl_adds_no_key() {
     etcd.set_compacted(1 << 40);
     let state = etcd.state();
     assert_eq!((state.revision(), state.len(), state.changes(0, 0).count()), (1 << 40, 1, 0));
-    assert_eq!(read(etcd.file().path(), |_| true).unwrap(), (1 << 40, vec![created(2, "k", 1)]));
+    let Keys { revision, keys, .. } = read(etcd.file().path(), |_| true).unwrap();
+    assert_eq!((revision, keys), (1 << 40, vec![created(2, "k", 1)]));
 }
 
 #[test]
