@@ -320,7 +320,8 @@ mod tests {
         }
     }
 
-    /// Starts a cluster of last resorts, and restarts a follower as a fit voter. Returns that follower.
+    /// Starts a cluster of last resorts, and restarts a follower as a fit voter. Returns that
+    /// follower.
     async fn make_a_follower_fit(world: &Shared, parameters: &Parameters) -> u64 {
         bootstrap_cluster(&mut lock(world), parameters);
         run_for(world, SETTLE_MILLIS).await;

@@ -36,7 +36,8 @@ const RETRY_PAUSE_FACTOR: u32 = 10;
 const FILES_PER_INTERVAL: f64 = 150_000.0;
 const INTERVAL_MAX: Duration = Duration::from_secs(3600);
 
-/// A deletion has the files of this many segments, so of at most as many hours, in memory at a time.
+/// A deletion has the files of this many segments, so of at most as many hours, in memory at a
+/// time.
 const BATCH_SEGMENTS: usize = 16;
 
 pub struct Checker<'a> {

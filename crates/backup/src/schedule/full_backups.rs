@@ -33,7 +33,8 @@ use crate::{Error, LeaderError, ListedFile, RestorePoint, Scan};
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
-/// The inodes for a backup, its marker and its subdirectory, and for the archive file that ends there.
+/// The inodes for a backup, its marker and its subdirectory, and for the archive file that ends
+/// there.
 pub const BACKUP_FILES: u64 = 3 + ARCHIVE_FILES;
 
 pub struct FullBackups<'a> {

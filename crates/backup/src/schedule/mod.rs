@@ -248,8 +248,8 @@ impl Scheduler {
         }
     }
 
-    /// Reports when the log is short of space beside backups. Followers do so too, because they keep
-    /// the backups from their time as leader.
+    /// Reports when the log is short of space beside backups. Followers do so too, because they
+    /// keep the backups from their time as leader.
     async fn observe_disk(&self) {
         let Location::Path(path) = &self.schedule.location else { return };
         loop {

@@ -167,7 +167,8 @@ pub enum Conflict {
     TooSmall { id: u64, why: TooSmall },
 }
 
-/// How well a voter would lead, from worst to best. A leader transfers leadership to a fitter voter.
+/// How well a voter would lead, from worst to best. A leader transfers leadership to a fitter
+/// voter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Fitness {
     /// Its disk hangs, while the others commit entries.

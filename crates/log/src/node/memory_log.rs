@@ -251,7 +251,7 @@ impl Storage for MemoryLog {
     }
 }
 
-/// Returns the hash of a log through `entry`, given the hash before it. This is a frozen format.
+/// Returns the hash of a log through `entry`, given the hash before it. All members must agree.
 ///
 /// For client writes, only the entry's context is hashed: the leader's time and the request IDs
 /// identify the writes, and the hash of the state covers their commands. The log hash is a sum over

@@ -30,7 +30,8 @@ const SLOW_FACTOR: u32 = 5;
 const SLOW_MILLIS_MIN: u32 = 50;
 
 /// A leader that can store writes stays unless its successor and a majority append within this
-/// time. An election pauses writes for several fsyncs, and may never end if one exceeds its timeout.
+/// time. An election pauses writes for several fsyncs, and may never end if one exceeds its
+/// timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
 
 /// The length of a backoff, in election timeouts.

@@ -272,8 +272,8 @@ impl DataDir {
     /// Returns why the member cannot set its files aside, and what the operator must do.
     pub fn set_aside_obstacle(&self, mark: Mark) -> Result<Option<String>, wal::Error> {
         let copy = self.path.join(SET_ASIDE);
-        // A second fault suggests a bad disk, which an operator must check. Replacements do not count
-        // as faults.
+        // A second fault suggests a bad disk, which an operator must check. Replacements do not
+        // count as faults.
         if self.has_set_aside()?
             && mark != Mark::MemberReplaced
             && Mark::list(self.disk.as_ref(), &copy)? != [Mark::MemberReplaced]

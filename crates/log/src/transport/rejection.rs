@@ -58,8 +58,8 @@ pub enum PeerRejection {
     #[error("the sender was replaced by another data directory")]
     MemberReplaced,
     #[error("the sender was replaced, and its log contradicts the cluster's")]
-    /// The sender was replaced, and its log contradicts the cluster's. It must keep its files, which
-    /// may hold the only copy of acknowledged writes.
+    /// The sender was replaced, and its log contradicts the cluster's. It must keep its files,
+    /// which may hold the only copy of acknowledged writes.
     Diverged,
 }
 

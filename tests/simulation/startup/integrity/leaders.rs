@@ -73,8 +73,8 @@ impl Scenario {
         self.wait_until_leading(followers[0]).await;
     }
 
-    /// The disk of the only fit voter is slow whenever it leads. It gives up leadership, gets it back
-    /// after one minute, gives it up again, and gets it back after two more.
+    /// The disk of the only fit voter is slow whenever it leads. It gives up leadership, gets it
+    /// back after one minute, gives it up again, and gets it back after two more.
     pub async fn slow_down_while_leading(&mut self) {
         let fit = self.elect_only_fit_voter().await;
         let before = lock(&self.world).oracle.elections();
@@ -112,7 +112,8 @@ impl Scenario {
         self.expect_stable_leader().await;
     }
 
-    /// The only fit voter takes over and stays the leader, although its link to a follower is faulty.
+    /// The only fit voter takes over and stays the leader, although its link to a follower is
+    /// faulty.
     pub async fn break_link_of_fit_voter(&mut self, fault: LinkFault) {
         let (leader, followers) = self.restart_as_last_resorts().await;
         let (fit, other) = (followers[0], followers[1]);
