@@ -9,12 +9,16 @@ use crate::membership::startup::{must_have_data, start_with_data, voters};
 const SMALL: usize = 2;
 const STANDBY: usize = 3;
 
-/// Starts two large members and a small one, which share a backup target.
+/// Starts two large members and a small last resort, which share a backup target.
 fn with_small_voter() -> Cluster {
+    with_small_voter_flags(&["--last-resort"])
+}
+
+fn with_small_voter_flags(flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::new(3);
     let target = format!("--backup-to={}", cluster.root.path().join("backups").display());
     cluster.nodes.iter_mut().for_each(|node| node.set_flags(&[&target, "--memory-bytes=2GiB"]));
-    cluster.nodes[SMALL].set_flags(&[&target, "--memory-bytes=352MiB", "--last-resort"]);
+    cluster.nodes[SMALL].set_flags(&[&[target.as_str(), "--memory-bytes=352MiB"], flags].concat());
     start_with_data(&mut cluster);
     cluster.must_agree();
     cluster
@@ -83,7 +87,8 @@ fn small_cluster_survives_the_loss_of_any_disk() {
 #[test]
 #[ignore = "slow"]
 fn small_leader_changes_neither_history_nor_quota() {
-    let mut cluster = with_small_voter();
+    // A last resort would not stay the leader.
+    let mut cluster = with_small_voter_flags(&[]);
     let limits = ["--quota-bytes 96MiB", "--history-bytes 48MiB"]
         .map(|limit| format!("{limit} (capped by the memory of member 3)"));
     let must_have_limits = |node: &Node| {
