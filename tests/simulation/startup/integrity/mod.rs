@@ -93,7 +93,10 @@ const FAULTS: [(Fault, u64); 25] = [
 /// Runs one seed on this thread. Each scenario has its own duration.
 pub fn run(seed: u64, _: Millis, keep_events: bool) -> RunResult {
     let mut rng = Rng::with_seed(seed);
-    let (fault, size_min) = FAULTS[seed as usize % FAULTS.len()];
+    // Each round starts one fault later. So a mixed batch, which runs every fifth seed here,
+    // reaches all faults even if their number is a multiple of five.
+    let round = seed as usize / FAULTS.len();
+    let (fault, size_min) = FAULTS[(seed as usize % FAULTS.len() + round) % FAULTS.len()];
     let size = pick(&mut rng, &[1, 2, 3, 3, 4, 5]).max(size_min);
     let mut hosts = Vec::from_iter(1..=size);
     rng.shuffle(&mut hosts);
