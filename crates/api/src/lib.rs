@@ -10,7 +10,7 @@
 mod availability;
 mod etcd_version;
 pub mod metrics;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/constructors.rs"]
 mod testing;
 

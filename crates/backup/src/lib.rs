@@ -68,7 +68,7 @@ mod schedule;
 mod segment;
 mod status;
 mod target;
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/target.rs"]
 pub mod testing;
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub type Entries<'a> = BoxStream<'a, Result<(String, u64), Error>>;
 pub enum Target {
     Directory(Directory),
     Bucket(Bucket),
-    #[cfg(feature = "testing")]
+    #[cfg(any(debug_assertions, feature = "testing"))]
     Memory(crate::testing::MemoryTarget),
 }
 
@@ -43,7 +43,7 @@ macro_rules! dispatch {
         match $target {
             Target::Directory($storage) => $call,
             Target::Bucket($storage) => $call,
-            #[cfg(feature = "testing")]
+            #[cfg(any(debug_assertions, feature = "testing"))]
             Target::Memory($storage) => $call,
         }
     };
@@ -52,7 +52,7 @@ macro_rules! dispatch {
 impl Target {
     pub async fn open(location: &Location) -> Result<Self, Error> {
         Ok(match location {
-            #[cfg(feature = "testing")]
+            #[cfg(any(debug_assertions, feature = "testing"))]
             Location::Path(path) if crate::testing::is_mounted(path) => Target::Memory(crate::testing::mounted()),
             Location::Path(path) => Target::Directory(Directory::new(path.clone())),
             Location::S3(url) => Target::Bucket(Bucket::open(url).await?),
@@ -80,7 +80,7 @@ impl Target {
         match self {
             Target::Directory(directory) => directory.room(log, state_bytes).await,
             Target::Bucket(_) => Ok(Room::UNLIMITED),
-            #[cfg(feature = "testing")]
+            #[cfg(any(debug_assertions, feature = "testing"))]
             Target::Memory(memory) => memory.room().await,
         }
     }
@@ -93,7 +93,7 @@ impl Target {
             Target::Directory(directory) => directory.put(name, parts).await?,
             Target::Bucket(bucket) if is_small_archive => bucket.put_small(&name.to_string(), parts).await?,
             Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await?,
-            #[cfg(feature = "testing")]
+            #[cfg(any(debug_assertions, feature = "testing"))]
             Target::Memory(memory) => memory.put(name, parts).await?,
         };
         // Backups and large archive files are streamed, so their checksum was not known in time for

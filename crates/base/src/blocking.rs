@@ -1,7 +1,7 @@
 //! Runs blocking work, such as disk I/O, outside of the async tasks.
 //!
 //! The simulation must be deterministic, so it runs such work *in place*: on its only thread, with
-//! simulated delays. Only a build with the feature `testing` has that mode.
+//! simulated delays. A release build lacks that mode, unless it has the feature `testing`.
 
 use std::cell::Cell;
 use std::future::pending;
@@ -131,20 +131,20 @@ pub fn is_in_place() -> bool {
 
 #[inline]
 fn in_place_delay() -> Option<fn() -> Duration> {
-    if cfg!(any(test, feature = "testing")) { IN_PLACE.get() } else { None }
+    if cfg!(any(debug_assertions, feature = "testing")) { IN_PLACE.get() } else { None }
 }
 
 /// Makes [`run`] do its work on the current thread from now on.
 ///
 /// The simulation uses it. One thread keeps the order of events the same in each run, and simulated
 /// disks never block.
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub fn in_place() {
     in_place_with_delay(|| Duration::ZERO);
 }
 
 /// Like [`in_place`], but other tasks run for `delay()` before and after each piece of work.
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub fn in_place_with_delay(delay: fn() -> Duration) {
     IN_PLACE.set(Some(delay));
 }

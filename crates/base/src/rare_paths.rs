@@ -1,13 +1,13 @@
 //! Makes rare code paths common in the simulation, and counts that it reaches them.
 //!
 //! A [`Threshold`] corresponds to a randomized knob of FoundationDB, and [`count_reached`] to its
-//! `CODE_PROBE`. Both compile to nothing, except in a debug build with the feature `testing`. Their
-//! state belongs to the thread, because a simulated cluster runs in one.
+//! `CODE_PROBE`. Both compile to nothing in a release build. Their state belongs to the thread,
+//! because a simulated cluster runs in one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-const IS_ENABLED: bool = cfg!(all(feature = "testing", debug_assertions));
+const IS_ENABLED: bool = cfg!(debug_assertions);
 
 thread_local! {
     static SEED: Cell<Option<u64>> = const { Cell::new(None) };
@@ -80,13 +80,13 @@ pub fn count_reached(name: &'static str) {
 }
 
 /// Lets a seed choose the thresholds on this thread. With `None`, all are normal.
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub fn set_threshold_seed(seed: Option<u64>) {
     SEED.set(seed);
 }
 
 /// Returns how often this thread has reached each counted branch since the last call.
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub fn take_reached() -> BTreeMap<&'static str, u64> {
     REACHED.take()
 }

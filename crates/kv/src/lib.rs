@@ -23,7 +23,7 @@ mod service;
 pub mod settings;
 mod state_machine;
 pub mod store;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/member.rs"]
 pub mod testing;
 

@@ -7,16 +7,15 @@
 mod change;
 mod writes;
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, Fitness, JoinRequest};
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::writes::SHARED_COMMAND_BYTES_MAX;
 pub use self::writes::Writes;
 use crate::cluster::{ClusterId, Member};

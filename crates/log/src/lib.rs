@@ -113,7 +113,10 @@
 //! supported interface.
 
 // Test builds export the internal modules, so these lints run only in the production build.
-#![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
+#![cfg_attr(
+    not(any(debug_assertions, feature = "testing")),
+    warn(missing_docs, unnameable_types, clippy::missing_errors_doc)
+)]
 #![warn(clippy::disallowed_types)]
 
 // This crate has the check, so that cargo stops before it compiles the store.
@@ -136,11 +139,11 @@ mod transport;
 mod wal;
 mod window;
 
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
 #[path = "../testing/internal.rs"]
 pub mod internal;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/cluster.rs"]
 mod test_cluster;
 
@@ -148,7 +151,7 @@ pub use channel::{
     Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, Fitness, JoinRequest, Leadership,
     Rejection, ServiceGone, Space, WriteSnapshot,
 };
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
 pub use clock::Stamp;
 pub use clock::Timestamp;
@@ -164,7 +167,7 @@ pub use replica::{
     Stopped, offline, owner,
 };
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use test_cluster::TestCluster;
 pub use transport::{VersionedReport, discover};
 pub use wal::disk::DiskError;

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 mod guide;
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 mod test_cluster;
 
 use std::io::Read;

@@ -16,7 +16,7 @@ mod commands;
 mod connection;
 mod database;
 mod errors;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/fuzzing.rs"]
 pub mod fuzzing;
 mod glob;
@@ -42,7 +42,7 @@ use self::client::Client;
 use self::database::Database;
 use self::scan::Cursors;
 use self::script::Scripts;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::script::testing;
 pub use self::sentinel::PROTOCOL;
 use self::sentinel::{Endpoint, Sentinel};

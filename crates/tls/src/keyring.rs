@@ -119,7 +119,7 @@ impl Keyring {
     }
 
     /// Returns a keyring whose secrets never change.
-    #[cfg(any(test, feature = "testing"))]
+    #[cfg(any(debug_assertions, feature = "testing"))]
     pub(crate) fn with_secrets(secrets: Secrets) -> Self {
         let secrets = Loaded::new(false, move || Ok(secrets.clone())).ok();
         Keyring {

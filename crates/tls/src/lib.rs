@@ -16,7 +16,7 @@ mod client;
 mod credentials;
 mod error;
 mod explain;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/fuzzing.rs"]
 pub mod fuzzing;
 mod keyring;

@@ -17,7 +17,7 @@ mod cluster;
 mod convert;
 mod encoding;
 mod error;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/etcd.rs"]
 pub mod fuzzing;
 pub mod gateway;

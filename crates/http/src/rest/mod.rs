@@ -7,7 +7,7 @@
 //!                                          labels.rs      operation and outcome, for metrics
 //! ```
 
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/rest.rs"]
 pub mod fuzzing;
 pub(super) mod headers;

@@ -89,7 +89,7 @@ impl Backup {
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
         let Backup { copy, permit, download, .. } = self;
         // The simulation has only one thread, so the writer cannot wait for the reader.
-        #[cfg(feature = "testing")]
+        #[cfg(any(debug_assertions, feature = "testing"))]
         if raftkv_base::blocking::is_in_place() {
             let mut file = Vec::new();
             let written = copy.write(&mut file).map_err(io::Error::other);

@@ -51,14 +51,14 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_budget::FairSemaphore;
-use serde::Serialize;
-use tokio::sync::Semaphore;
-
-use crate::settings::{QUOTA_BYTES, SettingStatus};
-use crate::state_machine::{Claims, Store};
-use crate::store::State;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 use raftkv_log::{COMMAND_BYTES_MAX, Handle};
+pub use raftkv_log::{
+    Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
+    Timestamp, URLS_MAX,
+};
+use serde::Serialize;
+use tokio::sync::Semaphore;
 
 use self::audit::Audit;
 pub use self::audit::{AuditCounts, AuditEvent, AuditOutcome};
@@ -87,13 +87,12 @@ pub use crate::command::{
     Access, AuthChange, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, LeaseOption,
     OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
+use crate::settings::{QUOTA_BYTES, SettingStatus};
+use crate::state_machine::{Claims, Store};
+use crate::store::State;
 pub use crate::store::{
     ApplyError, AuthError, Author, Denial, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue, Moment,
     OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
-};
-pub use raftkv_log::{
-    Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
-    Timestamp, URLS_MAX,
 };
 
 /// How long a long write or a script may wait for its turn.
@@ -228,7 +227,7 @@ impl Service {
     }
 
     /// Returns a service with a fixed quota of its own.
-    #[cfg(any(test, feature = "testing"))]
+    #[cfg(any(debug_assertions, feature = "testing"))]
     pub fn quota(self, bytes_max: u64) -> Self {
         Service { log: self.log.with_setting(QUOTA_BYTES, bytes_max), quota: Arc::default(), ..self }
     }

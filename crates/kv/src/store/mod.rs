@@ -24,7 +24,7 @@ mod deadlines;
 mod defragment;
 mod deletions;
 mod expiry;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/fuzzing.rs"]
 pub mod fuzzing;
 mod history;
@@ -41,7 +41,7 @@ mod snapshot;
 mod state;
 mod steps;
 mod stored_results;
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/tampering.rs"]
 mod tampering;
 mod tree;
@@ -55,7 +55,7 @@ pub use self::auth::{Auth, User};
 pub use self::builder::StateBuilder;
 pub use self::cost::{Cost, WorkLimit};
 pub use self::defragment::Defragmentation;
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::expiry::EXPIRED_MAX;
 pub use self::history::{Author, Change, Origin, Version};
 pub(crate) use self::history::{Chunk, FREED_INLINE_CHANGES_MAX};

@@ -8,8 +8,8 @@ use raftkv_base::blocking;
 
 use super::Node;
 
-/// Whether the checks are compiled in. Some take linear time, so a server never runs them.
-const IS_ENABLED: bool = cfg!(all(any(test, feature = "testing"), debug_assertions));
+/// Whether the checks are compiled in. Some take linear time, so only a simulation runs them.
+const IS_ENABLED: bool = cfg!(debug_assertions);
 
 impl<A> Node<A> {
     /// Checks the invariants of all parts if this thread runs a simulation.

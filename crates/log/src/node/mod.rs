@@ -47,7 +47,7 @@ mod decision;
 mod durable_log;
 mod election;
 mod failure_detector;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/node/fuzzing.rs"]
 pub mod fuzzing;
 mod group_commit;
@@ -109,7 +109,7 @@ use self::reads::Reads;
 pub use self::replay::Replay;
 use self::replay::Replayed;
 pub use self::retention::Policy;
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::retention::SMALL_STATE_BYTES;
 pub use self::rules::Rules;
 use self::snapshotter::{Finished, Snapshotter};

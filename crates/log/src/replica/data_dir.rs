@@ -24,10 +24,9 @@ use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
 use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
 use crate::wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
-use crate::wal::set_aside;
 pub use crate::wal::set_aside::SET_ASIDE;
 use crate::wal::snapshot::{Meta, Snapshots};
-use crate::wal::{self, Options, Recovered, Wal};
+use crate::wal::{self, Options, Recovered, Wal, set_aside};
 
 /// The interval between progress messages during startup.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -64,7 +63,7 @@ pub struct Opened<S> {
     pub recovered: Recovered,
     pub snapshots: Arc<Snapshots>,
     /// The newest snapshot, or the synthetic one that every initial member starts from.
-    #[cfg_attr(not(any(test, feature = "testing")), expect(dead_code, reason = "the simulation reads it"))]
+    #[cfg_attr(not(any(debug_assertions, feature = "testing")), expect(dead_code, reason = "the simulation reads it"))]
     pub meta: Meta,
     /// The log and the membership from which the node starts.
     pub replay: Replay,

@@ -27,29 +27,27 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 pub use self::apply::ApplyStopped;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::apply::{Applier, View};
 pub use self::backup::Backup;
 use self::data_dir::DataDir;
 pub use self::disk_usage::DiskUsage;
 pub use self::handle::Handle;
 pub use self::options::{MemoryProbe, Options, Owner, StartError, Startup, owner};
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::seen::WINDOW_SIZE;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use self::wiring::{WireOptions, Wired, wire};
 use crate::cluster::{ClientUrl, PeerUrl, Profile};
 use crate::metrics::Metrics;
-use crate::node;
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
-use crate::wal;
-use crate::wal::disk::RealDisk;
-use crate::wal::disk::{DiskError, replace_file};
+use crate::wal::disk::{DiskError, RealDisk, replace_file};
 use crate::wal::identity::{Identity, Lock};
 use crate::wal::locked_disk::LockedDisk;
 use crate::wal::writer::Writer;
+use crate::{node, wal};
 
 /// Why a running member stopped on its own.
 #[derive(Debug, thiserror::Error)]

@@ -10,9 +10,9 @@
 //! A *mark* is a file that keeps members from starting with an unsafe or half-written directory.
 
 mod log_tail;
-#[cfg(not(any(test, feature = "testing")))]
+#[cfg(not(any(debug_assertions, feature = "testing")))]
 mod new_cluster;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub mod new_cluster;
 
 use std::path::{Path, PathBuf};

@@ -14,7 +14,7 @@
 //! The first four numbers are big-endian. `X-Raft-Version` is the version of this format. A
 //! duplicate message has the sequence number of the original.
 
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/transport/frame.rs"]
 pub mod testing;
 

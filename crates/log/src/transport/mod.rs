@@ -44,7 +44,7 @@ mod events;
 mod exchange;
 mod forward;
 pub mod frame;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/transport/fuzzing.rs"]
 pub mod fuzzing;
 mod handshake;
@@ -83,7 +83,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 pub use self::discover::{discover, find_duplicate, invite, join};
-#[cfg(feature = "testing")]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::discover::{possible_urls, verify_joiner};
 pub use self::events::{Event, PeerCheck};
 pub use self::exchange::ForwardError;

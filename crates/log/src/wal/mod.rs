@@ -23,14 +23,14 @@
 //!    [`set_aside`] keeps the bad ones. `from_0_2` refuses the directories of that version.
 
 pub mod disk;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/wal/disk_memory.rs"]
 pub mod disk_memory;
 mod entries;
 mod error;
 mod frame_reader;
 mod from_0_2;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/wal/fuzzing.rs"]
 pub mod fuzzing;
 pub mod identity;

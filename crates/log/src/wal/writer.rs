@@ -13,7 +13,7 @@
 //! through one callback.
 
 mod log_thread;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/wal/manual_writer.rs"]
 mod manual_writer;
 mod spare_thread;
@@ -28,7 +28,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 pub use self::log_thread::Event;
 use self::log_thread::{Events, LogThread, Work};
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::manual_writer::ManualWriter;
 use super::log::Stats;
 use super::record::FRAME_BYTES_MAX;

@@ -7,7 +7,7 @@
 mod builtins;
 mod cache;
 mod eval;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../../testing/programs.rs"]
 pub mod testing;
 

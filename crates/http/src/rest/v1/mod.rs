@@ -31,7 +31,7 @@ use serde::Serialize;
 
 pub use self::events::SharedEvents;
 pub use self::keys::write;
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::members::addresses;
 pub use self::members::{member_id, read_urls};
 pub use self::routes::operation;

@@ -31,7 +31,7 @@ use raftkv_base::rare_paths::count_reached;
 use tokio::task::JoinError;
 use tracing::info;
 
-#[cfg(any(test, feature = "testing"))]
+#[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::meta::conf_state;
 use self::meta::copy_state;
 pub use self::meta::metadata;
