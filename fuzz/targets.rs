@@ -5,8 +5,8 @@
 //! `regressions`, so a fixed bug stays fixed without a fuzzer.
 
 use raftkv_http::{etcd, rest};
-use raftkv_kv::store;
 use raftkv_log::internal::{node, transport, wal};
+use raftkv_store::store;
 
 /// A target's name, which is also its directory in `fuzz/corpus`, and its function.
 type Target = (&'static str, fn(&[u8]));

@@ -17,13 +17,13 @@
 //! # Security
 //!
 //! [`raftkv_tls`] turns the cluster secret or certificate files into TLS for all ports. A front end
-//! passes the credentials of a request to [`raftkv_kv`], which finds its user. The store checks
+//! passes the credentials of a request to [`raftkv_store`], which finds its user. The store checks
 //! that user's permissions when it applies a write or serves a read, in one function for all
 //! protocols.
 //!
 //! # Where to start reading
 //!
-//! [`raftkv_http`] and [`raftkv_redis`] translate the protocols, [`raftkv_kv`] implements the
+//! [`raftkv_http`] and [`raftkv_redis`] translate the protocols, [`raftkv_store`] implements the
 //! operations, [`raftkv_log`] replicates them, and [`raftkv_backup`] takes and restores backups.
 //! This crate has the rest:
 //!

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raftkv_backup::{Location, Policy, Recipients, Schedule, VerifyInterval};
-use raftkv_kv::settings::MemberSettings;
+use raftkv_store::settings::MemberSettings;
 
 use super::kind::Declare;
 use super::ranges;

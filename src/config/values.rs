@@ -46,7 +46,7 @@ pub fn duration(range: RangeInclusive<Duration>) -> impl TypedValueParser<Value 
         seconds if seconds > 0 && seconds % DAY_SECONDS == 0 => format!("{}d", seconds / DAY_SECONDS),
         _ => humantime::format_duration(limit).to_string(),
     });
-    value(move |text| match raftkv_kv::duration::parse(text) {
+    value(move |text| match raftkv_store::duration::parse(text) {
         Some(duration) if !duration.subsec_nanos().is_multiple_of(1_000_000) => {
             Err("use whole milliseconds".to_owned())
         }

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use raftkv_kv::Store;
 use raftkv_log::{ClientUrl, PeerUrl, Prepared};
 use raftkv_net::{Port, Tls, source_address};
+use raftkv_store::Store;
 use rustix::system::uname;
 
 use super::listen::Ports;

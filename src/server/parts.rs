@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use raftkv_kv::Store;
 use raftkv_log::{NodeStopped, Replica, Stopped};
+use raftkv_store::Store;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 

@@ -4,15 +4,14 @@
 //! file that loses its secret then stops the member instead of opening it to unauthenticated
 //! clients.
 
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{fs, io};
 
 use raftkv_base::blocking;
-use raftkv_kv::{Service, Store};
 use raftkv_log::{PeerUrl, Prepared};
 use raftkv_net::{Port, Tls};
+use raftkv_store::{Service, Store};
 use tokio::time::interval;
 use tracing::{info, warn};
 

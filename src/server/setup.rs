@@ -11,9 +11,9 @@ use raftkv_backup as backup;
 use raftkv_base::blocking;
 use raftkv_budget::Budget;
 use raftkv_http::origin::OriginPolicy;
-use raftkv_kv::{Service, Store, settings};
 use raftkv_log::{Handle, Options, Prepared};
 use raftkv_net::{Port, PortLimits, Tls};
+use raftkv_store::{Service, Store, settings};
 use tokio::runtime;
 use tracing::info;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 fn simulated_code_has_only_biased_selects() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths =
-        Vec::from(["crates/backup", "crates/kv", "crates/log", "tests/simulation"].map(|path| root.join(path)));
+        Vec::from(["crates/backup", "crates/store", "crates/log", "tests/simulation"].map(|path| root.join(path)));
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));

@@ -24,7 +24,8 @@ pub fn count_exempt(name: &'static str) {
 pub fn counted_branches() -> Counts {
     let mut counts = Counts::new();
     let simulation = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut paths = Vec::from([".", "../../crates/log/src", "../../crates/kv/src"].map(|path| simulation.join(path)));
+    let mut paths =
+        Vec::from([".", "../../crates/log/src", "../../crates/store/src"].map(|path| simulation.join(path)));
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             let entries = fs::read_dir(path).expect("the source is readable");

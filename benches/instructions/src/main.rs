@@ -15,8 +15,8 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use raftkv_kv::command::Command;
 use raftkv_log::internal::channel::RequestId;
+use raftkv_store::command::Command;
 
 /// The approximate number of operations to count. Enough to average out the growth of buffers, and
 /// few enough for valgrind, which is slow.

@@ -8,9 +8,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
-use raftkv_kv::Service;
-use raftkv_kv::Store;
-use raftkv_kv::testing::caller;
 use raftkv_log::internal::channel::{self, Leadership, RequestId};
 use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use raftkv_log::internal::node::Policy;
@@ -21,6 +18,8 @@ use raftkv_log::internal::transport::{ForwardFuture, OutgoingSnapshot, Packet, P
 use raftkv_log::internal::wal::SEGMENT_BYTES_MIN;
 use raftkv_log::internal::wal::writer::ManualWriter;
 use raftkv_log::status::PeerStatus;
+use raftkv_store::testing::caller;
+use raftkv_store::{Service, Store};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

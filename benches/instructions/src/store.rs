@@ -5,11 +5,11 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_kv::{Store, store};
 use raftkv_log::internal::channel::Writes;
 use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::internal::wal::snapshot::{Meta, Snapshots};
+use raftkv_store::{Store, store};
 
 use super::disk::PlainDisk;
 use super::{Run, command, request};

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::Service;
+use raftkv_store::Service;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

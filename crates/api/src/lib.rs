@@ -1,7 +1,7 @@
 //! What the front ends of raftkv share: the limits, the metrics, and the way to a [`Session`].
 //!
 //! ```text
-//!   client port ──▶ raftkv_http ───┬─▶ Api::session ──▶ raftkv_kv
+//!   client port ──▶ raftkv_http ───┬─▶ Api::session ──▶ raftkv_store
 //!   Redis port ───▶ raftkv_redis ──┘
 //! ```
 //!
@@ -19,16 +19,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use raftkv_budget::Budget;
-use raftkv_kv::{Caller, Login, Service, Session};
 use raftkv_log::Rejection;
 use raftkv_net::{Connection, PortLimits};
+use raftkv_store::{Caller, Login, Service, Session};
 
 pub use self::availability::{Availability, Period};
 pub use self::etcd_version::{ETCD_VERSION, EtcdVersion};
 use self::metrics::{Measurement, Metrics, Operation, Protocol};
 
 /// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
-pub const TXN_OPS_MAX: usize = raftkv_kv::OPS_MAX;
+pub const TXN_OPS_MAX: usize = raftkv_store::OPS_MAX;
 
 /// The largest request body or Redis command of a client that has not logged in.
 pub const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
@@ -82,9 +82,9 @@ impl Api {
     /// Checks that there is a leader, that this member has caught up with it, and that its disk
     /// works. A failed check is an error. Returns `Ok(false)` if the member is a learner that waits
     /// for its promotion.
-    pub async fn is_ready(&self) -> Result<bool, raftkv_kv::Error> {
+    pub async fn is_ready(&self) -> Result<bool, raftkv_store::Error> {
         if self.service.node_status().await?.wal.hung {
-            return Err(raftkv_kv::Error::NotApplied(Rejection::DiskHung));
+            return Err(raftkv_store::Error::NotApplied(Rejection::DiskHung));
         }
         self.service.caught_up().await?;
         // A rolling replacement must not continue while the new member is still a learner.

@@ -13,9 +13,9 @@ use std::io::{self, BufRead, Read};
 
 use bytes::Bytes;
 use raftkv_base::blocking::WriteFn;
-use raftkv_kv::backup::{Journal, JournalPosition};
-use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
+use raftkv_store::backup::{Journal, JournalPosition};
+use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 

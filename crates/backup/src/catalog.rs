@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytesize::ByteSize;
-use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
+use raftkv_store::moment::Time;
 
 use super::file::{Condition, Damage, ListedFile};
 use super::scan::Scan;

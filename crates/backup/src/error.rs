@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytesize::ByteSize;
-use raftkv_kv::backup::ServiceError;
 use raftkv_log::ClusterId;
+use raftkv_store::backup::ServiceError;
 use rustix::io::Errno;
 
 use super::s3_error::S3Error;

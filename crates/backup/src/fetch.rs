@@ -11,8 +11,8 @@ mod verification;
 
 use std::path::Path;
 
-use raftkv_kv::moment::{self, Moment};
 use raftkv_log::ClusterId;
+use raftkv_store::moment::{self, Moment};
 
 pub use self::download::progress;
 pub use self::history::Archived;

@@ -5,9 +5,9 @@ use std::io::Read;
 use std::path::Path;
 
 use raftkv_base::counted;
-use raftkv_kv::backup::{State, Store, read_corrupt};
 use raftkv_log::offline::{self, Contents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
+use raftkv_store::backup::{State, Store, read_corrupt};
 
 use super::error::of_cluster;
 use super::restore::{Error, summarize};

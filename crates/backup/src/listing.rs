@@ -23,7 +23,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, iter};
 
-use raftkv_kv::moment::{Moment, Time};
+use raftkv_store::moment::{Moment, Time};
 
 use super::RestorePoint;
 use super::file::{Condition, ListedFile};

@@ -11,9 +11,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raftkv_kv::backup::{PastChange, State};
-use raftkv_kv::moment::Moment;
 use raftkv_log::offline::{self, SnapshotFile};
+use raftkv_store::backup::{PastChange, State};
+use raftkv_store::moment::Moment;
 use tempfile::NamedTempFile;
 
 use super::encryption::Identities;

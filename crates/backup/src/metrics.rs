@@ -4,8 +4,8 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use raftkv_kv::moment::Time;
 use raftkv_log::metrics::add;
+use raftkv_store::moment::Time;
 
 use super::status::{BackupStatus, Record};
 

@@ -9,9 +9,9 @@
 
 use std::fmt;
 
-use raftkv_kv::backup::JournalPosition;
-use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
+use raftkv_store::backup::JournalPosition;
+use raftkv_store::moment::Time;
 use sha2::{Digest, Sha256};
 
 use super::{Checksum, TimelineId};

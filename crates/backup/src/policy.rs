@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use raftkv_kv::settings::{
+use raftkv_store::settings::{
     BACKUP_ALLOW_PLAINTEXT, BACKUP_RETENTION, BACKUP_TO, MemberSettings, Setting, SharedSettings,
 };
 

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use raftkv_base::counted;
-use raftkv_kv::backup::{InvalidSnapshot, State, Store, read_revision, read_snapshot};
-use raftkv_kv::moment::Time;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
 use raftkv_log::{ClusterId, ListenError, Member, PeerUrl, StartError, Tls, WalError};
+use raftkv_store::backup::{InvalidSnapshot, State, Store, read_revision, read_snapshot};
+use raftkv_store::moment::Time;
 use tokio::task::JoinSet;
 
 /// The start of 2025. An earlier clock has not been set.
@@ -359,7 +359,7 @@ impl Survivor {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_kv::backup::StateBuilder;
+    use raftkv_store::backup::StateBuilder;
 
     use super::*;
 

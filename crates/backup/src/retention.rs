@@ -6,12 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use raftkv_kv::moment::Time;
+use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
-use super::Policy;
 use super::segment::Segment;
-use super::{Listing, Name, TimelineId};
+use super::{Listing, Name, Policy, TimelineId};
 
 /// The number of recent backups that all have a receipt.
 const RECENT_RECEIPTS: usize = 16;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use futures_util::stream::BoxStream;
-use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
+use raftkv_store::moment::Time;
 use tokio::time::sleep;
 
 use super::name::{Hash, hour_prefix, is_hour_directory};

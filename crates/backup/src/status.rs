@@ -6,7 +6,7 @@
 use std::fmt;
 
 use raftkv_base::counted;
-use raftkv_kv::moment::Time;
+use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::retention::Receipt;

@@ -17,8 +17,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use futures_util::TryStreamExt;
-use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
+use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::{Error, Name, Target};

@@ -12,7 +12,7 @@ use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
 use raftkv_api::{Api, Limits};
 use raftkv_budget::Charge;
-use raftkv_kv as kv;
+use raftkv_store as store;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::client::Client;
@@ -39,7 +39,7 @@ pub struct BufferedBody {
 /// Reads a body that will become a value.
 pub async fn value(client: &Client, body: &mut RequestBody) -> Result<BufferedBody, ApiError> {
     let max = client.api.service.value_bytes_max();
-    read(client, body, max, || ApiError::write_failed(kv::Error::ValueTooLarge { max })).await
+    read(client, body, max, || ApiError::write_failed(store::Error::ValueTooLarge { max })).await
 }
 
 /// Reads a body of up to `max` bytes.

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raftkv_api::Api;
 use raftkv_budget::Account;
-use raftkv_kv::{self as kv, Caller, LastPassword, Requirement};
 use raftkv_net::Connection;
+use raftkv_store::{self as store, Caller, LastPassword, Requirement};
 use tokio_util::sync::CancellationToken;
 
 use super::credentials::Authorization;
@@ -62,7 +62,7 @@ impl Client {
 
     /// Returns the caller of one request. A proxy may send the requests of several users on one
     /// connection.
-    pub async fn identify(&self, authorization: Option<Authorization>) -> Result<Cow<'_, Caller>, kv::Error> {
+    pub async fn identify(&self, authorization: Option<Authorization>) -> Result<Cow<'_, Caller>, store::Error> {
         let Some(authorization) = authorization else { return Ok(Cow::Borrowed(&self.caller)) };
         let credentials = authorization.credentials(&self.last_password);
         // Boxed, so that requests without credentials have a small future.
@@ -75,7 +75,7 @@ impl Client {
         &self,
         authorization: Option<Authorization>,
         need: Requirement<'_>,
-    ) -> Result<Cow<'_, Caller>, kv::Error> {
+    ) -> Result<Cow<'_, Caller>, store::Error> {
         let caller = self.identify(authorization).await?;
         self.api.session(&caller).authorize(need).await?;
         Ok(caller)

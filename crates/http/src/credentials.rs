@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
-use raftkv_kv::{Credentials, LastPassword};
+use raftkv_store::{Credentials, LastPassword};
 
 static TOKEN: HeaderName = HeaderName::from_static("token");
 

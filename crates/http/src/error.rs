@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use hyper::StatusCode;
 use hyper::header::HeaderName;
-use raftkv_kv::{self as kv, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection};
+use raftkv_store::{self as store, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection};
 
 /// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
@@ -128,45 +128,45 @@ impl ApiError {
     }
 
     /// The service rejected a write.
-    pub fn write(rejection: kv::Revisioned<kv::Error>) -> Self {
+    pub fn write(rejection: store::Revisioned<store::Error>) -> Self {
         ApiError::write_failed(rejection.value).header(rejection.header)
     }
 
     /// The service rejected a read.
-    pub fn read(rejection: kv::Revisioned<kv::Error>) -> Self {
+    pub fn read(rejection: store::Revisioned<store::Error>) -> Self {
         ApiError::read_failed(rejection.value).header(rejection.header)
     }
 
     /// Explains why a write failed.
-    pub fn write_failed(error: kv::Error) -> Self {
+    pub fn write_failed(error: store::Error) -> Self {
         let reason = match error {
-            kv::Error::NotApplied(rejection) => format!("{error}{}", write_hint(rejection)),
-            kv::Error::Unknown => format!("{error}; a retry is safe only with the same Idempotency-Key"),
-            kv::Error::StoreFull | kv::Error::MemoryFull { .. } | kv::Error::DeletionTooLarge { .. } => {
+            store::Error::NotApplied(rejection) => format!("{error}{}", write_hint(rejection)),
+            store::Error::Unknown => format!("{error}; a retry is safe only with the same Idempotency-Key"),
+            store::Error::StoreFull | store::Error::MemoryFull { .. } | store::Error::DeletionTooLarge { .. } => {
                 error.to_string()
             }
             // The messages of these errors do not state the outcome, because reads have them too.
-            kv::Error::EmptyKey
-            | kv::Error::KeyTooLong { .. }
-            | kv::Error::ValueTooLarge { .. }
-            | kv::Error::TxnTooLarge
-            | kv::Error::OverBudget { .. }
-            | kv::Error::BackupRuns
-            | kv::Error::AnotherCluster
-            | kv::Error::BeforeHistory(_)
-            | kv::Error::FutureTime { .. }
-            | kv::Error::InvalidName
-            | kv::Error::InvalidPassword
-            | kv::Error::EmptyRange
-            | kv::Error::TooManyLogins
-            | kv::Error::Apply(_) => format!("not applied: {error}"),
+            store::Error::EmptyKey
+            | store::Error::KeyTooLong { .. }
+            | store::Error::ValueTooLarge { .. }
+            | store::Error::TxnTooLarge
+            | store::Error::OverBudget { .. }
+            | store::Error::BackupRuns
+            | store::Error::AnotherCluster
+            | store::Error::BeforeHistory(_)
+            | store::Error::FutureTime { .. }
+            | store::Error::InvalidName
+            | store::Error::InvalidPassword
+            | store::Error::EmptyRange
+            | store::Error::TooManyLogins
+            | store::Error::Apply(_) => format!("not applied: {error}"),
         };
         ApiError::of(error, reason)
     }
 
     /// Explains why a read failed.
-    pub fn read_failed(error: kv::Error) -> Self {
-        let kv::Error::NotApplied(rejection) = error else { return ApiError::of(error, error.to_string()) };
+    pub fn read_failed(error: store::Error) -> Self {
+        let store::Error::NotApplied(rejection) = error else { return ApiError::of(error, error.to_string()) };
         let advice = match rejection {
             Rejection::NoLeader => "try again, or read keys from this member's own state with ?consistency=stale",
             Rejection::Diverged => "try another member",
@@ -182,7 +182,7 @@ impl ApiError {
     }
 
     /// A membership change failed.
-    pub fn change(failure: kv::Revisioned<ChangeFailure>) -> Self {
+    pub fn change(failure: store::Revisioned<ChangeFailure>) -> Self {
         let reason = failure.value.to_string();
         let rejection = match failure.value {
             ChangeFailure::Invalid(_) => ApiError::bad_request(reason),
@@ -190,15 +190,15 @@ impl ApiError {
                 ApiError::new(StatusCode::CONFLICT, reason + SEPARATED_HINT)
             }
             ChangeFailure::Conflict(_) => ApiError::new(StatusCode::CONFLICT, reason),
-            ChangeFailure::Rejected(rejection) => ApiError::of(kv::Error::NotApplied(rejection), reason),
-            ChangeFailure::Unknown => ApiError::of(kv::Error::Unknown, reason),
+            ChangeFailure::Rejected(rejection) => ApiError::of(store::Error::NotApplied(rejection), reason),
+            ChangeFailure::Unknown => ApiError::of(store::Error::Unknown, reason),
         };
         rejection.header(failure.header)
     }
 
-    fn of(error: kv::Error, reason: String) -> Self {
+    fn of(error: store::Error, reason: String) -> Self {
         let mut rejection = ApiError::new(status(error), reason);
-        if error == kv::Error::AnotherCluster {
+        if error == store::Error::AnotherCluster {
             rejection.code = Some("another_cluster");
         }
         rejection.retries = matches!(rejection.status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
@@ -241,19 +241,20 @@ fn write_hint(rejection: Rejection) -> &'static str {
     }
 }
 
-fn status(error: kv::Error) -> StatusCode {
+fn status(error: store::Error) -> StatusCode {
     match error {
-        kv::Error::EmptyKey | kv::Error::EmptyRange | kv::Error::InvalidName | kv::Error::InvalidPassword => {
-            StatusCode::BAD_REQUEST
-        }
-        kv::Error::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
-        kv::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
-        kv::Error::ValueTooLarge { .. } | kv::Error::TxnTooLarge | kv::Error::OverBudget { .. } => {
+        store::Error::EmptyKey
+        | store::Error::EmptyRange
+        | store::Error::InvalidName
+        | store::Error::InvalidPassword => StatusCode::BAD_REQUEST,
+        store::Error::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
+        store::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
+        store::Error::ValueTooLarge { .. } | store::Error::TxnTooLarge | store::Error::OverBudget { .. } => {
             StatusCode::PAYLOAD_TOO_LARGE
         }
-        kv::Error::AnotherCluster | kv::Error::BeforeHistory(_) => StatusCode::GONE,
-        kv::Error::FutureTime { .. } => StatusCode::BAD_REQUEST,
-        kv::Error::Apply(rejection) => match rejection {
+        store::Error::AnotherCluster | store::Error::BeforeHistory(_) => StatusCode::GONE,
+        store::Error::FutureTime { .. } => StatusCode::BAD_REQUEST,
+        store::Error::Apply(rejection) => match rejection {
             ApplyError::LeaseNotFound(_) | ApplyError::KeyNotFound => StatusCode::NOT_FOUND,
             ApplyError::LeaseExists(_) | ApplyError::NotANumber | ApplyError::Overflow => StatusCode::CONFLICT,
             ApplyError::ValueTooLarge
@@ -285,12 +286,12 @@ fn status(error: kv::Error) -> StatusCode {
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },
-        kv::Error::NotApplied(Rejection::DiskFull)
-        | kv::Error::StoreFull
-        | kv::Error::MemoryFull { .. }
-        | kv::Error::DeletionTooLarge { .. } => StatusCode::INSUFFICIENT_STORAGE,
-        kv::Error::NotApplied(_) | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
-        kv::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
+        store::Error::NotApplied(Rejection::DiskFull)
+        | store::Error::StoreFull
+        | store::Error::MemoryFull { .. }
+        | store::Error::DeletionTooLarge { .. } => StatusCode::INSUFFICIENT_STORAGE,
+        store::Error::NotApplied(_) | store::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
+        store::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
     }
 }
 
@@ -306,7 +307,9 @@ mod tests {
 
     #[test]
     fn write_without_space_states_its_outcome_once() {
-        for error in [ApplyError::NoSpace.into(), kv::Error::StoreFull, kv::Error::NotApplied(Rejection::DiskFull)] {
+        for error in
+            [ApplyError::NoSpace.into(), store::Error::StoreFull, store::Error::NotApplied(Rejection::DiskFull)]
+        {
             let reason = ApiError::write_failed(error).reason;
             assert!(reason.starts_with("not applied: "), "{reason}");
             assert_eq!(reason.matches("not applied").count(), 1, "{reason}");

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use bytes::Bytes;
 use raftkv_base::blocking::{WriteFn, offload};
 use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
-use raftkv_kv as kv;
+use raftkv_store as store;
 use serde::Serialize;
 
 /// Maximum number of fields and list items in a request. The largest valid transaction has fewer.
@@ -18,16 +18,16 @@ const ITEM_BYTES: usize = 400;
 const UNAUTHENTICATED_ITEMS_MAX: usize = 32;
 
 /// Reserves the memory to decode a request with this many items, and `bytes` for their content.
-pub async fn reserve_items(charge: &mut Charge, items: usize, bytes: usize) -> Result<(), kv::Error> {
+pub async fn reserve_items(charge: &mut Charge, items: usize, bytes: usize) -> Result<(), store::Error> {
     let items_max = if charge.account().user().is_some() { ITEMS_MAX } else { UNAUTHENTICATED_ITEMS_MAX };
     if items > items_max {
-        return Err(kv::Error::TxnTooLarge);
+        return Err(store::Error::TxnTooLarge);
     }
     Ok(charge.grow(charge.bytes() + items * ITEM_BYTES + bytes).await?)
 }
 
 /// Reserves the memory to decode a JSON request.
-pub async fn reserve_json(charge: &mut Charge, json: &[u8]) -> Result<(), kv::Error> {
+pub async fn reserve_json(charge: &mut Charge, json: &[u8]) -> Result<(), store::Error> {
     let items = offload(json.len() > SMALL_BYTES_MAX, || count_items(json));
     reserve_items(charge, items, json.len()).await
 }

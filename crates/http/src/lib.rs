@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!                       ┌─▶ console
-//!   port ──▶ dispatch ──┼─▶ rest ──┬─▶ Api::session ──▶ raftkv_kv
+//!   port ──▶ dispatch ──┼─▶ rest ──┬─▶ Api::session ──▶ raftkv_store
 //!                       └─▶ etcd ──┘
 //! ```
 //!
 //! [`rest`] and [`etcd`] each translate one protocol into calls on a
-//! [`Session`](raftkv_kv::Session). They never import each other, and share the other files in this
+//! [`Session`](raftkv_store::Session). They never import each other, and share the other files in this
 //! directory: `client.rs` is the state of one connection, `request_body.rs` a body as it arrives,
 //! and `body.rs` reads it within the limits. [`Api`](raftkv_api::Api) is shared with the Redis
 //! port.

@@ -10,7 +10,7 @@ use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
 use raftkv_budget::Account;
-use raftkv_kv::Header;
+use raftkv_store::Header;
 
 use super::error::{ApiError, X_ERROR_CODE};
 

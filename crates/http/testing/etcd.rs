@@ -7,10 +7,10 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use raftkv_api::{Api, Limits};
-use raftkv_kv::command::Command;
-use raftkv_kv::testing::{Member, caller};
-use raftkv_kv::{Caller, Service};
 use raftkv_log::internal::channel::Request;
+use raftkv_store::command::Command;
+use raftkv_store::testing::{Member, caller};
+use raftkv_store::{Caller, Service};
 use tokio::task::yield_now;
 
 use super::call::{Call, Input, Reply};

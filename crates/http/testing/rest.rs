@@ -4,7 +4,7 @@
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use raftkv_kv::{Credentials, KEY_BYTES_MAX, LastPassword, PeerUrl, URLS_MAX};
+use raftkv_store::{Credentials, KEY_BYTES_MAX, LastPassword, PeerUrl, URLS_MAX};
 
 use super::parameters::Parameters;
 use super::target::{Route, key};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_api::Period;
-use raftkv_kv::{Caller, OPS_MAX};
+use raftkv_store::{Caller, OPS_MAX};
 
 use super::database::Database;
 use super::resp::{ErrorCode, Frame, Protocol};

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use raftkv_kv::{Block, KeyEntry, KeyRange, Op, OpResult};
+use raftkv_store::{Block, KeyEntry, KeyRange, Op, OpResult};
 
 use super::resp::Frame;
 use super::step::{Step, ToReply, integer};

@@ -1,7 +1,7 @@
 //! Translates the errors of the service into error replies.
 
 use raftkv_api::metrics::Outcome;
-use raftkv_kv::{self as kv, ApplyError, Denial, Error, PipelineError};
+use raftkv_store::{self as store, ApplyError, Denial, Error, PipelineError};
 
 use super::resp::{ErrorCode, Frame};
 
@@ -56,9 +56,9 @@ pub fn error_reply(error: PipelineError) -> Frame {
         | Error::Apply(_)
         | Error::NotApplied(_)
         | Error::Unknown => match error.outcome() {
-            kv::Outcome::Rejected => ErrorCode::Err,
-            kv::Outcome::Unavailable => ErrorCode::TryAgain,
-            kv::Outcome::Unknown => ErrorCode::Unknown,
+            store::Outcome::Rejected => ErrorCode::Err,
+            store::Outcome::Unavailable => ErrorCode::TryAgain,
+            store::Outcome::Unknown => ErrorCode::Unknown,
         },
     };
     code.reply(error.to_string())

@@ -4,7 +4,7 @@
 use parking_lot::Mutex;
 use raftkv_base::blocking::offload;
 use raftkv_budget::Account;
-use raftkv_kv::KeyEntry;
+use raftkv_store::KeyEntry;
 use tokio::sync::Semaphore;
 
 use super::resp::{ErrorCode, Frame};

@@ -1,4 +1,4 @@
-//! The Redis front end. It translates commands into calls on a [`Session`](raftkv_kv::Session).
+//! The Redis front end. It translates commands into calls on a [`Session`](raftkv_store::Session).
 //!
 //! ```text
 //! connection.rs   reads commands               commands/       the command table, GET, SET, …

@@ -14,7 +14,7 @@ use std::{io, mem, slice};
 
 use bytes::Bytes;
 use raftkv_api::metrics::{Measurement, Operation, Protocol};
-use raftkv_kv::{Pipeline, PipelineError, Requirement, Session, TxnResult};
+use raftkv_store::{Pipeline, PipelineError, Requirement, Session, TxnResult};
 
 use super::client::{Client, Transaction};
 use super::commands::{self, Command, Flag, Run, Standalone, connection, failover, server};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftkv_budget::Account;
-use raftkv_kv::{MemberStatus, NodeStatus, Service};
+use raftkv_store::{MemberStatus, NodeStatus, Service};
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -5,7 +5,7 @@
 //! the functions with which the commands parse arguments and build operations and replies.
 
 use bytes::Bytes;
-use raftkv_kv::{
+use raftkv_store::{
     Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, Session, Timestamp,
     TxnResult,
 };

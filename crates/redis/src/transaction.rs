@@ -5,7 +5,7 @@
 //! what to write, the whole transaction runs as a script instead.
 
 use bytes::Bytes;
-use raftkv_kv::{
+use raftkv_store::{
     ApplyError, Block, Compare, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, PipelineError, Relation, Session,
     TxnResult, check_key,
 };

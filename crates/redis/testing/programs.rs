@@ -8,8 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftkv_api::{Api, Availability, Limits};
 use raftkv_budget::Budget;
-use raftkv_kv::{Caller, Pipeline, PipelineError, Service};
 pub use raftkv_lua::Reply;
+use raftkv_store::{Caller, Pipeline, PipelineError, Service};
 
 use super::eval::to_lua;
 use super::{Context, Scripts};

@@ -276,7 +276,7 @@ async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>>
 async fn delete_keys(client: Client, protocol: Protocol) -> Result<()> {
     match protocol {
         Protocol::Etcd => {
-            let range_end = raftkv_kv::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();
+            let range_end = raftkv_store::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();
             client.etcd_delete_range(KEY_PREFIX.as_bytes(), &range_end).await?;
         }
         Protocol::Http | Protocol::Plain => {

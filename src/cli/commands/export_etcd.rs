@@ -6,7 +6,7 @@ use std::path::{self, Path, PathBuf};
 use clap::Args;
 use raftkv_backup::{PartialFile, Recipients, etcd_snapshot, restore};
 use raftkv_client::Client;
-use raftkv_kv::backup::{PasswordHash, State};
+use raftkv_store::backup::{PasswordHash, State};
 
 use super::backup::download;
 use super::{CommandError, Printer, Result};

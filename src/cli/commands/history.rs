@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use clap::Args;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Change, Client, Entry, Error, OldestMoment, Range};
-use raftkv_kv::PastChange;
-use raftkv_kv::moment::Time;
+use raftkv_store::PastChange;
+use raftkv_store::moment::Time;
 use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};

@@ -7,8 +7,8 @@ use clap::Args;
 use raftkv_backup::etcd_snapshot::{self, Loaded};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, Location};
-use raftkv_kv::backup::State;
 use raftkv_log::{Member, PeerUrl};
+use raftkv_store::backup::State;
 
 use crate::cli::client::block_on;
 use crate::cli::error::{CommandError, Result, succeed, warn};

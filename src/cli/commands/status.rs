@@ -10,10 +10,10 @@ use clap::Args;
 use raftkv_backup::{LOG_LACKS_SPACE, Record};
 use raftkv_base::counted;
 use raftkv_client::{Client, Error};
-use raftkv_kv::MemoryStatus;
-use raftkv_kv::moment::Time;
-use raftkv_kv::settings::{BACKUP_TO, QUOTA_BYTES, SettingStatus};
 use raftkv_log::status::Finding;
+use raftkv_store::MemoryStatus;
+use raftkv_store::moment::Time;
+use raftkv_store::settings::{BACKUP_TO, QUOTA_BYTES, SettingStatus};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

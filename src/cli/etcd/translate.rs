@@ -209,7 +209,7 @@ impl Translation<'_> {
                 // etcd's configuration file has a number of nanoseconds.
                 Ok(nanos) => Duration::from_nanos(nanos),
                 Err(_) => {
-                    raftkv_kv::duration::parse(&value.text).ok_or_else(|| value.invalid("use a duration like 5s"))?
+                    raftkv_store::duration::parse(&value.text).ok_or_else(|| value.invalid("use a duration like 5s"))?
                 }
             };
             if !interval.is_zero() {

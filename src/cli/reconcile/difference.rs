@@ -2,8 +2,8 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use raftkv_client::{Client, Entry, Error, Range};
-use raftkv_kv::KEY_BYTES_MAX;
-use raftkv_kv::store::KEY_OVERHEAD_BYTES;
+use raftkv_store::KEY_BYTES_MAX;
+use raftkv_store::store::KEY_OVERHEAD_BYTES;
 use serde_json::{Value, json};
 
 use crate::cli::source;

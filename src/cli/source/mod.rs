@@ -20,10 +20,10 @@ use raftkv_backup::{Identities, LocalBackup, Location, TimelineId, etcd_snapshot
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_etcd_proto::mvccpb;
-use raftkv_kv::backup::{State, Store};
-use raftkv_kv::moment::{self, Time};
-use raftkv_kv::{KeyValue, Moment, PastChange};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
+use raftkv_store::backup::{State, Store};
+use raftkv_store::moment::{self, Time};
+use raftkv_store::{KeyValue, Moment, PastChange};
 
 use super::error::{CommandError, Result, warn};
 use super::keys;

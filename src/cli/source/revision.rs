@@ -8,7 +8,7 @@ use std::slice;
 
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Change, Client, Entry, Error, Range};
-use raftkv_kv::{Moment, PastChange};
+use raftkv_store::{Moment, PastChange};
 
 use super::{BackupAccess, MomentArg};
 use crate::cli::error::Result;

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use raftkv_api::metrics::Metrics;
 use raftkv_base::Backoff;
-use raftkv_kv::store::Defragmentation;
-use raftkv_kv::{DataMemory, Service};
+use raftkv_store::store::Defragmentation;
+use raftkv_store::{DataMemory, Service};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tracing::debug;

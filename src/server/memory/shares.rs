@@ -1,7 +1,7 @@
 //! Divides the memory limit at startup. `docs/design/limits.md` explains the shares.
 
-use raftkv_kv::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting};
-use raftkv_kv::store::HISTORY_BYTES_MIN;
+use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting};
+use raftkv_store::store::HISTORY_BYTES_MIN;
 use tracing::{info, warn};
 
 use super::measurement::Meter;

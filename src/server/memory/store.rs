@@ -9,8 +9,8 @@
 use std::sync::Arc;
 
 use raftkv_api::metrics::Metrics;
-use raftkv_kv::store::HISTORY_BYTES_MIN;
-use raftkv_kv::{DataMemory, MemoryStatus, Service};
+use raftkv_store::store::HISTORY_BYTES_MIN;
+use raftkv_store::{DataMemory, MemoryStatus, Service};
 use tokio::sync::watch;
 
 use super::measurement::Measurement;

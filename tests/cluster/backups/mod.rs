@@ -14,7 +14,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use raftkv_backup::Name;
-use raftkv_kv::moment::Time;
+use raftkv_store::moment::Time;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -5,9 +5,9 @@ use std::{fs, thread};
 
 use raftkv_backup::fetch::Fetch;
 use raftkv_backup::{BackupStatus, Identities, Location};
-use raftkv_kv::Moment;
-use raftkv_kv::store::State;
 use raftkv_log::ClusterId;
+use raftkv_store::Moment;
+use raftkv_store::store::State;
 use tempfile::TempDir;
 
 use super::files::Coverage;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use raftkv_backup::BackupStatus;
-use raftkv_kv::moment::Time;
+use raftkv_store::moment::Time;
 
 use super::files::Coverage;
 use super::{Checked, Scenario};

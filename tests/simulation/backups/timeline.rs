@@ -2,8 +2,8 @@
 
 use std::cell::RefCell;
 
-use raftkv_kv::store::State;
 use raftkv_log::Timestamp;
+use raftkv_store::store::State;
 
 use crate::models::store::StoreModel;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_kv::Consistency;
 use raftkv_log::internal::node::SMALL_STATE_BYTES;
 use raftkv_log::internal::wal::disk::Disk as _;
 use raftkv_log::status::SnapshotStatus;
+use raftkv_store::Consistency;
 use tokio::task::JoinHandle;
 
 use crate::reached::count_exempt;

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_kv::Store;
 use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::internal::replica::data_dir::{DataDir, SET_ASIDE};
 use raftkv_log::internal::wal::disk_memory::MemoryDisk;
+use raftkv_store::Store;
 
 use crate::world::host::Host;
 use crate::world::{Millis, World};

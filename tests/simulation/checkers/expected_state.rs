@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftkv_kv::command::{Command, Envelope};
-use raftkv_kv::store::{CommandResult, HISTORY_BYTES_MIN, State, read_snapshot};
-use raftkv_kv::{Header, Store};
 use raftkv_log::internal::channel::{RequestId, Writes};
 use raftkv_log::internal::cluster::{BOOTSTRAP, LogPosition};
 use raftkv_log::internal::replica::WINDOW_SIZE;
 use raftkv_log::{Entry, StateMachine};
+use raftkv_store::command::{Command, Envelope};
+use raftkv_store::store::{CommandResult, HISTORY_BYTES_MIN, State, read_snapshot};
+use raftkv_store::{Header, Store};
 
 use crate::models::auth::AuthModel;
 use crate::models::store::{StoreModel, clear_expiries};

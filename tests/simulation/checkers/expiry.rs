@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_kv::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
 use raftkv_log::Change;
 use raftkv_redis::testing::run_programs;
+use raftkv_store::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
 use tokio::time::{sleep, timeout};
 
 use crate::workloads::clients::reconfigure;

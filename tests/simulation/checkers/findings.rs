@@ -5,10 +5,10 @@ use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 
-use raftkv_kv::Store;
 use raftkv_log::Handle;
 use raftkv_log::metrics::Metrics;
 use raftkv_log::status::{Finding, FindingKind};
+use raftkv_store::Store;
 
 use crate::reached::count_exempt;
 use crate::startup::Defect;

@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
-use raftkv_kv::store::{CommandResult, Page, State};
-use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use raftkv_log::internal::channel::Commit;
 use raftkv_log::internal::cluster::{BOOTSTRAP, ClusterId, LogPosition};
+use raftkv_store::store::{CommandResult, Page, State};
+use raftkv_store::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::checkers::automation::Automation;

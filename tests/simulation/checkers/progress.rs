@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_kv::Error;
 use raftkv_log::internal::channel::Leadership;
+use raftkv_store::Error;
 use tokio::time::sleep;
 
 use crate::checkers::costs::TICK_MILLIS;

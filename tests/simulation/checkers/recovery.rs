@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_kv::Consistency;
-use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::internal::cluster::{Member, Profile};
 use raftkv_log::status::{NodeStatus, Queues};
+use raftkv_store::Consistency;
+use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
 
 use crate::checkers::costs;
 use crate::workloads::clients::{read, write};

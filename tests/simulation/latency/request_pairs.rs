@@ -6,9 +6,9 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::future::join;
 use raftkv_http::etcd::fuzzing::Connection;
-use raftkv_kv::Service;
-use raftkv_kv::testing::caller;
 use raftkv_redis::testing::run_pipeline;
+use raftkv_store::Service;
+use raftkv_store::testing::caller;
 use tokio::time::Instant;
 
 use self::Kind::{Etcd, Redis};

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join;
-use raftkv_kv::testing::caller;
-use raftkv_kv::{Block, Consistency, KeyRange, LeaseOption, Op, Query, Service, WatchPosition};
 use raftkv_log::Change;
 use raftkv_redis::testing::run_programs;
+use raftkv_store::testing::caller;
+use raftkv_store::{Block, Consistency, KeyRange, LeaseOption, Op, Query, Service, WatchPosition};
 use tokio::time::{Instant, sleep};
 
 use crate::workloads::clients::reconfigure;

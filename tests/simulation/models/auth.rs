@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftkv_kv::command::{Command, Identity, Proof, ROOT};
-use raftkv_kv::{Access, AuthChange, AuthError, Bounds, Denial, PasswordHash};
+use raftkv_store::command::{Command, Identity, Proof, ROOT};
+use raftkv_store::{Access, AuthChange, AuthError, Bounds, Denial, PasswordHash};
 
 #[derive(Debug, Clone, Default)]
 pub struct AuthModel {

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use raftkv_kv::command::{
+use raftkv_log::Timestamp;
+use raftkv_store::command::{
     Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation,
 };
-use raftkv_kv::store::{
+use raftkv_store::store::{
     ApplyError, CommandResult, EXPIRED_MAX, KEPT_MILLIS, KeyEntry, KeyValue, OpResult, Output, Page, Results,
     Revisions, State, TxnResult,
 };
-use raftkv_kv::{Event, WatchPosition};
-use raftkv_log::Timestamp;
+use raftkv_store::{Event, WatchPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::models::auth::AuthModel;

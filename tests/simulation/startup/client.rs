@@ -1,8 +1,8 @@
 //! The client and the monitoring of each process in the cluster with the data.
 
-use raftkv_kv::Store;
 use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::{Handle, Rejection};
+use raftkv_store::Store;
 
 use super::Defect;
 use super::environment::describe;

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::Store;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::internal::node::Stopped;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened, SET_ASIDE};
@@ -15,6 +14,7 @@ use raftkv_log::internal::replica::startup::{self, Started};
 use raftkv_log::internal::transport::{Event, verify_joiner};
 use raftkv_log::internal::wal::identity::Identity;
 use raftkv_log::{Change, ChangeFailure, JoinRequest, Member, PeerUrl, StartError};
+use raftkv_store::Store;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};

@@ -7,8 +7,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::Store;
-use raftkv_kv::store::State;
 use raftkv_log::internal::cluster::BOOTSTRAP;
 use raftkv_log::internal::replica::Applier;
 use raftkv_log::internal::replica::data_dir::DataDir;
@@ -19,6 +17,8 @@ use raftkv_log::internal::wal::identity::{Identity, LOG_DIR};
 use raftkv_log::internal::wal::snapshot::SnapshotReader;
 use raftkv_log::offline::new_cluster::NewCluster;
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
+use raftkv_store::Store;
+use raftkv_store::store::State;
 use tokio::time::sleep;
 
 use super::client::check_read;

@@ -5,18 +5,18 @@ mod restore;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use raftkv_kv::Store;
-use raftkv_kv::command::{
-    Block, Command, Compare, Envelope, JournalChange, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,
-    Relation, Script,
-};
-use raftkv_kv::store::{
-    Cost, HISTORY_BYTES_MIN, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot,
-    write_snapshot,
-};
 use raftkv_log::internal::channel::{RequestId, Writes};
 use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::{Stamp, Timestamp};
+use raftkv_store::Store;
+use raftkv_store::command::{
+    Block, Command, Compare, Envelope, JournalChange, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,
+    Relation, Script,
+};
+use raftkv_store::store::{
+    Cost, HISTORY_BYTES_MIN, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot,
+    write_snapshot,
+};
 
 use crate::models;
 use crate::models::store::StoreModel;

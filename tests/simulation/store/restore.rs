@@ -9,17 +9,17 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use raftkv_kv::Store;
-use raftkv_kv::command::{
-    Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, PasswordHash, Proof,
-    ROOT,
-};
-use raftkv_kv::store::{
-    Cost, HistoryCursor, HistoryQuery, Moment, PastChange, Results, State, WorkLimit, read_snapshot, write_snapshot,
-};
 use raftkv_log::internal::channel::{RequestId, Writes};
 use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::{Stamp, Timestamp};
+use raftkv_store::Store;
+use raftkv_store::command::{
+    Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, PasswordHash, Proof,
+    ROOT,
+};
+use raftkv_store::store::{
+    Cost, HistoryCursor, HistoryQuery, Moment, PastChange, Results, State, WorkLimit, read_snapshot, write_snapshot,
+};
 
 use super::{Step, key, step};
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_kv::store::State;
-use raftkv_kv::{JournalChange, JournalPosition, Moment, Service};
+use raftkv_store::store::State;
+use raftkv_store::{JournalChange, JournalPosition, Moment, Service};
 use tokio::time::{sleep, timeout};
 
 use crate::workloads::operations::{CLIENT_TIMEOUT, service};

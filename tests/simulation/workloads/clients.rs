@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv_kv::{Consistency, Error, Service};
 use raftkv_log::internal::channel::{Change, ChangeFailure, Rejection};
+use raftkv_store::{Consistency, Error, Service};
 use tokio::time::{sleep, timeout};
 
 use crate::history::{Call, Operation, Outcome};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_client::{Error as ClientError, KeepAlive};
-use raftkv_kv::{ApplyError, Error};
+use raftkv_store::{ApplyError, Error};
 use tokio::time::{sleep, timeout};
 
 use crate::workloads::operations::{CLIENT_TIMEOUT, service};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv_kv::LockKey;
+use raftkv_store::LockKey;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_kv::{Block, Error, LeaseOption, Op, PipelineError, Service};
 use raftkv_redis::testing::{Reply, run_programs};
+use raftkv_store::{Block, Error, LeaseOption, Op, PipelineError, Service};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;

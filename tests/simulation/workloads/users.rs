@@ -14,8 +14,8 @@ use argon2::{Argon2, Params};
 use bytes::Bytes;
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_kv::command::ROOT;
-use raftkv_kv::{
+use raftkv_store::command::ROOT;
+use raftkv_store::{
     Access, ApplyError, AuthChange, Bounds, Caller, Consistency, Credentials, Error, KeyRange, LastPassword, Login,
     PasswordHash, Revisioned, Service, WatchPosition, testing,
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_budget::Budget;
-use raftkv_kv::{ApplyError, Caller, Event, KeyRange, Service, WatchPosition, Watcher};
+use raftkv_store::{ApplyError, Caller, Event, KeyRange, Service, WatchPosition, Watcher};
 use tokio::time::{sleep, timeout};
 
 use crate::workloads::operations::{process, random_keys};

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::{Service, Store};
 use raftkv_log::StartError;
 use raftkv_log::discovery::ClusterView;
 use raftkv_log::internal::cluster::{Member, PeerUrl, bootstrap_hash};
@@ -14,6 +13,7 @@ use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::transport::Event;
 use raftkv_log::internal::wal::disk_memory::MemoryDisk;
 use raftkv_log::metrics::Metrics;
+use raftkv_store::{Service, Store};
 use tokio::sync::{oneshot, watch};
 
 use crate::startup::{Directory, Mistake, Starting, Volume};

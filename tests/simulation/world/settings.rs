@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_kv::Store;
-use raftkv_kv::settings::{HISTORY_BYTES, QUOTA_BYTES};
 use raftkv_log::Profile;
 use raftkv_log::internal::node;
 use raftkv_log::internal::node::Policy;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::replica::wiring::WireOptions;
 use raftkv_log::settings::{MemberSettings, Setting};
+use raftkv_store::Store;
+use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
 
 use crate::world::faults::pick;
 

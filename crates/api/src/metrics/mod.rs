@@ -16,9 +16,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use raftkv_kv::{AuditEvent, AuditOutcome, Service};
 use raftkv_log::metrics::{self as log, add};
 use raftkv_net::PlainConnections;
+use raftkv_store::{AuditEvent, AuditOutcome, Service};
 
 pub use self::grpc::{GrpcMethod, GrpcMetrics};
 pub use self::process::{ProcessMemory, process_memory};

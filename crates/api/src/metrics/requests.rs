@@ -5,7 +5,8 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use prometheus_client::collector::Collector;
@@ -113,12 +114,12 @@ impl Outcome {
     }
 }
 
-impl From<raftkv_kv::Outcome> for Outcome {
-    fn from(outcome: raftkv_kv::Outcome) -> Self {
+impl From<raftkv_store::Outcome> for Outcome {
+    fn from(outcome: raftkv_store::Outcome) -> Self {
         match outcome {
-            raftkv_kv::Outcome::Rejected => Outcome::ClientError,
-            raftkv_kv::Outcome::Unavailable => Outcome::ServerError,
-            raftkv_kv::Outcome::Unknown => Outcome::Unknown,
+            raftkv_store::Outcome::Rejected => Outcome::ClientError,
+            raftkv_store::Outcome::Unavailable => Outcome::ServerError,
+            raftkv_store::Outcome::Unknown => Outcome::Unknown,
         }
     }
 }

@@ -9,14 +9,16 @@ use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Permission, Role, User};
 use raftkv_etcd_proto::etcdserverpb::{AlarmMember, AlarmType};
 use raftkv_etcd_proto::mvccpb;
-use raftkv_kv::backup::{
+use raftkv_log::offline::CREATED;
+use raftkv_store::backup::{
     Access, Bounds, KEY_BYTES_MAX, KeyValue, NAME_BYTES_MAX, PasswordHash, Permissions, Revisions, State, StateBuilder,
     VALUE_BYTES_MAX, is_valid_name,
 };
-use raftkv_log::offline::CREATED;
 
-use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS};
-use super::{leading_number, wal, warn_of_large_values};
+use super::{
+    ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, LEASES, Lease, ROLES, Snapshot, USERS, leading_number, wal,
+    warn_of_large_values,
+};
 use crate::bolt::corrupt;
 
 /// A message shows this much of a key or a name.

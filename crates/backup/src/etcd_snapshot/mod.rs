@@ -30,7 +30,7 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message;
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_kv::backup::State;
+use raftkv_store::backup::State;
 use sha2::{Digest, Sha256};
 
 pub use self::load::{Loaded, load};

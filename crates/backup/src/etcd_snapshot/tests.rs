@@ -5,9 +5,9 @@ use std::io::Write;
 
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::etcdserverpb::AlarmMember;
-use raftkv_kv::KeyRange;
-use raftkv_kv::backup::{Access, PasswordHash, StateBuilder, read_snapshot};
-use raftkv_kv::store::{Cost, WorkLimit, write_snapshot};
+use raftkv_store::KeyRange;
+use raftkv_store::backup::{Access, PasswordHash, StateBuilder, read_snapshot};
+use raftkv_store::store::{Cost, WorkLimit, write_snapshot};
 use tempfile::NamedTempFile;
 
 use super::write::change_name;
@@ -108,7 +108,7 @@ fn keys_at(state: &State, revision: u64) -> Vec<KeyValue> {
     let (all, work_limit) = (KeyRange::ALL, WorkLimit::new(Cost::LONG));
     let mut keys = Vec::new();
     for (key, version) in state.range_at(&all, revision, &work_limit).map(Result::unwrap) {
-        let raftkv_kv::KeyValue { value, revisions } = version.read().unwrap();
+        let raftkv_store::KeyValue { value, revisions } = version.read().unwrap();
         let [create_revision, mod_revision, version, lease] =
             [revisions.create, revisions.modify, revisions.version, revisions.lease].map(u64::cast_signed);
         keys.push(KeyValue { key: key.to_vec().into(), value, create_revision, mod_revision, version, lease });

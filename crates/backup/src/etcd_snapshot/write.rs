@@ -10,10 +10,12 @@ use raftkv_base::counted;
 use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_kv::backup::{Access, Auth, Bounds, PasswordHash, ROOT, State};
+use raftkv_store::backup::{Access, Auth, Bounds, PasswordHash, ROOT, State};
 
-use super::{ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, COMPACTIONS, KEYS, LEASES, META, ROLES, TOMBSTONE, USERS};
-use super::{Lease, sha256, warn_of_large_values};
+use super::{
+    ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, COMPACTIONS, KEYS, LEASES, Lease, META, ROLES, TOMBSTONE, USERS, sha256,
+    warn_of_large_values,
+};
 use crate::bolt::Writer;
 
 /// etcd's defaults and limits.

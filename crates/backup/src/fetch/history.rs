@@ -9,8 +9,8 @@
 //! predecessor is not listed.
 
 use futures_util::Stream;
-use raftkv_kv::backup::{Journal, PastChange};
-use raftkv_kv::moment::Moment;
+use raftkv_store::backup::{Journal, PastChange};
+use raftkv_store::moment::Moment;
 
 use super::{Catalog, Fetch, Plan, take_through};
 use crate::location::Location;

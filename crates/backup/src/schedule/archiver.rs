@@ -13,8 +13,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use raftkv_base::{Backoff, blocking};
-use raftkv_kv::backup::{Journal, JournalChange};
 use raftkv_log::ClusterId;
+use raftkv_store::backup::{Journal, JournalChange};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
@@ -292,7 +292,7 @@ async fn lacks_predecessor(target: &Target, record: &Record, journal: &Journal) 
 
 #[cfg(test)]
 mod tests {
-    use raftkv_kv::moment::Time;
+    use raftkv_store::moment::Time;
     use tempfile::TempDir;
 
     use super::*;

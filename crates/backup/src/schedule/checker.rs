@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftkv_kv::backup::JournalChange;
+use raftkv_store::backup::JournalChange;
 use tokio::time::Instant;
 use tracing::{info, warn};
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::Backoff;
-use raftkv_kv::backup::{JournalChange, JournalPosition, ServiceError};
-use raftkv_kv::moment::Time;
+use raftkv_store::backup::{JournalChange, JournalPosition, ServiceError};
+use raftkv_store::moment::Time;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{info, warn};

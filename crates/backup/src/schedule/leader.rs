@@ -5,9 +5,9 @@
 //! must not take, a task calls [`Leader::confirm`].
 
 use parking_lot::Mutex;
-use raftkv_kv::backup::JournalChange;
-use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
+use raftkv_store::backup::JournalChange;
+use raftkv_store::moment::Time;
 use tracing::{debug, warn};
 
 use super::Scheduler;

@@ -28,10 +28,10 @@ use std::time::Duration;
 use std::{io, thread};
 
 use bytesize::ByteSize;
-use raftkv_kv::backup::{BackupSource, JournalChange, ServiceError};
-use raftkv_kv::moment::Time;
-use raftkv_kv::settings::BACKUP_TO;
 use raftkv_log::DiskUsage;
+use raftkv_store::backup::{BackupSource, JournalChange, ServiceError};
+use raftkv_store::moment::Time;
+use raftkv_store::settings::BACKUP_TO;
 use tokio::sync::OnceCell;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;

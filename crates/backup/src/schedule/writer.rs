@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raftkv_kv::backup::JournalChange;
-use raftkv_kv::moment::Time;
+use raftkv_store::backup::JournalChange;
+use raftkv_store::moment::Time;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::warn;

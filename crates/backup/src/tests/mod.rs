@@ -12,9 +12,9 @@ mod timelines;
 use std::fs;
 
 use bytes::Bytes;
-use raftkv_kv::backup::{Journal, JournalPosition};
-use raftkv_kv::moment::{Moment, Time};
 use raftkv_log::ClusterId;
+use raftkv_store::backup::{Journal, JournalPosition};
+use raftkv_store::moment::{Moment, Time};
 use serde_json::json;
 use tempfile::TempDir;
 

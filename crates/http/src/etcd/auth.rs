@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raftkv_etcd_proto::authpb::Permission;
 use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::etcdserverpb::*;
-use raftkv_kv::{
+use raftkv_store::{
     Access, ApplyError, AuthChange, Bounds, Consistency, Denial, Error, KeyRange, PasswordHash, Revisioned,
 };
 use tonic::Status;

@@ -14,7 +14,7 @@ use prost::Message as _;
 use raftkv_api::metrics::Operation;
 use raftkv_budget::{Account, Charge};
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use raftkv_kv::Parts;
+use raftkv_store::Parts;
 use tonic::Status;
 
 use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};

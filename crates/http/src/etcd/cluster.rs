@@ -1,7 +1,7 @@
 //! The Cluster service: lists and changes the members.
 
 use raftkv_etcd_proto::etcdserverpb::*;
-use raftkv_kv::{self as kv, ChangeFailure, Consistency, Membership, PeerUrl, Revisioned};
+use raftkv_store::{self as store, ChangeFailure, Consistency, Membership, PeerUrl, Revisioned};
 use tonic::Status;
 
 use super::{Etcd, error};
@@ -25,7 +25,7 @@ impl Etcd {
 
     async fn members(&self, consistency: Consistency) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
         let listed = self.kv().members(consistency).await.map_err(error::of)?.value;
-        let member = |kv::ListedMember { status, .. }| Member {
+        let member = |store::ListedMember { status, .. }| Member {
             id: status.id,
             name: status.profile.name,
             // The code generator spells etcd's `peerURLs` this way.
@@ -65,7 +65,7 @@ impl Etcd {
     pub async fn member_update(self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse, Status> {
         let MemberUpdateRequest { id, peer_ur_ls } = request;
         let urls = peer_urls(&peer_ur_ls)?;
-        self.membership().await?.update_member(kv::Member { id, urls }).await.map_err(failed)?;
+        self.membership().await?.update_member(store::Member { id, urls }).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;
         Ok(MemberUpdateResponse { header, members })
     }

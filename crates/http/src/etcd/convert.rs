@@ -1,9 +1,9 @@
-//! Conversions between etcd's key-value messages and the types of [`raftkv_kv`].
+//! Conversions between etcd's key-value messages and the types of [`raftkv_store`].
 
 use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use raftkv_etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader};
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_kv::{self as kv, Consistency, KeyEntry, KeyRange, LeaseOption, Op, Order, OrderBy, Page, Query};
+use raftkv_store::{self as store, Consistency, KeyEntry, KeyRange, LeaseOption, Op, Order, OrderBy, Page, Query};
 use tonic::Status;
 
 use super::error;
@@ -67,7 +67,7 @@ pub fn consistency(request: &RangeRequest) -> Consistency {
 }
 
 pub fn key_value(KeyEntry { key, found }: KeyEntry) -> KeyValue {
-    let kv::KeyValue { value, revisions } = found;
+    let store::KeyValue { value, revisions } = found;
     KeyValue {
         key,
         create_revision: revisions.create.cast_signed(),

@@ -5,7 +5,7 @@ use std::error::Error as _;
 use std::sync::Arc;
 
 use raftkv_api::metrics::Outcome;
-use raftkv_kv::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
+use raftkv_store::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
 
 use crate::error::{ApiError, SEPARATED_HINT};

@@ -3,7 +3,7 @@
 use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use raftkv_etcd_proto::etcdserverpb::*;
-use raftkv_kv::{
+use raftkv_store::{
     ApplyError, Block, Consistency, Error, KeyEntry, Op, OpResult, Order, Page, Parts, Query, Revisioned, rest_after,
 };
 use tonic::{Code, Status};

@@ -3,7 +3,7 @@
 use async_stream::try_stream;
 use futures_util::{StreamExt, TryStreamExt};
 use raftkv_etcd_proto::etcdserverpb::*;
-use raftkv_kv::Revisioned;
+use raftkv_store::Revisioned;
 use tonic::{Code, Status};
 
 use super::{Etcd, Messages, Queued, error};

@@ -7,7 +7,7 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use raftkv_etcd_proto::v3electionpb::*;
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use raftkv_kv::{Error, Revisioned};
+use raftkv_store::{Error, Revisioned};
 use tonic::{Code, Status};
 
 use super::convert::key_value;
@@ -88,7 +88,7 @@ impl Etcd {
     }
 
     /// Runs an operation that may wait indefinitely, until the server stops or the client leaves.
-    async fn wait<T>(&self, operation: impl Future<Output = raftkv_kv::Result<T>>) -> Result<Revisioned<T>, Status> {
+    async fn wait<T>(&self, operation: impl Future<Output = raftkv_store::Result<T>>) -> Result<Revisioned<T>, Status> {
         let result = self.client.wait(operation).await.ok_or_else(error::stopped)?;
         result.map_err(failed)
     }

@@ -9,7 +9,7 @@ use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use raftkv_etcd_proto::snapshot_trailer::padding_bytes;
-use raftkv_kv::{Change, ChangeFailure, Revisioned};
+use raftkv_store::{Change, ChangeFailure, Revisioned};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 

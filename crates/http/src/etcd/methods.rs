@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
 use raftkv_api::metrics::{Measurement, Operation};
-use raftkv_kv::Requirement;
+use raftkv_store::Requirement;
 use tonic::Status;
 
 use super::call::{Call, Reply};

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use raftkv_api::Api;
 use raftkv_etcd_proto::etcdserverpb::ResponseHeader;
-use raftkv_kv::{Caller, Header, Session};
+use raftkv_store::{Caller, Header, Session};
 use tonic::Status;
 
 pub use self::methods::Method;

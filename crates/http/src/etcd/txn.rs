@@ -13,7 +13,7 @@ use raftkv_etcd_proto::etcdserverpb::{
     Compare as EtcdCompare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use raftkv_kv::{Block, Compare, Header, KeyEntry, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
+use raftkv_store::{Block, Compare, Header, KeyEntry, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
 use tonic::Status;
 
 use super::{convert, error};

@@ -19,7 +19,7 @@ use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use raftkv_etcd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
-use raftkv_kv::{self as kv, ApplyError, Denial, KeyEntry, Rejection, WatchPosition, Watcher};
+use raftkv_store::{self as store, ApplyError, Denial, KeyEntry, Rejection, WatchPosition, Watcher};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::task::coop;
 use tokio::time::{Instant, sleep_until};
@@ -268,12 +268,12 @@ impl WatchStream {
     /// Returns whether a failure to create a watcher ends the whole stream. The client then retries
     /// on another member. But the stream stays open if it has watchers that this member can still
     /// serve.
-    fn ends_stream(&self, failure: &kv::Error) -> bool {
+    fn ends_stream(&self, failure: &store::Error) -> bool {
         // The store has rejected the watcher, as it would on every member.
-        if let kv::Error::Apply(_) = failure {
+        if let store::Error::Apply(_) = failure {
             return false;
         }
-        let is_out_of_service = matches!(failure, kv::Error::NotApplied(Rejection::Diverged | Rejection::Stopping));
+        let is_out_of_service = matches!(failure, store::Error::NotApplied(Rejection::Diverged | Rejection::Stopping));
         is_out_of_service || self.watches.is_empty()
     }
 
@@ -441,7 +441,7 @@ impl WatchStream {
 
 /// Cancels a watcher. clientv3 compares the reason with Go's text for a gRPC error, and logs in
 /// again.
-fn canceled(failure: kv::Error, response: WatchResponse) -> WatchResponse {
+fn canceled(failure: store::Error, response: WatchResponse) -> WatchResponse {
     let status = error::status(failure);
     let cancel_reason = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
     WatchResponse { canceled: true, cancel_reason, ..response }
@@ -454,7 +454,7 @@ impl Watch {
     }
 
     /// Converts an event. Returns `None` if the watcher's filters exclude it.
-    fn event(&self, event: kv::Event) -> Option<Event> {
+    fn event(&self, event: store::Event) -> Option<Event> {
         let is_put = event.after.is_some();
         let (kind, filter) =
             if is_put { (EventType::Put, FilterType::Noput) } else { (EventType::Delete, FilterType::Nodelete) };

@@ -6,7 +6,7 @@
 
 use hyper::header::{ACCEPT, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
-use raftkv_kv::{Compare, KeyRange, Operand, Relation};
+use raftkv_store::{Compare, KeyRange, Operand, Relation};
 
 use crate::error::ApiError;
 

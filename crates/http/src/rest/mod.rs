@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use hyper::header::HeaderValue;
 use hyper::{Method, Uri};
-use raftkv_kv::{Error, Rejection, Requirement, duration};
+use raftkv_store::{Error, Rejection, Requirement, duration};
 use tokio::time::timeout;
 
 pub(super) use self::headers::Headers;

@@ -5,7 +5,7 @@ use hyper::http::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
 use raftkv_api::Api;
-use raftkv_kv::Session;
+use raftkv_store::Session;
 use serde::Serialize;
 use tokio::time::timeout;
 

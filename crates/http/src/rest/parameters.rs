@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode;
-use raftkv_kv::{Consistency, KeyRange};
+use raftkv_store::{Consistency, KeyRange};
 
 use crate::error::{ApiError, quoted};
 
@@ -142,7 +142,7 @@ fn decode(text: &str) -> Decoded<'_> {
 const MILLIS_MAX: u64 = 10 * 366 * 24 * 3_600_000;
 
 pub fn parse_millis(text: &str) -> Option<u64> {
-    let millis = raftkv_kv::duration::parse(text)?.as_millis();
+    let millis = raftkv_store::duration::parse(text)?.as_millis();
     let millis = u64::try_from(millis).ok()?;
     (1..=MILLIS_MAX).contains(&millis).then_some(millis)
 }

@@ -12,7 +12,7 @@
 
 use hyper::{Method, StatusCode};
 use raftkv_api::Api;
-use raftkv_kv::{self as kv, Change, Header, KeyValue, LeaseOption, Member, Session};
+use raftkv_store::{self as store, Change, Header, KeyValue, LeaseOption, Member, Session};
 
 use super::HttpRequest;
 use super::parameters::Parameters;
@@ -77,13 +77,17 @@ async fn get(
     request: &HttpRequest<'_>,
     kv: Session<'_>,
     key: &[u8],
-) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
+) -> Result<store::Revisioned<Option<KeyValue>>, ApiError> {
     let consistency = Parameters::parse(request.uri.query())?.only_consistency()?;
     request.headers.reject_unused()?;
     kv.get(key, None, consistency).await.map_err(ApiError::read)
 }
 
-fn value(request: &HttpRequest<'_>, read: kv::Revisioned<Option<KeyValue>>, builder: ResponseBuilder) -> HttpResponse {
+fn value(
+    request: &HttpRequest<'_>,
+    read: store::Revisioned<Option<KeyValue>>,
+    builder: ResponseBuilder,
+) -> HttpResponse {
     let builder = builder.raft(read.header, request.client.api.service.leadership().leader);
     let Some(entry) = read.value else {
         // This is raftexample's text for a missing key.

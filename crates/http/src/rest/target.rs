@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 use hyper::Uri;
 use percent_encoding::percent_decode;
-use raftkv_kv::{self as kv, KEY_BYTES_MAX};
+use raftkv_store::{self as store, KEY_BYTES_MAX};
 
 use crate::error::ApiError;
 
@@ -68,9 +68,9 @@ pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     })?;
     // `read_failed` adds no "not applied" to these messages, so they suit any method.
     match key.len() {
-        0 => Err(ApiError::read_failed(kv::Error::EmptyKey)),
+        0 => Err(ApiError::read_failed(store::Error::EmptyKey)),
         1..=KEY_BYTES_MAX => Ok(key),
-        _ => Err(ApiError::read_failed(kv::Error::KeyTooLong { max: KEY_BYTES_MAX })),
+        _ => Err(ApiError::read_failed(store::Error::KeyTooLong { max: KEY_BYTES_MAX })),
     }
 }
 

@@ -7,7 +7,7 @@ use raftkv_etcd_proto::etcdserverpb::{
     RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
 };
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use raftkv_kv::{Block, Consistency, KeyRange, Op};
+use raftkv_store::{Block, Consistency, KeyRange, Op};
 use raftkv_test_support::grpc::{Client, Error, code, frame};
 
 use super::*;

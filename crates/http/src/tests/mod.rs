@@ -21,9 +21,6 @@ use std::time::Duration;
 use raftkv_api::metrics::Metrics;
 use raftkv_api::{Api, Availability, Limits};
 use raftkv_budget::Budget;
-use raftkv_kv::store::{Results, State};
-use raftkv_kv::testing::caller;
-use raftkv_kv::{Caller, Service, Session};
 use raftkv_log::internal::channel::{
     self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
     StateCopy, Writes,
@@ -31,6 +28,9 @@ use raftkv_log::internal::channel::{
 use raftkv_log::internal::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_log::internal::replica::{Applier, Handle};
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
+use raftkv_store::store::{Results, State};
+use raftkv_store::testing::caller;
+use raftkv_store::{Caller, Service, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -101,7 +101,7 @@ impl Server {
         availability: Arc<Availability>,
     ) -> Self {
         let metrics = Arc::new(Metrics::default().with_etcd(crate::grpc_methods()));
-        let applier = Applier::new(raftkv_kv::Store::from(State::bootstrapped(1)));
+        let applier = Applier::new(raftkv_store::Store::from(State::bootstrapped(1)));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
         let (proposals, proposed) = mpsc::channel(1);
         let (leadership, leads) = watch::channel(Leadership { term: 3, leader: 7, is_transferred: false });

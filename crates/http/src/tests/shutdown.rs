@@ -57,7 +57,7 @@ async fn all_listeners_serve_requests() {
     let server = Server::start().await;
     assert_eq!(server.ask(put("k", "v")).await.status, 204);
     let metrics = Arc::new(Metrics::default());
-    let applier = Applier::new(raftkv_kv::Store::from(State::bootstrapped(1)));
+    let applier = Applier::new(raftkv_store::Store::from(State::bootstrapped(1)));
     let (proposals, _proposed) = mpsc::channel(1);
     let (_, leads) = watch::channel(Leadership::default());
     let service = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), 1);

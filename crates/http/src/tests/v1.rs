@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use raftkv_kv::{Block, LeaseOption, Op};
+use raftkv_store::{Block, LeaseOption, Op};
 use serde_json::{Value, json};
 
 use super::*;

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use raftkv_api::Api;
-use raftkv_kv::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Requirement};
+use raftkv_store::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Requirement};
 
 use super::info::REDIS_VERSION;
 use crate::client::{Client, Queue, Watched};

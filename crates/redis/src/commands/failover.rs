@@ -8,7 +8,7 @@
 
 use bytes::Bytes;
 use raftkv_api::Api;
-use raftkv_kv::Error;
+use raftkv_store::Error;
 
 use super::{Command, Flag, Operation, Run, Standalone, other};
 use crate::client::Client;

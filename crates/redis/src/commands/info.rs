@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use raftkv_api::Api;
 use raftkv_api::metrics::{self, Protocol};
-use raftkv_kv::{ApplyError, Error, KeyCount, KeyRange, Session};
+use raftkv_store::{ApplyError, Error, KeyCount, KeyRange, Session};
 
 use crate::client::Client;
 use crate::database::PREFIXES;

@@ -9,7 +9,7 @@
 //! `None` keeps the value, and `names` reads keys without their values.
 
 use bytes::Bytes;
-use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, Timestamp, TxnResult};
+use raftkv_store::{KeyRange, LeaseOption, Op, OpResult, Operand, Query, Relation, Timestamp, TxnResult};
 
 use crate::glob;
 use crate::resp::Frame;

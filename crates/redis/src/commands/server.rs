@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use raftkv_api::Api;
-use raftkv_kv::{Error, KeyCount};
+use raftkv_store::{Error, KeyCount};
 
 use super::{failover, info};
 use crate::client::Client;

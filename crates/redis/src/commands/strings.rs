@@ -8,7 +8,7 @@
 //! `None` keeps the value. The store implements a TTL as a lease.
 
 use bytes::Bytes;
-use raftkv_kv::{LeaseOption, Op, OpResult, TxnResult};
+use raftkv_store::{LeaseOption, Op, OpResult, TxnResult};
 
 use crate::resp::Frame;
 use crate::step::{

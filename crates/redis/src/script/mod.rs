@@ -14,7 +14,7 @@ pub mod testing;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_kv::{KeyRange, Op, Pipeline, Requirement, Session, TxnContext};
+use raftkv_store::{KeyRange, Op, Pipeline, Requirement, Session, TxnContext};
 
 pub use self::cache::Scripts;
 use super::commands::{self, Command, Flag, Optimistic};

@@ -1,9 +1,9 @@
 //! Tests which scripts a connection finds in the cache.
 
-use raftkv_kv::command::Command;
-use raftkv_kv::testing::{Member, caller};
-use raftkv_kv::{AuthChange, Caller, Login};
 use raftkv_lua::sha1_hex;
+use raftkv_store::command::Command;
+use raftkv_store::testing::{Member, caller};
+use raftkv_store::{AuthChange, Caller, Login};
 
 use super::testing::run_pipeline;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use raftkv_base::counted;
-use raftkv_kv::command::{Block, Command, Envelope, KeyRange, Op};
 use raftkv_log::LogPosition;
 use raftkv_log::offline::EntryContent;
+use raftkv_store::command::{Block, Command, Envelope, KeyRange, Op};
 use serde::Serialize;
 
 use crate::cli::printer::escape;

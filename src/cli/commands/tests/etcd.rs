@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use clap::{Args, FromArgMatches};
-use raftkv_kv::backup::{State, Store};
+use raftkv_store::backup::{State, Store};
 use serde_json::json;
 
 use super::{Member, put};

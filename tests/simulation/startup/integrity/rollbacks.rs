@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use raftkv_kv::{Consistency, Store};
 use raftkv_log::status::FindingKind;
+use raftkv_store::{Consistency, Store};
 use tokio::time::sleep;
 
 use super::{COMPARED_MILLIS_MAX, Fault, OBSERVATION, Scenario};

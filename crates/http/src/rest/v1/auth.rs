@@ -4,7 +4,7 @@
 use hyper::Method;
 use percent_encoding::percent_decode_str;
 use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
-use raftkv_kv::{self as kv, AuthChange, Revisioned};
+use raftkv_store::{self as store, AuthChange, Revisioned};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -63,7 +63,8 @@ pub async fn change(request: &Request<'_>, change: AuthChange) -> HandlerResult 
 
 /// Decodes the name of a user or a role in a path.
 pub fn name(segment: &str) -> Result<String, ApiError> {
-    let name = percent_decode_str(segment).decode_utf8().map_err(|_| ApiError::read_failed(kv::Error::InvalidName))?;
+    let name =
+        percent_decode_str(segment).decode_utf8().map_err(|_| ApiError::read_failed(store::Error::InvalidName))?;
     Ok(name.into_owned())
 }
 

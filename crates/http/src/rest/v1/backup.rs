@@ -1,7 +1,7 @@
 //! `/v1/backup`: a copy of the whole store.
 
 use futures_util::stream::{TryStreamExt, poll_fn};
-use raftkv_kv::Revisioned;
+use raftkv_store::Revisioned;
 
 use super::{HandlerResult, Request, Success};
 use crate::error::ApiError;

@@ -9,7 +9,7 @@
 //! how many keys are left to examine.
 
 use bytes::Bytes;
-use raftkv_kv::{Consistency, Header, KeyEntry, KeyRange, Query, Session};
+use raftkv_store::{Consistency, Header, KeyEntry, KeyRange, Query, Session};
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};

@@ -8,7 +8,7 @@ use std::io::Write;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftkv_budget::Account;
-use raftkv_kv::{self as kv, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
+use raftkv_store::{self as store, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
@@ -68,7 +68,7 @@ impl SharedEvents {
         format: Format,
         cluster_id: ClusterId,
         account: &Account,
-    ) -> Result<Option<Encoded>, kv::Error> {
+    ) -> Result<Option<Encoded>, store::Error> {
         watcher.wait_for_turn().await;
         let from = watcher.position();
         // Only streams use the cache. A long poll reads on to the end of its revision.
@@ -212,9 +212,10 @@ pub fn id(WatchPosition { revision, offset }: WatchPosition, cluster_id: Cluster
 
 #[cfg(test)]
 mod tests {
+    use raftkv_store::command::Command;
+    use raftkv_store::testing::Member;
+
     use super::*;
-    use raftkv_kv::command::Command;
-    use raftkv_kv::testing::Member;
 
     /// Thousands of watchers would otherwise keep the member busy for seconds.
     #[tokio::test]
@@ -263,20 +264,21 @@ mod tests {
     #[tokio::test]
     async fn shared_events_need_the_permission_to_read() {
         let member = Member::start();
-        let root = kv::Caller { login: Some(kv::Login::certificate("root")), ..kv::testing::caller() };
-        let watch = async |session: kv::Session<'_>| session.watch(KeyRange::ALL, Some(2)).await.unwrap().value;
+        let root = store::Caller { login: Some(store::Login::certificate("root")), ..store::testing::caller() };
+        let watch = async |session: store::Session<'_>| session.watch(KeyRange::ALL, Some(2)).await.unwrap().value;
         let mut of_root = watch(member.service.session(&root)).await;
         let mut anonymous = watch(member.session()).await;
         member.apply(2, Command::Put { key: b"k", value: b"v" });
-        member.apply(3, Command::Auth(kv::AuthChange::AddUser { user: "root".into(), password: None }.into()));
-        member.apply(4, Command::Auth(kv::AuthChange::GrantRole { user: "root".into(), role: "root".into() }.into()));
-        member.apply(5, Command::Auth(kv::AuthChange::Enable.into()));
+        member.apply(3, Command::Auth(store::AuthChange::AddUser { user: "root".into(), password: None }.into()));
+        member
+            .apply(4, Command::Auth(store::AuthChange::GrantRole { user: "root".into(), role: "root".into() }.into()));
+        member.apply(5, Command::Auth(store::AuthChange::Enable.into()));
 
         let events = SharedEvents::default();
         let cluster_id = ClusterId::new(7).unwrap();
         let next = |watcher| events.next(watcher, Format::Stream { prev: false }, cluster_id, &root.account);
         assert!(next(&mut of_root).await.unwrap().is_some());
-        assert_eq!(next(&mut anonymous).await, Err(kv::Error::Apply(kv::Denial::NoCredentials.into())));
+        assert_eq!(next(&mut anonymous).await, Err(store::Error::Apply(store::Denial::NoCredentials.into())));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
 pub use raftkv_http_types::Field;
-use raftkv_kv::{KeyEntry, KeyValue, Revisions};
+use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
 
 use crate::error::ApiError;

@@ -4,8 +4,8 @@
 //! A *moment* is a revision, an RFC 3339 time, or a duration ago such as `10m`.
 
 use raftkv_http_types::OldestMoment;
-use raftkv_kv::moment::{self, Time};
-use raftkv_kv::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
+use raftkv_store::moment::{self, Time};
+use raftkv_store::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
 use serde::Serialize;
 
 use super::fields::{self, Field};
@@ -85,7 +85,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let is_start_compacted = after != 0 && after < oldest.revision;
     let is_end_compacted = before.revision < oldest.revision;
     if is_start_compacted || is_end_compacted {
-        return Err(ApiError::read_failed(raftkv_kv::Error::BeforeHistory(oldest)).header(header));
+        return Err(ApiError::read_failed(raftkv_store::Error::BeforeHistory(oldest)).header(header));
     }
 
     let response = Page {

@@ -1,7 +1,7 @@
 //! `/v1/kv/{key}`: one key, as raw bytes.
 
 use hyper::{Method, StatusCode};
-use raftkv_kv::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
+use raftkv_store::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
 use super::{Content, HandlerResult, Request, Success, list};
 use crate::body;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
 use raftkv_http_types::Lease;
-use raftkv_kv::{LeaseStatus, Revisioned};
+use raftkv_store::{LeaseStatus, Revisioned};
 use serde_json::json;
 
 use super::fields::key;

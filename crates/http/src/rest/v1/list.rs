@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::Stream;
 use hyper::header::HeaderValue;
 use raftkv_http_types::Page;
-use raftkv_kv::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
+use raftkv_store::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
 
 use super::{HandlerResult, Request, Success, cursor, fields};
 use crate::error::ApiError;

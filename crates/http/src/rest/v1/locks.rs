@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
-use raftkv_kv::{LockKey, Rejection, Revisioned};
+use raftkv_store::{LockKey, Rejection, Revisioned};
 use serde::Serialize;
 
 use super::fields::{self, Field};
@@ -50,13 +50,13 @@ async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
     // A period lasts until the member's availability changes.
     let period = request.api.availability.period();
     if !period.is_available {
-        return Err(ApiError::write_failed(raftkv_kv::Error::NotApplied(Rejection::NoLeader)));
+        return Err(ApiError::write_failed(raftkv_store::Error::NotApplied(Rejection::NoLeader)));
     }
     // The wait ends if this member becomes unavailable, because it would not see the release. The
     // outcome is then unknown: the lease may already be in the queue.
     let acquire = period.ended.run_until_cancelled(request.kv.try_lock(name, lease, description.clone().into(), wait));
     let acquired = request.client.wait(acquire).await.flatten();
-    let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_kv::Error::Unknown))?;
+    let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_store::Error::Unknown))?;
     let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
 
     let advice =

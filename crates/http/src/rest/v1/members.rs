@@ -1,7 +1,7 @@
 //! `/v1/members`: the members of the cluster, their names and their URLs.
 
 use hyper::{Method, StatusCode};
-use raftkv_kv::{
+use raftkv_store::{
     Change, ChangeFailure, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
 };
 use serde_json::{Value, json};

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use raftkv_api::Api;
-use raftkv_kv::{Header, Session};
+use raftkv_store::{Header, Session};
 use serde::Serialize;
 
 pub use self::events::SharedEvents;

@@ -2,7 +2,7 @@
 
 use hyper::Method;
 use raftkv_http_types::Range;
-use raftkv_kv::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
+use raftkv_store::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

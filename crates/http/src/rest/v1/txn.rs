@@ -9,7 +9,9 @@
 //! ```
 
 use raftkv_base::blocking::offload;
-use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
+use raftkv_store::{
+    self as store, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult,
+};
 use serde::{Deserialize, Serialize};
 
 use super::fields::{self, Field, JsonEntry, bytes};
@@ -168,7 +170,7 @@ fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiErr
 }
 
 impl Compare {
-    fn convert(self) -> Result<kv::Compare<'static>, ApiError> {
+    fn convert(self) -> Result<store::Compare<'static>, ApiError> {
         let mut relation = self.is;
         let value = bytes("value", self.value, self.value_base64)?;
         let mut operands = vec![
@@ -195,18 +197,18 @@ impl Compare {
         };
         let Compare { key, key_base64, prefix, start, end, .. } = self;
         let keys = Range { key, key_base64, prefix, start, end, limit: None, all: false, prev: false }.convert()?;
-        Ok(kv::Compare { keys, relation, operand })
+        Ok(store::Compare { keys, relation, operand })
     }
 }
 
 impl Op {
     /// Converts the operation. A nested transaction becomes another block.
-    fn convert(self, blocks: &mut Vec<Block<'static>>) -> Result<kv::Op<'static>, ApiError> {
+    fn convert(self, blocks: &mut Vec<Block<'static>>) -> Result<store::Op<'static>, ApiError> {
         match self {
             Op::Put(put) => put.convert(),
             Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
             Op::Delete(range @ Range { all, prev, .. }) => {
-                Ok(kv::Op::Delete { keys: keys_to_delete(range.keys()?, all)?, prev })
+                Ok(store::Op::Delete { keys: keys_to_delete(range.keys()?, all)?, prev })
             }
             Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get does not accept prev")),
             Op::Get(Range { all: true, .. }) => {
@@ -214,20 +216,20 @@ impl Op {
             }
             Op::Get(range) => {
                 let limit = range.limit.unwrap_or(u64::MAX);
-                Ok(kv::Op::Get(Query { limit, ..Query::new(range.convert()?) }))
+                Ok(store::Op::Get(Query { limit, ..Query::new(range.convert()?) }))
             }
-            Op::Add(add) => Ok(kv::Op::Add { key: key(add.key, add.key_base64)?.into(), by: add.by }),
-            Op::Append(append) => Ok(kv::Op::Append {
+            Op::Add(add) => Ok(store::Op::Add { key: key(add.key, add.key_base64)?.into(), by: add.by }),
+            Op::Append(append) => Ok(store::Op::Append {
                 key: key(append.key, append.key_base64)?.into(),
                 value: value(append.value, append.value_base64)?.into(),
             }),
-            Op::Txn(txn) => Ok(kv::Op::Txn(add_block(blocks, txn)?)),
+            Op::Txn(txn) => Ok(store::Op::Txn(add_block(blocks, txn)?)),
         }
     }
 }
 
 impl Put {
-    fn convert(self) -> Result<kv::Op<'static>, ApiError> {
+    fn convert(self) -> Result<store::Op<'static>, ApiError> {
         let invalid_ttl = || ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d");
         let ttl_millis = match self.ttl {
             Some(ttl) => Some(parse_millis(&ttl).ok_or_else(invalid_ttl)?),
@@ -242,7 +244,7 @@ impl Put {
         }
 
         let value = value(self.value, self.value_base64)?.into();
-        Ok(kv::Op::Put { key: key(self.key, self.key_base64)?.into(), value: Some(value), lease, prev: self.prev })
+        Ok(store::Op::Put { key: key(self.key, self.key_base64)?.into(), value: Some(value), lease, prev: self.prev })
     }
 }
 
@@ -298,7 +300,7 @@ struct PrevValue<'a> {
 
 impl<'a> TxnResponse<'a> {
     fn new(txn: &'a TxnResult) -> Self {
-        let value = |prev: &'a kv::KeyValue| PrevValue {
+        let value = |prev: &'a store::KeyValue| PrevValue {
             value: fields::value(&prev.value),
             mod_revision: prev.revisions.modify,
         };

@@ -1,7 +1,7 @@
 //! `/v1/users`: users, their passwords and their roles.
 
 use hyper::Method;
-use raftkv_kv::{AuthChange, PasswordHash, Revisioned, User};
+use raftkv_store::{AuthChange, PasswordHash, Revisioned, User};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
 use raftkv_api::Period;
-use raftkv_kv::{self as kv, ClusterId, Header, KeyRange, Rejection, Revisioned, WatchPosition, Watcher};
+use raftkv_store::{self as store, ClusterId, Header, KeyRange, Rejection, Revisioned, WatchPosition, Watcher};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use super::events::{Encoded, Format, SharedEvents, encode_poll, id};
@@ -76,7 +76,7 @@ struct Reader {
 }
 
 impl Reader {
-    async fn next(&mut self) -> Result<Option<Encoded>, kv::Error> {
+    async fn next(&mut self) -> Result<Option<Encoded>, store::Error> {
         self.events.next(&mut self.watcher, self.format, self.cluster_id, self.client.account()).await
     }
 
@@ -96,7 +96,7 @@ impl Reader {
 }
 
 fn no_leader() -> ApiError {
-    ApiError::read_failed(kv::Error::NotApplied(Rejection::NoLeader))
+    ApiError::read_failed(store::Error::NotApplied(Rejection::NoLeader))
 }
 
 /// Responds with the first events, or with none after `time` or on shutdown.
@@ -165,7 +165,7 @@ fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Byte
     }
 }
 
-fn encode_error(error: kv::Error) -> Bytes {
+fn encode_error(error: store::Error) -> Bytes {
     let error = ApiError::read_failed(error);
     let data = serde_json::json!({ "code": error.code(), "detail": error.reason });
     format!("event: error\ndata: {data}\n\n").into()

@@ -1,8 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{Access, AuthChange, Compare, Operand, PasswordHash, Query, Relation};
-use crate::command::{Envelope, LeaseOption};
+use crate::command::{Access, AuthChange, Compare, Envelope, LeaseOption, Operand, PasswordHash, Query, Relation};
 use crate::store::{ApplyError, AuthError, Output, State};
 
 const APP: Identity<'_> = Identity { user: "app", proof: Proof::Certificate, has_open_access: true };

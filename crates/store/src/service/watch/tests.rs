@@ -1,5 +1,7 @@
 use std::borrow::Cow;
 
+use raftkv_log::internal::channel::{Commit, Leadership, RequestId, Writes};
+use raftkv_log::internal::replica::Applier;
 use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;
 use tokio::time::timeout;
@@ -7,8 +9,6 @@ use tokio::time::timeout;
 use super::*;
 use crate::command::{Block, Command, Envelope, LeaseOption, Op};
 use crate::store::{Results, State};
-use raftkv_log::internal::channel::{Commit, Leadership, RequestId, Writes};
-use raftkv_log::internal::replica::Applier;
 
 fn text(text: &'static str) -> Cow<'static, [u8]> {
     text.as_bytes().into()

@@ -1,12 +1,12 @@
 use std::sync::Arc;
 
+use raftkv_log::internal::channel::{Applied, Commit, RequestId, Writes, commits};
+use raftkv_log::internal::replica::Applier;
 use tokio::sync::oneshot;
 
 use super::*;
 use crate::command::Command;
 use crate::store::{CommandResult, Output};
-use raftkv_log::internal::channel::{Applied, Commit, RequestId, Writes, commits};
-use raftkv_log::internal::replica::Applier;
 
 fn written(revision: u64) -> Results {
     [CommandResult::new(revision, Ok(Output::Put))].into()

@@ -7,10 +7,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::state::State;
 use super::{Results, read_snapshot, write_snapshot};
-use crate::command::Script;
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op, Proof,
-    ROOT,
+    ROOT, Script,
 };
 
 /// Decodes `bytes` as an envelope, which must encode to the same bytes. Then applies commands made

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_budget::{Charge, UNRESERVED_BYTES_MAX};
+use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
@@ -30,7 +31,6 @@ use crate::command::{
 use crate::store::{
     ApplyError, CommandResult, Cost, KeyEntry, OpResult, Output, Page, Requirement, Results, TxnResult, WorkLimit,
 };
-use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 
 /// Size limit of an encoded command. It leaves space for the envelope, so the limit does not depend
 /// on the client's name or its `Idempotency-Key`.

@@ -30,8 +30,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 use crate::command::PasswordHash;
-use crate::service::Error;
-use crate::service::{AuditEvent, AuditOutcome, Session};
+use crate::service::{AuditEvent, AuditOutcome, Error, Session};
 
 /// The memory that computing one hash takes. argon2 gives it in KiB.
 const HASH_BYTES: u64 = argon2::Params::DEFAULT_M_COST as u64 * 1024;

@@ -1,6 +1,7 @@
 //! The limits of the scheduler. `tests/simulation/workloads/redis_scripts.rs` checks the results of scripts.
 
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};

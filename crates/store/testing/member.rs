@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
+use raftkv_budget::Budget;
 use raftkv_log::internal::channel::{Commit, Request, RequestId, Responder, Writes};
 use raftkv_log::internal::replica::Applier;
 use raftkv_log::{Handle, Stamp, Timestamp};
@@ -11,8 +12,6 @@ use tokio::sync::{mpsc, watch};
 use crate::command::Envelope;
 use crate::state_machine::Store;
 use crate::store::{Results, State};
-use raftkv_budget::Budget;
-
 use crate::{Caller, Leadership, Membership, Service, Session};
 
 /// Returns a caller with a memory budget of its own.

@@ -3,12 +3,13 @@
 //! The log implements the changes. This module adds the permission checks, the audit events, and
 //! etcd's errors for a change that is already in effect.
 
-use super::shared_call::SharedCall;
-use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
-use crate::store::Requirement;
 use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport};
+
+use super::shared_call::SharedCall;
+use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
+use crate::store::Requirement;
 
 /// The requests that this member sends to its peers on behalf of clients. Any user can cause them,
 /// so concurrent clients share one request of each kind.

@@ -3,11 +3,12 @@
 //! Each front end translates an [`Error`] into its own protocol. The error's [`Outcome`] tells a
 //! client whether a retry is safe.
 
+use raftkv_budget::OverBudget;
+use raftkv_log::{Failure, Rejection};
+
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;
 use crate::store::{ApplyError, OldestMoment};
-use raftkv_budget::OverBudget;
-use raftkv_log::{Failure, Rejection};
 
 /// The log's disk is full. Unlike the log's other rejections, this leaves reads and deletions
 /// working.

@@ -2,9 +2,8 @@ use std::pin::pin;
 
 use argon2::password_hash::PasswordHasher;
 use argon2::{Argon2, Params};
-use raftkv_log::Rejection;
-use raftkv_log::Timestamp;
 use raftkv_log::internal::channel::{Commit, Request};
+use raftkv_log::{Rejection, Timestamp};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 

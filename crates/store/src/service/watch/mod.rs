@@ -31,6 +31,7 @@ use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_budget::{Account, Charge};
+use raftkv_log::Handle;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -39,7 +40,6 @@ use super::{Caller, KeyRange};
 use crate::command::{TokenHash, size_bytes};
 use crate::state_machine::Store;
 use crate::store::{ApplyError, Change, Cost, KeyValue, Requirement, WorkLimit};
-use raftkv_log::Handle;
 
 /// Maximum number of changes to read while holding the store lock.
 const CHANGES_MAX: Threshold = Threshold { normal: 1000, tiny: 3 };

@@ -15,9 +15,8 @@ mod range;
 
 use std::borrow::Cow;
 
-use serde::{Deserialize, Serialize};
-
 use raftkv_log::{Space, Timestamp};
+use serde::{Deserialize, Serialize};
 
 pub use self::auth::{
     Access, AuthChange, Bounds, Identity, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PasswordHash, Proof, ROOT, TokenHash,
