@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_api::{ETCD_VERSION, EtcdVersion};
+use raftkv_front_end::{ETCD_VERSION, EtcdVersion};
 
 use super::kind::Declare;
 use super::ranges;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use raftkv_api::TXN_OPS_MAX;
+use raftkv_front_end::TXN_OPS_MAX;
 use raftkv_log::SEGMENT_BYTES_MIN;
 
 use super::{Config, MEMORY_BYTES_MIN, VALUE_BYTES_MAX};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use raftkv_api::metrics::Metrics;
 use raftkv_base::blocking;
+use raftkv_front_end::metrics::Metrics;
 use raftkv_net::Tls;
 use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::sync::watch;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_log::{PeerUrl, Startup};
 use raftkv_net::{Listener, Tls, duplicate};
 use tokio::net::TcpListener;

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_log::Leadership;
 use tokio::runtime::Handle;
 use tokio::sync::watch;

@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
-use raftkv_api::metrics::Metrics;
-use raftkv_api::{Api, Availability, Limits};
 use raftkv_backup as backup;
 use raftkv_base::blocking;
-use raftkv_budget::Budget;
+use raftkv_front_end::metrics::Metrics;
+use raftkv_front_end::{Api, Availability, Limits};
 use raftkv_http::origin::OriginPolicy;
 use raftkv_log::{Handle, Options, Prepared};
+use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
 use raftkv_store::{Service, Store, settings};
 use tokio::runtime;

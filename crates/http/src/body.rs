@@ -10,8 +10,8 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
-use raftkv_api::{Api, Limits};
-use raftkv_budget::Charge;
+use raftkv_front_end::{Api, Limits};
+use raftkv_memory_budget::Charge;
 use raftkv_store as store;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 

@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raftkv_api::Api;
-use raftkv_budget::Account;
+use raftkv_front_end::Api;
+use raftkv_memory_budget::Account;
 use raftkv_net::Connection;
 use raftkv_store::{self as store, Caller, LastPassword, Requirement};
 use tokio_util::sync::CancellationToken;

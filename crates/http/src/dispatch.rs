@@ -9,7 +9,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
-use raftkv_api::metrics::{Operation, Protocol};
+use raftkv_front_end::metrics::{Operation, Protocol};
 use raftkv_store::KEY_BYTES_MAX;
 
 use super::client::Client;

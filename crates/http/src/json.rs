@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raftkv_base::blocking::{WriteFn, offload};
-use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
+use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 use raftkv_store as store;
 use serde::Serialize;
 

@@ -9,7 +9,7 @@
 //! [`rest`] and [`etcd`] each translate one protocol into calls on a
 //! [`Session`](raftkv_store::Session). They never import each other, and share the other files in this
 //! directory: `client.rs` is the state of one connection, `request_body.rs` a body as it arrives,
-//! and `body.rs` reads it within the limits. [`Api`](raftkv_api::Api) is shared with the Redis
+//! and `body.rs` reads it within the limits. [`Api`](raftkv_front_end::Api) is shared with the Redis
 //! port.
 
 mod body;

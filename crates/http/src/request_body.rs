@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
-use raftkv_budget::{Account, Charge};
+use raftkv_memory_budget::{Account, Charge};
 
 /// Memory for a frame that h2 buffers, besides its bytes.
 pub const FRAME_OVERHEAD_BYTES: usize = 320;

@@ -9,7 +9,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
-use raftkv_budget::Account;
+use raftkv_memory_budget::Account;
 use raftkv_store::Header;
 
 use super::error::{ApiError, X_ERROR_CODE};

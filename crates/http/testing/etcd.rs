@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use raftkv_api::{Api, Limits};
+use raftkv_front_end::{Api, Limits};
 use raftkv_log::internal::channel::Request;
 use raftkv_store::command::Command;
 use raftkv_store::testing::{Member, caller};
@@ -28,7 +28,7 @@ pub struct Connection(Etcd);
 
 impl Connection {
     pub fn new(service: Service, caller: Caller) -> Self {
-        let api = Api::new(service, raftkv_api::Availability::always(), Arc::default(), Limits::default());
+        let api = Api::new(service, raftkv_front_end::Availability::always(), Arc::default(), Limits::default());
         let (closing, is_waiting, last_password) = Default::default();
         let client = Arc::new(Client {
             api,

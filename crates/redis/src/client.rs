@@ -7,7 +7,7 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_api::Period;
+use raftkv_front_end::Period;
 use raftkv_store::{Caller, OPS_MAX};
 
 use super::database::Database;

@@ -12,8 +12,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
-use raftkv_budget::{Account, Charge, OverBudget};
+use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
+use raftkv_memory_budget::{Account, Charge, OverBudget};
 use raftkv_net::Connection;
 use raftkv_store::{Error, Pipeline, Requirement};
 use tokio::io::{AsyncReadExt, ReadHalf};

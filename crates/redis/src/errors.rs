@@ -1,6 +1,6 @@
 //! Translates the errors of the service into error replies.
 
-use raftkv_api::metrics::Outcome;
+use raftkv_front_end::metrics::Outcome;
 use raftkv_store::{self as store, ApplyError, Denial, Error, PipelineError};
 
 use super::resp::{ErrorCode, Frame};

@@ -3,7 +3,7 @@
 
 use parking_lot::Mutex;
 use raftkv_base::blocking::offload;
-use raftkv_budget::Account;
+use raftkv_memory_budget::Account;
 use raftkv_store::KeyEntry;
 use tokio::sync::Semaphore;
 

@@ -33,7 +33,7 @@ mod transaction;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_net::{Connection, ConnectionRejection, Port, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use raftkv_budget::{Account, Charge};
+use raftkv_memory_budget::{Account, Charge};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

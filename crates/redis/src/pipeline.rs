@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem, slice};
 
 use bytes::Bytes;
-use raftkv_api::metrics::{Measurement, Operation, Protocol};
+use raftkv_front_end::metrics::{Measurement, Operation, Protocol};
 use raftkv_store::{Pipeline, PipelineError, Requirement, Session, TxnResult};
 
 use super::client::{Client, Transaction};

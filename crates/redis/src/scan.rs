@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftkv_budget::{Account, Budget, Cache};
+use raftkv_memory_budget::{Account, Budget, Cache};
 use raftkv_store::{Consistency, Error, KeyRange, Op, Query, Session};
 
 use super::database::{Database, Prefix};

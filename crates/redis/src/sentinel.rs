@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftkv_budget::Account;
+use raftkv_memory_budget::Account;
 use raftkv_store::{MemberStatus, NodeStatus, Service};
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 
 use bytes::Bytes;
-use raftkv_budget::Account;
+use raftkv_memory_budget::Account;
 use tokio::sync::watch;
 
 use super::glob;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_api::{Api, Availability, Limits};
-use raftkv_budget::Budget;
+use raftkv_front_end::{Api, Availability, Limits};
 pub use raftkv_lua::Reply;
+use raftkv_memory_budget::Budget;
 use raftkv_store::{Caller, Pipeline, PipelineError, Service};
 
 use super::eval::to_lua;

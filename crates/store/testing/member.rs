@@ -3,10 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
-use raftkv_budget::Budget;
 use raftkv_log::internal::channel::{Commit, Request, RequestId, Responder, Writes};
 use raftkv_log::internal::replica::Applier;
 use raftkv_log::{Handle, Stamp, Timestamp};
+use raftkv_memory_budget::Budget;
 use tokio::sync::{mpsc, watch};
 
 use crate::command::Envelope;

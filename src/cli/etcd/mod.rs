@@ -19,7 +19,7 @@ use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, FromArgMatches};
-use raftkv_api::ETCD_VERSION;
+use raftkv_front_end::ETCD_VERSION;
 
 use self::input::{Request, Values};
 use self::table::{Action, SETTINGS, Setting};

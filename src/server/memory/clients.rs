@@ -5,7 +5,7 @@
 //! *budget* counts the memory that client connections hold.
 
 use raftkv_base::LogThrottle;
-use raftkv_budget::Budget;
+use raftkv_memory_budget::Budget;
 use tracing::warn;
 
 use super::measurement::Usage;

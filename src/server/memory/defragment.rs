@@ -11,8 +11,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_api::metrics::Metrics;
 use raftkv_base::Backoff;
+use raftkv_front_end::metrics::Metrics;
 use raftkv_store::store::Defragmentation;
 use raftkv_store::{DataMemory, Service};
 use tokio::sync::watch;

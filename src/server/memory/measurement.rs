@@ -3,8 +3,8 @@
 //! There are up to two limits: one for the process, and one for its cgroup, which other processes
 //! may share. The *headroom* is the part of a limit that should stay free.
 
-use raftkv_api::metrics::{ProcessMemory, process_memory};
-use raftkv_budget::Budget;
+use raftkv_front_end::metrics::{ProcessMemory, process_memory};
+use raftkv_memory_budget::Budget;
 use rustix::process::{Resource, getrlimit};
 use tracing::warn;
 

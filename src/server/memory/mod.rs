@@ -22,10 +22,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use std::{io, thread};
 
-use raftkv_api::metrics::Metrics;
 use raftkv_base::LogThrottle;
-use raftkv_budget::Budget;
+use raftkv_front_end::metrics::Metrics;
 use raftkv_log::MemoryProbe;
+use raftkv_memory_budget::Budget;
 use raftkv_store::Service;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;

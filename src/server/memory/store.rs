@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use raftkv_api::metrics::Metrics;
+use raftkv_front_end::metrics::Metrics;
 use raftkv_store::store::HISTORY_BYTES_MIN;
 use raftkv_store::{DataMemory, MemoryStatus, Service};
 use tokio::sync::watch;

@@ -1,6 +1,6 @@
 //! Executes script commands in a simulated cluster.
 //!
-//! `crates/demo-language` lists all commands, and parses those that `raftkv demo` has, too. This
+//! `crates/tools/demo-language` lists all commands, and parses those that `raftkv demo` has, too. This
 //! file parses the others.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_budget::Budget;
+use raftkv_memory_budget::Budget;
 use raftkv_store::{ApplyError, Caller, Event, KeyRange, Service, WatchPosition, Watcher};
 use tokio::time::{sleep, timeout};
 

@@ -11,9 +11,9 @@ use async_stream::{stream, try_stream};
 use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt, empty};
 use prost::Message as _;
-use raftkv_api::metrics::Operation;
-use raftkv_budget::{Account, Charge};
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use raftkv_front_end::metrics::Operation;
+use raftkv_memory_budget::{Account, Charge};
 use raftkv_store::Parts;
 use tonic::Status;
 

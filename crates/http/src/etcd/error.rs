@@ -4,7 +4,7 @@
 use std::error::Error as _;
 use std::sync::Arc;
 
-use raftkv_api::metrics::Outcome;
+use raftkv_front_end::metrics::Outcome;
 use raftkv_store::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use hyper::{HeaderMap, Request, StatusCode};
-use raftkv_api::metrics::{Measurement, Operation};
+use raftkv_front_end::metrics::{Measurement, Operation};
 use serde_json::json;
 use tonic::{Code, Status};
 

@@ -9,8 +9,8 @@ use futures_util::stream::{self, Stream, StreamExt};
 use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
-use raftkv_api::metrics::{Measurement, Outcome};
-use raftkv_budget::Account;
+use raftkv_front_end::metrics::{Measurement, Outcome};
+use raftkv_memory_budget::Account;
 use tonic::Status;
 
 use super::call::{Call, Input, Reply};

@@ -2,13 +2,13 @@
 
 use async_stream::try_stream;
 use futures_util::stream::{self, StreamExt};
-use raftkv_api::EtcdVersion;
 use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use raftkv_etcd_proto::snapshot_trailer::padding_bytes;
+use raftkv_front_end::EtcdVersion;
 use raftkv_store::{Change, ChangeFailure, Revisioned};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};

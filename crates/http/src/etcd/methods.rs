@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
-use raftkv_api::metrics::{Measurement, Operation};
+use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
+use raftkv_front_end::metrics::{Measurement, Operation};
 use raftkv_store::Requirement;
 use tonic::Status;
 

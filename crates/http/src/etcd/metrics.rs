@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::stream::{StreamExt, TryStreamExt, poll_fn};
-use raftkv_api::metrics::{GrpcMethod, Operation};
+use raftkv_front_end::metrics::{GrpcMethod, Operation};
 use tonic::{Code, Status};
 
 use super::Messages;

@@ -34,8 +34,8 @@ mod watch;
 use std::sync::Arc;
 
 use futures_util::stream::BoxStream;
-use raftkv_api::Api;
 use raftkv_etcd_proto::etcdserverpb::ResponseHeader;
+use raftkv_front_end::Api;
 use raftkv_store::{Caller, Header, Session};
 use tonic::Status;
 

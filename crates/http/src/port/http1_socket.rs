@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
-use raftkv_budget::Charge;
+use raftkv_memory_budget::Charge;
 use raftkv_net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 

@@ -13,15 +13,14 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::CONNECTION;
-use hyper::header::HeaderValue;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use raftkv_api::{Api, Limits};
-use raftkv_budget::{Account, Charge};
+use raftkv_front_end::{Api, Limits};
+use raftkv_memory_budget::{Account, Charge};
 use raftkv_net::{Connection, ConnectionRejection};
 use tokio::time::{Instant, interval_at, timeout};
 use tonic::Status;

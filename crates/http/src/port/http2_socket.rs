@@ -15,7 +15,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raftkv_budget::Charge;
+use raftkv_memory_budget::Charge;
 use raftkv_net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 

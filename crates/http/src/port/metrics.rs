@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

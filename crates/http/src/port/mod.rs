@@ -17,7 +17,7 @@ mod starting;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Protocol, TLS_FIRST_BYTE, Tls};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

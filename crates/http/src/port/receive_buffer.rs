@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use raftkv_budget::{Account, Charge};
+use raftkv_memory_budget::{Account, Charge};
 
 use super::http2_frame::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
 use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
@@ -139,7 +139,7 @@ impl ReceiveBuffer {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_budget::Budget;
+    use raftkv_memory_budget::Budget;
 
     use super::*;
 

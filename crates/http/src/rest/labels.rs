@@ -1,7 +1,7 @@
 //! Names the operation and the outcome of an HTTP request, for the metrics.
 
 use hyper::{Method, StatusCode};
-use raftkv_api::metrics::{Operation, Outcome};
+use raftkv_front_end::metrics::{Operation, Outcome};
 
 use super::target::Route;
 use super::v1;

@@ -4,7 +4,7 @@
 use hyper::http::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_store::Session;
 use serde::Serialize;
 use tokio::time::timeout;
@@ -80,7 +80,7 @@ async fn content(request: &HttpRequest<'_>, kv: Session<'_>, service: Service) -
 
 async fn public_content(api: &Api, uri: &Uri, service: Service) -> Result<Content, ApiError> {
     let (media_type, body) = match service {
-        Service::Metrics => (PROMETHEUS, raftkv_api::metrics::scrape(api)),
+        Service::Metrics => (PROMETHEUS, raftkv_front_end::metrics::scrape(api)),
         Service::Health => {
             let reason = unhealthy_reason(api, uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

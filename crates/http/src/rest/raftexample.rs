@@ -11,7 +11,7 @@
 //! the revision of the key's last write.
 
 use hyper::{Method, StatusCode};
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_store::{self as store, Change, Header, KeyValue, LeaseOption, Member, Session};
 
 use super::HttpRequest;

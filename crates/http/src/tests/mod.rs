@@ -18,9 +18,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_api::metrics::Metrics;
-use raftkv_api::{Api, Availability, Limits};
-use raftkv_budget::Budget;
+use raftkv_front_end::metrics::Metrics;
+use raftkv_front_end::{Api, Availability, Limits};
 use raftkv_log::internal::channel::{
     self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
     StateCopy, Writes,
@@ -28,6 +27,7 @@ use raftkv_log::internal::channel::{
 use raftkv_log::internal::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_log::internal::replica::{Applier, Handle};
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
+use raftkv_memory_budget::Budget;
 use raftkv_store::store::{Results, State};
 use raftkv_store::testing::caller;
 use raftkv_store::{Caller, Service, Session};

@@ -4,7 +4,7 @@
 //! of the service, which can also affect the rest of the pipeline.
 
 use bytes::Bytes;
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_store::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Requirement};
 
 use super::info::REDIS_VERSION;

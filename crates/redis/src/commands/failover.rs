@@ -7,7 +7,7 @@
 //! that changes.
 
 use bytes::Bytes;
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_store::Error;
 
 use super::{Command, Flag, Operation, Run, Standalone, other};

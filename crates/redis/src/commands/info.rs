@@ -2,8 +2,8 @@
 
 use std::sync::LazyLock;
 
-use raftkv_api::Api;
-use raftkv_api::metrics::{self, Protocol};
+use raftkv_front_end::Api;
+use raftkv_front_end::metrics::{self, Protocol};
 use raftkv_store::{ApplyError, Error, KeyCount, KeyRange, Session};
 
 use crate::client::Client;

@@ -13,7 +13,7 @@ pub mod server;
 mod strings;
 
 use bytes::Bytes;
-use raftkv_api::metrics::Operation;
+use raftkv_front_end::metrics::Operation;
 
 use self::Flag::{
     FlushesAll, FlushesDatabase, Pipelined, Pongs, Public, Selects, ShowsTime, Subscriber, Unqueued, WithoutLeader,

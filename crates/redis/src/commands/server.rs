@@ -1,7 +1,7 @@
 //! Commands that describe the server: `PING`, `INFO`, `CONFIG GET` and `WAIT`.
 
 use bytes::Bytes;
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_store::{Error, KeyCount};
 
 use super::{failover, info};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raftkv_budget::{Budget, Cache};
 use raftkv_lua::{Interpreter, Script};
+use raftkv_memory_budget::{Budget, Cache};
 
 /// Interpreters that are kept for later scripts.
 const IDLE_INTERPRETERS_MAX: usize = 4;

@@ -137,9 +137,10 @@ fn from_lua(reply: Reply) -> Frame {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_front_end::metrics::Outcome;
+
     use super::*;
     use crate::errors::outcome;
-    use raftkv_api::metrics::Outcome;
 
     /// Server errors raise an alert, so a script must not be able to fake one.
     #[test]

@@ -7,7 +7,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use raftkv_budget::Account;
+use raftkv_memory_budget::Account;
 
 use crate::command::{Identity, Proof, TokenHash, is_valid_name};
 use crate::store::{Denial, Requirement, State};

@@ -3,8 +3,8 @@
 //! Each front end translates an [`Error`] into its own protocol. The error's [`Outcome`] tells a
 //! client whether a retry is safe.
 
-use raftkv_budget::OverBudget;
 use raftkv_log::{Failure, Rejection};
+use raftkv_memory_budget::OverBudget;
 
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;

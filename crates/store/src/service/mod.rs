@@ -50,13 +50,13 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftkv_budget::FairSemaphore;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 use raftkv_log::{COMMAND_BYTES_MAX, Handle};
 pub use raftkv_log::{
     Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
     Timestamp, URLS_MAX,
 };
+use raftkv_memory_budget::FairSemaphore;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 

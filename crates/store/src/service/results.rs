@@ -6,7 +6,7 @@
 //! encoded them. See `docs/design/limits.md`.
 
 use bytes::Bytes;
-use raftkv_budget::{Account, Charge, OverBudget, UNRESERVED_BYTES_MAX};
+use raftkv_memory_budget::{Account, Charge, OverBudget, UNRESERVED_BYTES_MAX};
 
 use crate::command::{Envelope, KEY_BYTES_MAX, KeyRange, Op, VALUE_BYTES_MAX};
 use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Page, Results};

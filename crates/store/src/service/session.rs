@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
-use raftkv_budget::{Account, Charge, SMALL_BYTES_MAX};
+use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};

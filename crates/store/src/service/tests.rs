@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_budget::SMALL_BYTES_MAX;
 use raftkv_log::internal::channel::Request;
+use raftkv_memory_budget::SMALL_BYTES_MAX;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::Consistency::Stale;

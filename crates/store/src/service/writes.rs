@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_base::rare_paths::{Threshold, count_reached};
-use raftkv_budget::{Charge, UNRESERVED_BYTES_MAX};
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
+use raftkv_memory_budget::{Charge, UNRESERVED_BYTES_MAX};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;

@@ -89,7 +89,7 @@ fn every_etcd_method_has_an_access_rule() {
         ["Cluster/MemberList", "Lease/LeaseGrant", "Lease/LeaseTimeToLive", "Maintenance/Alarm", "Maintenance/Status"];
     let secured = start();
     let mut paths = Vec::new();
-    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/etcd-proto/proto")).unwrap() {
+    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/crates/support/etcd-proto/proto")).unwrap() {
         let (mut package, mut service) = (String::new(), String::new());
         for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
             match line.trim().split([' ', ';', '(']).collect::<Vec<_>>()[..] {

@@ -3,7 +3,7 @@
 
 use hyper::Method;
 use percent_encoding::percent_decode_str;
-use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
+use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
 use raftkv_store::{self as store, AuthChange, Revisioned};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;

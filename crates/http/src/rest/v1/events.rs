@@ -7,7 +7,7 @@ use std::io::Write;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raftkv_budget::Account;
+use raftkv_memory_budget::Account;
 use raftkv_store::{self as store, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
 use serde::Serialize;
 

@@ -1,6 +1,6 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
-pub use raftkv_http_types::Field;
+pub use raftkv_json_types::Field;
 use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
 

@@ -3,7 +3,7 @@
 //!
 //! A *moment* is a revision, an RFC 3339 time, or a duration ago such as `10m`.
 
-use raftkv_http_types::OldestMoment;
+use raftkv_json_types::OldestMoment;
 use raftkv_store::moment::{self, Time};
 use raftkv_store::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
 use serde::Serialize;

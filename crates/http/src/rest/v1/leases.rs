@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
-use raftkv_http_types::Lease;
+use raftkv_json_types::Lease;
 use raftkv_store::{LeaseStatus, Revisioned};
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use futures_util::Stream;
 use hyper::header::HeaderValue;
-use raftkv_http_types::Page;
+use raftkv_json_types::Page;
 use raftkv_store::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
 
 use super::{HandlerResult, Request, Success, cursor, fields};

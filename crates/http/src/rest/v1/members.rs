@@ -132,7 +132,7 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
         // Without the leader's report, this member's own connection to the peer decides.
         None => status.connection.as_ref().map(|peer| peer.stream_in),
     };
-    json!(raftkv_http_types::Member {
+    json!(raftkv_json_types::Member {
         id: status.id,
         name: name.clone(),
         urls: status.urls.iter().map(ToString::to_string).collect(),

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
-use raftkv_api::Api;
+use raftkv_front_end::Api;
 use raftkv_store::{Header, Session};
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! `/v1/roles`: roles and their permissions.
 
 use hyper::Method;
-use raftkv_http_types::Range;
+use raftkv_json_types::Range;
 use raftkv_store::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
 use serde::Deserialize;
 use serde_json::{Value, json};

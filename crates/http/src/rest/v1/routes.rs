@@ -2,7 +2,7 @@
 
 use futures_util::future::BoxFuture;
 use hyper::Method;
-use raftkv_api::metrics::Operation;
+use raftkv_front_end::metrics::Operation;
 
 use super::{
     HandlerResult, Request, auth, backup, browse, compact, history, keys, leases, locks, members, openapi, roles, txn,

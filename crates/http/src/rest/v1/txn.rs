@@ -124,8 +124,9 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
         || ApiError::too_large("a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes");
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
     json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
-    let txn: Txn = offload(text.bytes.len() > raftkv_budget::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
-        .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
+    let txn: Txn =
+        offload(text.bytes.len() > raftkv_memory_budget::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
+            .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
 
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;

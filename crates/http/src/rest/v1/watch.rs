@@ -13,7 +13,7 @@ use async_stream::stream;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
-use raftkv_api::Period;
+use raftkv_front_end::Period;
 use raftkv_store::{self as store, ClusterId, Header, KeyRange, Rejection, Revisioned, WatchPosition, Watcher};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use raftkv_budget::Budget;
+use raftkv_memory_budget::Budget;
 use tokio::time::timeout;
 
 use super::*;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::count_reached;
-use raftkv_budget::Charge;
 use raftkv_log::Rejection;
+use raftkv_memory_budget::Charge;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::warn;

@@ -30,8 +30,8 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
-use raftkv_budget::{Account, Charge};
 use raftkv_log::Handle;
+use raftkv_memory_budget::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 

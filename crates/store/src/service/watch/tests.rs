@@ -213,7 +213,7 @@ async fn watch_resumes_below_the_history_only_if_it_has_missed_nothing() {
 #[tokio::test]
 async fn stalled_watcher_ends_when_the_backlog_is_full() {
     let store = Fixture::start().await;
-    let account = raftkv_budget::Budget::new(4 << 20).open();
+    let account = raftkv_memory_budget::Budget::new(4 << 20).open();
     let watch = |key| {
         let (keys, from) = (KeyRange::One(text(key)), WatchPosition::start_of(2));
         let mut watcher = Watcher::new(

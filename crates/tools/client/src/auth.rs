@@ -1,0 +1,195 @@
+//! Manages users, roles and authentication.
+//!
+//! The server does not recognize a retry of these changes. If the response to an attempt is lost
+//! and the retry is rejected, the result is [`Error::Unknown`].
+
+use hyper::Method;
+use raftkv_json_types::{Permission, Range, Role, User};
+use serde_json::json;
+
+use crate::error::Error;
+use crate::http::Client;
+use crate::request::{Request, encode};
+
+impl Client {
+    /// Returns whether authentication is enabled. This needs no credentials.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn is_auth_enabled(&self) -> Result<bool, Error> {
+        self.field(Request::new(Method::GET, "/v1/auth"), "enabled").await
+    }
+
+    /// Enables or disables authentication.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if `enabled` is set, but there is no user `root` with the role `root`.
+    /// - The [common errors](Error#common-errors).
+    pub async fn set_auth_enabled(&self, enabled: bool) -> Result<(), Error> {
+        self.change(Request::new(Method::PUT, "/v1/auth").json(&json!({ "enabled": enabled }))).await
+    }
+
+    /// Returns a token for a user. It works at every member, and expires after 1 hour without use.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Unauthenticated`] if the user name or the password is wrong.
+    /// - [`Error::Rejected`] if authentication is disabled.
+    /// - The [common errors](Error#common-errors).
+    pub async fn login(&self, user: &str, password: &str) -> Result<String, Error> {
+        let request = Request::new(Method::POST, "/v1/auth/tokens").reads();
+        self.field(request.json(&json!({ "user": user, "password": password })), "token").await
+    }
+
+    /// Returns all users.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn users(&self) -> Result<Vec<User>, Error> {
+        self.field(Request::new(Method::GET, "/v1/users"), "users").await
+    }
+
+    /// Returns a user with the names of its roles.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the user does not exist.
+    /// - The [common errors](Error#common-errors).
+    pub async fn user(&self, name: &str) -> Result<User, Error> {
+        self.send(user_request(Method::GET, name, "")).await?.json()
+    }
+
+    /// Adds a user. Without a password, only a client certificate identifies it.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the user already exists.
+    /// - The [common errors](Error#common-errors).
+    pub async fn add_user(&self, name: &str, password: Option<&str>) -> Result<(), Error> {
+        let mut body = json!({ "name": name });
+        if let Some(password) = password {
+            body["password"] = password.into();
+        }
+        self.change(Request::new(Method::POST, "/v1/users").json(&body)).await
+    }
+
+    /// Deletes a user, and revokes its tokens.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the user does not exist.
+    /// - [`Error::Rejected`] for the user `root` while authentication is enabled.
+    /// - The [common errors](Error#common-errors).
+    pub async fn delete_user(&self, name: &str) -> Result<(), Error> {
+        self.change(user_request(Method::DELETE, name, "")).await
+    }
+
+    /// Changes the password of a user, and revokes its tokens.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the user does not exist.
+    /// - The [common errors](Error#common-errors).
+    pub async fn set_password(&self, name: &str, password: &str) -> Result<(), Error> {
+        self.change(user_request(Method::PUT, name, "/password").json(&json!({ "password": password }))).await
+    }
+
+    /// Gives a role to a user.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the user or the role does not exist.
+    /// - The [common errors](Error#common-errors).
+    pub async fn grant_role(&self, name: &str, role: &str) -> Result<(), Error> {
+        self.change(user_request(Method::PUT, name, &format!("/roles/{}", encode(role)))).await
+    }
+
+    /// Takes a role from a user.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the user does not exist, or does not have the role.
+    /// - [`Error::Rejected`] if the user `root` would lose the role `root` while authentication is
+    ///   enabled.
+    /// - The [common errors](Error#common-errors).
+    pub async fn revoke_role(&self, name: &str, role: &str) -> Result<(), Error> {
+        self.change(user_request(Method::DELETE, name, &format!("/roles/{}", encode(role)))).await
+    }
+
+    /// Returns all roles.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn roles(&self) -> Result<Vec<Role>, Error> {
+        self.field(Request::new(Method::GET, "/v1/roles"), "roles").await
+    }
+
+    /// Returns a role with its permissions.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the role does not exist.
+    /// - The [common errors](Error#common-errors).
+    pub async fn role(&self, name: &str) -> Result<Role, Error> {
+        self.send(role_request(Method::GET, name, "")).await?.json()
+    }
+
+    /// Adds a role without permissions.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the role already exists.
+    /// - The [common errors](Error#common-errors).
+    pub async fn add_role(&self, name: &str) -> Result<(), Error> {
+        self.change(Request::new(Method::POST, "/v1/roles").json(&json!({ "name": name }))).await
+    }
+
+    /// Deletes a role, and takes it from its users.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the role does not exist.
+    /// - [`Error::Rejected`] for the role `root` while authentication is enabled.
+    /// - The [common errors](Error#common-errors).
+    pub async fn delete_role(&self, name: &str) -> Result<(), Error> {
+        self.change(role_request(Method::DELETE, name, "")).await
+    }
+
+    /// Gives a permission to a role. It replaces an earlier one for exactly the same keys.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the role does not exist.
+    /// - [`Error::Rejected`] if the range is empty.
+    /// - The [common errors](Error#common-errors).
+    pub async fn grant_permission(&self, name: &str, permission: &Permission) -> Result<(), Error> {
+        self.change(role_request(Method::POST, name, "/permissions").json(&json!(permission))).await
+    }
+
+    /// Takes the permission for exactly these keys from a role.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if the role does not exist, or has no permission for exactly these
+    ///   keys.
+    /// - The [common errors](Error#common-errors).
+    pub async fn revoke_permission(&self, name: &str, keys: &Range) -> Result<(), Error> {
+        self.change(role_request(Method::DELETE, name, "/permissions").range(keys)).await
+    }
+
+    async fn change(&self, request: Request) -> Result<(), Error> {
+        self.send(request.without_idempotency_key()).await.map(drop)
+    }
+}
+
+fn user_request(method: Method, name: &str, rest: &str) -> Request {
+    Request::new(method, &format!("/v1/users/{}{rest}", encode(name)))
+}
+
+fn role_request(method: Method, name: &str, rest: &str) -> Request {
+    Request::new(method, &format!("/v1/roles/{}{rest}", encode(name)))
+}

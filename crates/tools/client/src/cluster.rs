@@ -1,0 +1,169 @@
+//! Lists and changes the members of the cluster, and reads their status.
+
+use hyper::Method;
+use raftkv_json_types::Member;
+use serde_json::Value;
+
+use crate::error::Error;
+use crate::http::Client;
+use crate::keys::Condition;
+use crate::request::Request;
+
+impl Client {
+    /// Returns all members.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn members(&self) -> Result<Vec<Member>, Error> {
+        self.read_members("linearizable").await
+    }
+
+    /// Returns the members that one member knows. This also works while there is no leader.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn members_stale(&self) -> Result<Vec<Member>, Error> {
+        self.read_members("stale").await
+    }
+
+    async fn read_members(&self, consistency: &str) -> Result<Vec<Member>, Error> {
+        let request = Request::new(Method::GET, "/v1/members").consistency(consistency);
+        self.field(request, "members").await
+    }
+
+    /// Adds a member with these `+`-separated peer URLs. Returns the ID that the cluster assigns.
+    ///
+    /// The member becomes a voter when it has caught up, unless it `stays_learner`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if a URL is invalid, or conflicts with the URLs of the other members.
+    /// - The [common errors](Error#common-errors).
+    pub async fn add_member(&self, urls: &str, stays_learner: bool) -> Result<u64, Error> {
+        let request = Request::new(Method::POST, "/v1/members").parameter("learner", &stays_learner.to_string());
+        self.field(request.body(urls.to_owned().into()), "id").await
+    }
+
+    /// Changes a member's peer URLs.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotFound`] if there is no such member.
+    /// - [`Error::Rejected`] if a URL is invalid, in use or unreachable.
+    /// - The [common errors](Error#common-errors).
+    pub async fn update_member(&self, id: u64, urls: &str) -> Result<(), Error> {
+        let request = Request::new(Method::PUT, &format!("/v1/members/{id}")).body(urls.to_owned().into());
+        match self.send(request.when(Condition::Exists)).await {
+            Err(Error::Condition(why)) => Err(Error::NotFound(why)),
+            result => result.map(drop),
+        }
+    }
+
+    /// Removes a member permanently.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the member is the last voter, or the other voters would have no
+    ///   quorum.
+    /// - The [common errors](Error#common-errors).
+    pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
+        self.send(Request::new(Method::DELETE, &format!("/v1/members/{id}"))).await.map(drop)
+    }
+
+    /// Promotes a learner to a voter.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the member does not exist, has not caught up, or is too small to
+    ///   vote.
+    /// - The [common errors](Error#common-errors).
+    pub async fn promote_member(&self, id: u64) -> Result<(), Error> {
+        self.send(Request::new(Method::POST, &format!("/v1/members/{id}/promote"))).await.map(drop)
+    }
+
+    /// Transfers leadership to a voter.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Rejected`] if the member is not a voter, or does not take over.
+    /// - The [common errors](Error#common-errors).
+    pub async fn transfer_leadership(&self, id: u64) -> Result<(), Error> {
+        self.send(Request::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
+    }
+
+    /// Makes all members verify their memory and files, and returns the JSON of `POST /v1/verify`.
+    ///
+    /// The request timeout covers only the search for a member. The check may take up to an hour.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors). Corruption is part of the result, not an
+    /// error.
+    pub async fn verify(&self) -> Result<Value, Error> {
+        // A hung member looks like a long check, so a short request selects the member.
+        self.members_stale().await?;
+        self.send_long(Request::new(Method::POST, "/v1/verify").reads()).await?.json()
+    }
+
+    /// Returns the status of one member, as `GET /status` does.
+    ///
+    /// # Errors
+    ///
+    /// The [common errors](Error#common-errors), without a retry or a failover.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `endpoint` is an index into [`Client::endpoints`].
+    pub async fn status(&self, endpoint: usize) -> Result<Value, Error> {
+        self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()
+    }
+
+    /// Returns the version of raftkv at one endpoint, such as `0.3.0`.
+    ///
+    /// # Errors
+    ///
+    /// The [common errors](Error#common-errors), without a retry or a failover.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `endpoint` is an index into [`Client::endpoints`].
+    pub async fn version(&self, endpoint: usize) -> Result<String, Error> {
+        let response: Value = self.send_to(endpoint, Request::new(Method::GET, "/version")).await?.json()?;
+        let version = response["version"].as_str().ok_or_else(|| Error::unexpected("the version is missing"))?;
+        Ok(version.to_owned())
+    }
+
+    /// Returns the cluster ID, as 16 hexadecimal digits.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn cluster_id(&self) -> Result<String, Error> {
+        self.field(Request::new(Method::GET, "/status"), "cluster_id").await
+    }
+
+    /// Returns how many bytes the store can grow before it reaches its quota.
+    ///
+    /// # Errors
+    ///
+    /// Only the [common errors](Error#common-errors).
+    pub async fn quota_room_bytes(&self) -> Result<u64, Error> {
+        self.field(Request::new(Method::GET, "/status"), "quota_room_bytes").await
+    }
+
+    /// Checks that one member is ready to serve requests, as `GET /readyz` does.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::NotApplied`] with the reason if the member is unreachable or not ready.
+    /// - The [common errors](Error#common-errors), without a retry or a failover.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `endpoint` is an index into [`Client::endpoints`].
+    pub async fn ready(&self, endpoint: usize) -> Result<(), Error> {
+        self.send_to(endpoint, Request::new(Method::GET, "/readyz")).await.map(drop)
+    }
+}

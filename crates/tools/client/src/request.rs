@@ -1,0 +1,189 @@
+//! Builds the client's requests, and converts error responses into [`Error`]s.
+
+use std::fmt::{Display, Write};
+
+use bytes::Bytes;
+use hyper::header::{ETAG, HeaderName, HeaderValue};
+use hyper::{HeaderMap, Method, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use raftkv_json_types::Range;
+use raftkv_tls::HandshakeFailure;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::error::Error;
+
+/// A request before it is sent. It lacks `Debug`, because its body may hold a password.
+#[derive(Default)]
+pub(crate) struct Request {
+    pub method: Method,
+    /// The path and the query.
+    pub target: String,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+    /// Whether the request may change the store, so that a lost response leaves its outcome
+    /// unknown.
+    writes: bool,
+    /// Whether the server recognizes a retry by its `Idempotency-Key`.
+    pub has_idempotency_key: bool,
+    /// Whether a member without a leader may reject the request early.
+    pub needs_leader: bool,
+}
+
+/// A successful response.
+#[derive(Debug)]
+pub(crate) struct Response {
+    pub headers: HeaderMap,
+    pub body: Bytes,
+}
+
+impl Response {
+    /// Returns the revision of the key from `ETag`, or 0 without that header.
+    pub fn revision(&self) -> u64 {
+        let etag = self.headers.get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
+        etag.trim_matches('"').parse().unwrap_or(0)
+    }
+
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        serde_json::from_slice(&self.body).map_err(|error| Error::unexpected(&error.to_string()))
+    }
+}
+
+impl Request {
+    pub fn new(method: Method, path: &str) -> Self {
+        let writes = method != Method::GET;
+        let target = path.to_owned();
+        Request { method, target, writes, has_idempotency_key: writes, needs_leader: true, ..Request::default() }
+    }
+
+    pub fn key(method: Method, key: &[u8]) -> Self {
+        Request::new(method, &format!("/v1/kv/{}", encode(key)))
+    }
+
+    pub fn parameter(mut self, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) -> Self {
+        let separator = if self.target.contains('?') { '&' } else { '?' };
+        write!(self.target, "{separator}{name}={}", encode(value)).expect("writing to a String succeeds");
+        self
+    }
+
+    /// Adds a parameter if it has a value.
+    pub fn optional(self, name: &str, value: Option<&str>) -> Self {
+        match value {
+            Some(value) => self.parameter(name, value),
+            None => self,
+        }
+    }
+
+    pub fn consistency(self, consistency: &str) -> Self {
+        Request { needs_leader: consistency != "stale", ..self.parameter("consistency", consistency) }
+    }
+
+    pub fn range(mut self, range: &Range) -> Self {
+        for field in range.fields() {
+            self = self.parameter(field.name, field.bytes);
+        }
+        self
+    }
+
+    pub fn header(mut self, name: HeaderName, value: &str) -> Self {
+        self.headers.insert(name, HeaderValue::from_str(value).expect("the value is plain text"));
+        self
+    }
+
+    pub fn body(self, body: Bytes) -> Self {
+        Request { body, ..self }
+    }
+
+    pub fn json(self, body: &Value) -> Self {
+        self.body(body.to_string().into())
+    }
+
+    pub fn without_idempotency_key(self) -> Self {
+        Request { has_idempotency_key: false, ..self }
+    }
+
+    /// Treats the request like a read, although its method is not GET: it is safe to repeat, and a
+    /// lost response gives `Error::NotApplied`.
+    pub fn reads(self) -> Self {
+        Request { writes: false, ..self.without_idempotency_key() }
+    }
+
+    /// Returns the error for a request that the member did not get.
+    pub fn not_sent(&self, why: &str) -> Error {
+        Error::NotApplied(format!("{}: {why}", if self.writes { "not applied" } else { "not read" }))
+    }
+
+    /// Returns the error for a request that the member may have received, but did not respond to.
+    pub fn lost(&self, why: String) -> Error {
+        if self.writes { Error::Unknown(why) } else { self.not_sent(&why) }
+    }
+}
+
+/// Percent-encodes a part of a URL.
+pub(crate) fn encode(part: &(impl AsRef<[u8]> + ?Sized)) -> impl Display {
+    percent_encode(part.as_ref(), NON_ALPHANUMERIC)
+}
+
+/// Returns the error code of a response. Only raftkv itself sends one, and a proxy does not.
+pub(crate) fn error_code(headers: &HeaderMap) -> Option<&str> {
+    headers.get("x-error-code")?.to_str().ok()
+}
+
+/// Converts an error response into an [`Error`].
+pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
+    let problem: Value = serde_json::from_slice(body).unwrap_or_default();
+    // etcd names the field `message`.
+    let detail = problem["detail"].as_str().or(problem["message"].as_str());
+    let why = match detail {
+        Some(detail) => detail.to_owned(),
+        None => String::from_utf8_lossy(body).trim().to_owned(),
+    };
+
+    // A 5xx without an error code comes from a proxy, perhaps after the member applied the write.
+    let may_be_applied = request.writes && matches!(code, None | Some("outcome_unknown"));
+    match status {
+        StatusCode::BAD_REQUEST if code == Some("tls_required") => tls_required(),
+        StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
+        StatusCode::FORBIDDEN => Error::Forbidden(why),
+        StatusCode::NOT_FOUND if code == Some("not_found") => Error::NotFound(why),
+        StatusCode::NOT_FOUND => Error::Rejected(
+            "this is not a client port of raftkv: it does not know the path. Check that the endpoint is not a peer URL \
+             from --cluster, or a proxy without a route"
+                .to_owned(),
+        ),
+        StatusCode::CONFLICT if code == Some("locked") => Error::Condition(why),
+        StatusCode::GONE if code == Some("compacted") => Error::Compacted(why),
+        StatusCode::PRECONDITION_FAILED => Error::Condition(why),
+        // `Error::Unknown` adds this prefix itself.
+        _ if status.is_server_error() && may_be_applied => {
+            Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned())
+        }
+        // A retry may succeed.
+        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Error::NotApplied(why),
+        _ if status.is_server_error() => Error::NotApplied(why),
+        _ => Error::Rejected(why),
+    }
+}
+
+/// Returns the error for a plaintext request to a TLS port. The message omits the server's advice
+/// to use `https://`, which is not enough for a client without the CA.
+fn tls_required() -> Error {
+    Error::Handshake(HandshakeFailure::TlsRequired, "this port requires TLS".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_error_is_unknown_unless_it_says_otherwise() {
+        let write = Request::key(Method::PUT, b"k");
+        let read = Request::key(Method::GET, b"k");
+        for status in [500, 502, 503, 504, 507, 520].map(|status| StatusCode::from_u16(status).unwrap()) {
+            assert!(matches!(to_error(&write, status, None, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
+            assert!(matches!(to_error(&read, status, None, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");
+            assert!(matches!(to_error(&write, status, Some("unavailable"), b""), Error::NotApplied(_)), "{status}");
+            assert!(matches!(to_error(&write, status, Some("outcome_unknown"), b""), Error::Unknown(_)), "{status}");
+        }
+    }
+}
