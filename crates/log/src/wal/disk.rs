@@ -4,11 +4,13 @@
 //! any single operation. [`RealDisk`] passes each path to the operating system. A running member
 //! uses `LockedDisk`, which holds its directories open, and tests use `MemoryDisk`.
 
+use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 
 /// The errors for a bad sector, and for a file system that has found itself corrupt.
@@ -325,6 +327,11 @@ impl DiskFile for RealFile {
     fn renamed(&mut self, path: &Path) {
         path.clone_into(&mut self.path);
     }
+}
+
+/// Opens or creates a file in an open directory.
+pub(super) fn open_at(dir: &File, name: &OsStr, flags: OFlags) -> io::Result<File> {
+    Ok(openat(dir, name, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o666))?.into())
 }
 
 #[cfg(test)]

@@ -12,9 +12,8 @@ use std::sync::Arc;
 
 use rustix::fs::OFlags;
 
-use super::disk::{Disk, create_private_dir, failed, read_all, replace_file};
+use super::disk::{Disk, create_private_dir, failed, open_at, read_all, replace_file};
 use super::error::Error;
-use super::locked_disk::open_at;
 use super::segment;
 use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, Dir, Mode, OFlags, fstatvfs, mkdirat, openat, renameat, statat, unlinkat};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, fstatvfs, mkdirat, renameat, statat, unlinkat};
 
-use super::disk::{Disk, DiskError, DiskFile, RealDisk, RealFile, failed};
+use super::disk::{Disk, DiskError, DiskFile, RealDisk, RealFile, failed, open_at};
 use super::identity::{LOG_DIR, Lock, SNAPSHOT_DIR};
 
 /// Whether a data directory must outlive its process.
@@ -160,11 +160,6 @@ enum Whereabouts {
     Elsewhere,
     /// It is empty, and there are no files at its path. A new directory can take its place.
     Deleted,
-}
-
-/// Opens or creates a file in an open directory.
-pub(super) fn open_at(dir: &File, name: &OsStr, flags: OFlags) -> io::Result<File> {
-    Ok(openat(dir, name, flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o666))?.into())
 }
 
 /// Returns the names in an open directory. The log creates only UTF-8 names.
