@@ -17,8 +17,8 @@ use object_store::{ObjectStoreExt, PutPayload};
 use raftkv_base::blocking;
 
 use super::checksum::Digest;
+use super::content::{Content, Entries};
 use super::location::S3Url;
-use super::target::{Content, Entries};
 use super::{Checksum, Error, PARTIAL, Parts, S3Error, connect};
 
 /// The smallest part that S3 accepts, except for the last. One part is in memory at a time.

@@ -15,8 +15,8 @@ use raftkv_store::moment::Time;
 
 use super::file::{Condition, Damage, ListedFile};
 use super::scan::Scan;
-use super::timeline::{Claim, Timeline, TimelineId, Timelines};
-use super::{Coverage, Error, Kind, Listing, Name, Target};
+use super::timeline::{Claim, Timeline, Timelines};
+use super::{Coverage, Error, Kind, Listing, Name, Target, TimelineId};
 
 /// The first listing starts this long before the newest file. Each further one goes back
 /// [`GROWTH`] times as far.

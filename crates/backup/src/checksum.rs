@@ -4,11 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
 use xxhash_rust::xxh3::Xxh3Default;
-
-use super::Error;
-use super::target::Content;
 
 /// The size and the XXH3-128 of a file. In a name, it is written as `sSIZE-cHASH`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,27 +22,9 @@ impl Checksum {
         digest.checksum()
     }
 
-    /// Reads a file to its end.
-    pub(crate) async fn read(mut content: Content<'_>) -> Result<Self, Error> {
-        let mut digest = Digest::default();
-        while let Some(part) = content.try_next().await? {
-            digest.add(&part);
-        }
-        Ok(digest.checksum())
-    }
-
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (bytes, hash) = text.strip_prefix('s')?.split_once("-c")?;
         Some(Checksum { bytes: bytes.parse().ok()?, hash: u128::from_str_radix(hash, 16).ok()? })
-    }
-
-    /// Checks that the target returns exactly what was written.
-    pub(crate) async fn read_back(self, content: Content<'_>, url: String) -> Result<Self, Error> {
-        let read = Checksum::read(content).await?;
-        if read != self {
-            return Err(Error::Mismatch { url, read_bytes: read.bytes, written_bytes: self.bytes });
-        }
-        Ok(self)
     }
 }
 

@@ -6,11 +6,10 @@
 
 use std::fmt;
 
-use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::segment::Segment;
-use super::{ARCHIVE_OF_0_2, Damage, Kind, Listing, Name};
+use super::{ARCHIVE_OF_0_2, Damage, Kind, Listing, Name, RestorePoint};
 
 /// The replicated [`Record`](super::Record) is in the log and in every snapshot, so it has at most
 /// this many gaps.
@@ -18,25 +17,6 @@ const GAPS_MAX: usize = 16;
 
 const FILES_MISSING: &str = "the target lacks the files for this time";
 const MERGED: &str = "several gaps were merged; `raftkv inspect` lists each one";
-
-/// A moment that can be restored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct RestorePoint {
-    pub revision: u64,
-    pub time: Time,
-}
-
-impl RestorePoint {
-    pub(super) fn end_of(file: Name) -> Self {
-        RestorePoint { revision: file.revision, time: file.time }
-    }
-}
-
-impl fmt::Display for RestorePoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (revision {})", self.time, self.revision)
-    }
-}
 
 /// A period in which every moment can be restored, including both ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{self, Path, PathBuf};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -19,11 +19,11 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::checksum::Digest;
+use super::content::{Content, Entries};
 use super::file::Marker;
 use super::name::is_hour_directory;
 use super::partial_file::PartialFile;
-use super::room::Room;
-use super::target::{Content, Entries};
+use super::room::{Room, existing_ancestor};
 use super::{Checksum, Error, Name, Parts, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
@@ -277,12 +277,6 @@ fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io:
     }
     sizes.sort();
     Ok(sizes)
-}
-
-/// Returns the longest part of a path that exists. The first backup creates the rest.
-pub fn existing_ancestor(path: &Path) -> io::Result<PathBuf> {
-    let path = path::absolute(path)?;
-    Ok(path.ancestors().find(|path| path.exists()).unwrap_or(&path).to_owned())
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

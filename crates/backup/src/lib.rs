@@ -44,6 +44,7 @@ mod bucket;
 mod catalog;
 mod checksum;
 mod connect;
+mod content;
 mod coverage;
 mod directory;
 mod encryption;
@@ -60,6 +61,7 @@ mod name;
 mod partial_file;
 mod policy;
 pub mod restore;
+mod restore_point;
 mod retention;
 mod room;
 mod s3_error;
@@ -74,6 +76,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 mod timeline;
+mod timeline_id;
 mod verify;
 
 use std::io::{self, Read};
@@ -87,7 +90,7 @@ use raftkv_log::offline::Trailer;
 pub use self::bucket::Bucket;
 pub use self::catalog::Catalog;
 pub use self::checksum::Checksum;
-pub use self::coverage::{Coverage, DamagedFiles, Gap, RestorePoint, Span};
+pub use self::coverage::{Coverage, DamagedFiles, Gap, Span};
 pub use self::encryption::{Identities, Recipients};
 pub use self::error::{Error, LeaderError};
 pub use self::file::{Damage, ListedFile};
@@ -98,12 +101,13 @@ pub use self::metrics::Metrics;
 pub use self::name::{Kind, Name, is_hour_directory};
 pub use self::partial_file::PartialFile;
 pub use self::policy::Policy;
+pub use self::restore_point::RestorePoint;
 pub use self::s3_error::S3Error;
 pub use self::scan::Scan;
 pub use self::schedule::{Schedule, VerifyInterval, run_without_schedule};
 pub use self::status::{BackupStatus, LOG_LACKS_SPACE, Record};
 pub use self::target::Target;
-pub use self::timeline::TimelineId;
+pub use self::timeline_id::TimelineId;
 
 /// While a file or an object with this suffix exists, the backup of that name is unfinished.
 const PARTIAL: &str = ".partial";

@@ -4,17 +4,22 @@
 //! bytes and inodes for the WAL and its snapshots. Otherwise they could stop the member.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{self, Path, PathBuf};
 use std::{fs, io};
 
 use raftkv_log::DiskUsage;
-
-use super::directory::existing_ancestor;
 
 /// The inodes that stay free for the log: this many, and one for each [`LOG_FILE_BYTES`] by which
 /// it may grow.
 const LOG_FILES: u64 = 32;
 const LOG_FILE_BYTES: u64 = 16 << 20;
+
+/// The inodes for an archive file and for its subdirectory.
+pub const ARCHIVE_FILES: u64 = 2;
+
+/// The inodes for a backup, its marker and its subdirectory, and for the archive file that ends
+/// there.
+pub const BACKUP_FILES: u64 = 3 + ARCHIVE_FILES;
 
 /// An amount of disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -71,4 +76,10 @@ impl Room {
         let needed = Space { bytes: self.reserved.bytes + wanted.bytes, files: self.reserved.files + wanted.files };
         needed.saturating_sub(self.free)
     }
+}
+
+/// Returns the longest part of a path that exists. The first backup creates the rest.
+pub fn existing_ancestor(path: &Path) -> io::Result<PathBuf> {
+    let path = path::absolute(path)?;
+    Ok(path.ancestors().find(|path| path.exists()).unwrap_or(&path).to_owned())
 }

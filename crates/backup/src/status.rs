@@ -10,8 +10,8 @@ use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
 use super::retention::Receipt;
-use super::timeline::{Timeline, TimelineId, Tokens};
-use super::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span};
+use super::timeline::{Timeline, Tokens};
+use super::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span, TimelineId};
 
 /// The record names at most this many damaged files and other timelines.
 const NAMED_MAX: usize = 8;

@@ -6,11 +6,10 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
-use futures_util::stream::BoxStream;
 use raftkv_log::DiskUsage;
 
 use super::bucket::Bucket;
+use super::content::{Content, Entries};
 use super::directory::Directory;
 use super::file::{Condition, ListedFile, Marker};
 use super::location::Location;
@@ -22,12 +21,6 @@ use super::{Checksum, Error, Parts};
 /// at once. A larger file needs a multipart upload with a marker. Only the leader may do that,
 /// because one member could discard the upload of another.
 pub const SINGLE_PUT_BYTES_MAX: u64 = 32 << 20;
-
-/// The content of a file in a target.
-pub type Content<'a> = BoxStream<'a, Result<Bytes, Error>>;
-
-/// The paths and the sizes of files, sorted by path.
-pub type Entries<'a> = BoxStream<'a, Result<(String, u64), Error>>;
 
 /// The storage of backups. Paths are relative to it.
 pub enum Target {

@@ -13,15 +13,12 @@
 //! Each letter is the hash of a point in the history. `a` and `y` are full backups, and `a-b` is
 //! the archive file with the changes from `a` to `b`.
 
-use std::fmt;
-use std::str::FromStr;
-
 use futures_util::TryStreamExt;
 use raftkv_log::ClusterId;
 use raftkv_store::moment::Time;
 use serde::{Deserialize, Serialize};
 
-use super::{Error, Name, Target};
+use super::{Error, Name, Target, TimelineId};
 
 /// A deposed leader may still write its token, so the cluster remembers this many.
 const TOKENS_MAX: usize = 8;
@@ -32,39 +29,6 @@ const ANCESTORS_MAX: usize = 8;
 
 /// A larger file is not a list of timelines.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// Eight hexadecimal digits. The first timeline has the default ID, which file names omit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(into = "String", try_from = "String")]
-pub struct TimelineId(pub(crate) u32);
-
-impl fmt::Display for TimelineId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:08x}", self.0)
-    }
-}
-
-impl FromStr for TimelineId {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        u32::from_str_radix(text, 16).map(TimelineId).map_err(|_| "use the 8 digits that `raftkv list-backups` shows")
-    }
-}
-
-impl From<TimelineId> for String {
-    fn from(id: TimelineId) -> Self {
-        id.to_string()
-    }
-}
-
-impl TryFrom<String> for TimelineId {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse()
-    }
-}
 
 /// One history of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -7,9 +7,10 @@ use bytes::{Buf, Bytes};
 use futures_util::TryStreamExt;
 use raftkv_base::blocking;
 use raftkv_log::{WalError, offline};
-use tokio::sync::mpsc::{self, error::TryRecvError};
+use tokio::sync::mpsc::error::TryRecvError;
+use tokio::sync::mpsc::{self};
 
-use super::target::Content;
+use super::content::Content;
 use super::timeline::Timelines;
 use super::{Checksum, Damage, Error, Identities, ListedFile, Target, archive, encryption};
 

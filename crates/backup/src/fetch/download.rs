@@ -11,9 +11,9 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tempfile::NamedTempFile;
 
 use super::Fetch;
+use crate::content::Content;
 use crate::local::{LocalFile, TemporaryCopy};
 use crate::partial_file::unnamed_file;
-use crate::target::Content;
 use crate::{Bucket, Damage, Error, ListedFile, Target, verify};
 
 /// Concurrent downloads of archive files. An hour of changes has up to 720 small ones.

@@ -19,14 +19,13 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use super::full_backups::BACKUP_FILES;
 use super::leader::{FILES_MISSING, Leader};
 use super::poller::Poller;
 use super::writer::Writer;
 use super::{JOURNAL_OFF, Scheduler, put};
 use crate::file::has_right_size;
 use crate::name::{Hash, Name};
-use crate::room::{Room, Space};
+use crate::room::{ARCHIVE_FILES, BACKUP_FILES, Room, Space};
 use crate::status::{Record, Success};
 use crate::target::{SINGLE_PUT_BYTES_MAX, Target};
 use crate::timeline::Timelines;
@@ -42,9 +41,6 @@ pub const FILE_BYTES: u64 = 4 << 20;
 /// The delay after a failure doubles between these.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
-
-/// The inodes for an archive file and for its subdirectory.
-pub const ARCHIVE_FILES: u64 = 2;
 
 /// How many times a member that stops repeats a failed upload.
 const STOP_RETRIES: usize = 4;
@@ -296,9 +292,9 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::Kind;
     use crate::directory::Directory;
-    use crate::timeline::{Claim, Timeline, TimelineId, Tokens};
+    use crate::timeline::{Claim, Timeline, Tokens};
+    use crate::{Kind, TimelineId};
 
     #[tokio::test]
     async fn earlier_file_moves_only_its_own_claim_back() {

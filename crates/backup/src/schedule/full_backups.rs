@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::archiver::{ARCHIVE_FILES, Archiver};
+use super::archiver::Archiver;
 use super::leader::{Leader, warn_if_not_discarded};
 use super::poller::Poller;
 use super::verifier::verify_file;
@@ -24,7 +24,7 @@ use super::{Scheduler, put};
 use crate::listing::Listing;
 use crate::name::{Hash, Kind, Name};
 use crate::retention::Receipt;
-use crate::room::Space;
+use crate::room::{BACKUP_FILES, Space};
 use crate::status::Success;
 use crate::target::Target;
 use crate::{Error, LeaderError, ListedFile, RestorePoint, Scan};
@@ -32,10 +32,6 @@ use crate::{Error, LeaderError, ListedFile, RestorePoint, Scan};
 /// The delay after a failure or a gap doubles between these, up to a quarter of the interval.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
-
-/// The inodes for a backup, its marker and its subdirectory, and for the archive file that ends
-/// there.
-pub const BACKUP_FILES: u64 = 3 + ARCHIVE_FILES;
 
 pub struct FullBackups<'a> {
     pub leader: &'a Leader<'a>,

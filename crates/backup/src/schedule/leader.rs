@@ -15,8 +15,8 @@ use super::poller::{Flag, Poller};
 use crate::name::Name;
 use crate::status::{FailedAttempt, Record, Success};
 use crate::target::Target;
-use crate::timeline::{Head, TimelineId};
-use crate::{Checksum, Error, LeaderError, RestorePoint, Scan};
+use crate::timeline::Head;
+use crate::{Checksum, Error, LeaderError, RestorePoint, Scan, TimelineId};
 
 /// Keeps the record small, because it is in the log and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;

@@ -19,8 +19,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::leader::Leader;
 use crate::name::Hash;
 use crate::status::OtherTimeline;
-use crate::timeline::{Claim, TimelineId, Timelines, Token};
-use crate::{Error, Scan, Target};
+use crate::timeline::{Claim, Timelines, Token};
+use crate::{Error, Scan, Target, TimelineId};
 
 /// A leader that archives changes replaces its token this often, because a clone of a running
 /// machine has the current token, too.
