@@ -1,7 +1,7 @@
 //! Orders leases, stored results and tokens by their deadlines on the store's clock.
 
-use super::defragment::Defragment;
 use super::key::Key;
+use super::relocation::Defragment;
 use super::tree::Tree;
 
 /// Items in expiry order. An item is an arbitrary byte string.

@@ -15,77 +15,13 @@
 //! A *pass* covers the whole state: first its trees, then the values in the history. The history
 //! stores its changes in *chunks* of consecutive revisions.
 
-use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::ControlFlow::{self, Continue};
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use super::history::{Chunk, Side};
+use super::history::Side;
 use super::key::Key;
-use super::leases::Lease;
+use super::relocation::{Defragment, Defragmentation, Relocate};
 use super::state::State;
-use super::stored_results::StoredResult;
-use super::value::Value;
-
-/// A larger allocation has pages of its own, so moving it would free nothing.
-const MOVED_BYTES_MAX: usize = 512 << 10;
-
-/// Visiting an entry takes as long as copying this many bytes, because it misses the CPU cache.
-const VISIT_BYTES: usize = 512;
-
-/// The progress of one pass over a state. The state may change between its steps.
-#[derive(Debug, Default)]
-pub struct Defragmentation {
-    /// The number of finished trees.
-    trees: usize,
-    /// The next key of the current tree.
-    pub(super) key: Vec<u8>,
-    /// The first revision of the current chunk of the history.
-    revision: u64,
-    /// The number of finished changes in that chunk.
-    changes: usize,
-    /// The revision at which the pass ends. Otherwise fast writers could keep it from ending.
-    last_revision: Option<u64>,
-    /// The work that is left in this step.
-    left_bytes: usize,
-}
-
-impl Defragmentation {
-    /// Counts the visit of an entry, or ends the step before it.
-    pub(super) fn visit(&mut self) -> ControlFlow<()> {
-        if self.left_bytes == 0 {
-            return Break(());
-        }
-        self.count(VISIT_BYTES);
-        Continue(())
-    }
-
-    /// Counts copied bytes.
-    fn count(&mut self, bytes: usize) {
-        self.left_bytes = self.left_bytes.saturating_sub(bytes);
-    }
-
-    /// Replaces a value by a copy, unless it is large.
-    fn move_value(&mut self, value: &mut Value) {
-        let (revisions, bytes) = value.parts();
-        if bytes.len() <= MOVED_BYTES_MAX {
-            self.count(bytes.len());
-            *value = Value::new(bytes, revisions);
-        }
-    }
-}
-
-/// A tree with any type of values.
-pub trait Defragment {
-    /// Relocates the entries from the pass' next key on. Breaks at the end of the step.
-    fn defragment(&mut self, pass: &mut Defragmentation) -> ControlFlow<()>;
-}
-
-/// A key or a value in a tree.
-pub trait Relocate {
-    /// Replaces each allocation that is not shared by a copy. By default there is none.
-    fn relocate(&mut self, _pass: &mut Defragmentation) {}
-}
 
 impl State {
     /// Returns whether a snapshot, a backup, a long read or a script holds a copy of this state.
@@ -164,54 +100,6 @@ impl State {
                 *current = written.clone();
             }
             Some(_) | None => written.relocate(pass),
-        }
-    }
-}
-
-impl Relocate for () {}
-impl Relocate for u64 {}
-impl Relocate for Lease {}
-
-impl Relocate for Key {
-    fn relocate(&mut self, pass: &mut Defragmentation) {
-        if self.owns_allocation() {
-            pass.count(self.len());
-            *self = Key::from(&self[..]);
-        }
-    }
-}
-
-impl Relocate for Value {
-    fn relocate(&mut self, pass: &mut Defragmentation) {
-        if self.owners() == 1 {
-            pass.move_value(self);
-        }
-    }
-}
-
-impl Relocate for Arc<str> {
-    fn relocate(&mut self, _: &mut Defragmentation) {
-        if Arc::strong_count(self) == 1 {
-            *self = Arc::from(&**self);
-        }
-    }
-}
-
-impl Relocate for Arc<Chunk> {
-    fn relocate(&mut self, pass: &mut Defragmentation) {
-        let bytes = self.bytes.len() + self.large.len() * VISIT_BYTES;
-        if Arc::strong_count(self) == 1 && bytes <= MOVED_BYTES_MAX {
-            pass.count(bytes);
-            *self = Arc::new(Chunk::clone(self));
-        }
-    }
-}
-
-impl Relocate for StoredResult {
-    fn relocate(&mut self, pass: &mut Defragmentation) {
-        if self.result.is_unique() && self.result.len() <= MOVED_BYTES_MAX {
-            pass.count(self.result.len());
-            self.result = Bytes::copy_from_slice(&self.result);
         }
     }
 }

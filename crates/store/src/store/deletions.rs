@@ -13,8 +13,8 @@ use std::cmp::Reverse;
 
 use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
 
-use super::defragment::{Defragment, Defragmentation, Relocate};
 use super::key::Key;
+use super::relocation::{Defragment, Defragmentation, Relocate};
 use super::tree::Tree;
 use crate::command::KeyRange;
 

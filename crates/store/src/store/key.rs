@@ -8,6 +8,8 @@ use std::ops::Deref;
 
 use triomphe::Arc;
 
+use super::relocation::{Defragmentation, Relocate};
+
 const INLINE_BYTES_MAX: usize = 22;
 
 /// A key. Up to 22 bytes need no allocation.
@@ -59,6 +61,15 @@ impl Deref for Key {
         match &self.0 {
             Storage::Inline(len, bytes) => &bytes[..usize::from(*len)],
             Storage::Allocated(bytes) => bytes,
+        }
+    }
+}
+
+impl Relocate for Key {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        if self.owns_allocation() {
+            pass.count(self.len());
+            *self = Key::from(&self[..]);
         }
     }
 }

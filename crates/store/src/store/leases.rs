@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::deadlines::{Deadlines, prefixed};
-use super::defragment::Defragment;
 use super::key::Key;
+use super::relocation::{Defragment, Relocate};
 use super::tree::{Count, Countable, Seek, Tree};
 
 /// Memory for a lease, and for each of its keys besides the name.
@@ -288,6 +288,8 @@ fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e Election>) -> u32 
 fn id_of(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(bytes.try_into().expect("an ID has eight bytes"))
 }
+
+impl Relocate for Lease {}
 
 #[cfg(test)]
 mod tests {

@@ -34,6 +34,7 @@ mod leases;
 mod observer;
 mod past;
 mod range;
+mod relocation;
 mod replay;
 mod result;
 mod slow_entries;
@@ -54,7 +55,6 @@ pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::builder::StateBuilder;
 pub use self::cost::{Cost, WorkLimit};
-pub use self::defragment::Defragmentation;
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::expiry::EXPIRED_MAX;
 pub use self::history::{Author, Change, Origin, Version};
@@ -63,6 +63,7 @@ pub use self::journal::Journal;
 pub use self::leases::Lease;
 pub(crate) use self::observer::Observer;
 pub use self::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
+pub use self::relocation::Defragmentation;
 pub use self::replay::ReplayError;
 pub use self::result::{
     ApplyError, AuthError, CommandResult, Denial, KeyCount, KeyEntry, OpResult, Output, Page, Results, TxnResult,

@@ -12,8 +12,8 @@
 use bytes::Bytes;
 
 use super::deadlines::Deadlines;
-use super::defragment::Defragment;
 use super::key::Key;
+use super::relocation::{Defragment, Defragmentation, MOVED_BYTES_MAX, Relocate};
 use super::tree::Tree;
 
 /// How long a result is stored. Clients must stop retrying before then.
@@ -120,6 +120,15 @@ impl StoredResults {
 
 fn size_bytes(id: &[u8], stored: &StoredResult) -> u64 {
     (id.len() + stored.result.len()) as u64
+}
+
+impl Relocate for StoredResult {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        if self.result.is_unique() && self.result.len() <= MOVED_BYTES_MAX {
+            pass.count(self.result.len());
+            self.result = Bytes::copy_from_slice(&self.result);
+        }
+    }
 }
 
 #[cfg(test)]

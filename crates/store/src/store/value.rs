@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::relocation::{Defragmentation, MOVED_BYTES_MAX, Relocate};
 use super::tree::{CACHE_LINE_BYTES, Countable};
 
 /// Readers get a copy of a value up to this size, and share larger ones.
@@ -237,6 +238,25 @@ pub(super) fn hash(key: &[u8], value: &[u8], revisions: Revisions) -> u64 {
     let Revisions { create, modify, version, lease } = revisions;
     let numbers = [xxh3_64(key), xxh3_64(value), create, modify, version, lease].map(u64::to_le_bytes);
     xxh3_64(numbers.as_flattened())
+}
+
+impl Defragmentation {
+    /// Replaces a value by a copy, unless it is large.
+    pub(super) fn move_value(&mut self, value: &mut Value) {
+        let (revisions, bytes) = value.parts();
+        if bytes.len() <= MOVED_BYTES_MAX {
+            self.count(bytes.len());
+            *value = Value::new(bytes, revisions);
+        }
+    }
+}
+
+impl Relocate for Value {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        if self.owners() == 1 {
+            pass.move_value(self);
+        }
+    }
 }
 
 #[cfg(test)]

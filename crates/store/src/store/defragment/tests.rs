@@ -2,6 +2,8 @@ use std::collections::BTreeSet;
 
 use super::super::history::Version;
 use super::*;
+use crate::store::leases::Lease;
+use crate::store::relocation::{MOVED_BYTES_MAX, VISIT_BYTES};
 
 const KEYS: usize = 3000;
 

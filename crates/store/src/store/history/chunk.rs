@@ -13,12 +13,13 @@
 //! A *packed* value is a key's revisions, followed by the bytes of its value.
 
 use std::cmp::Ordering;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use integer_encoding::VarIntWriter;
 use raftkv_base::rare_paths::ReplicatedThreshold;
 
 use super::{Change, Side, Version};
+use crate::store::relocation::{Defragmentation, MOVED_BYTES_MAX, Relocate, VISIT_BYTES};
 use crate::store::steps::count_step;
 use crate::store::value::{Value, take_number, try_unpack};
 
@@ -324,4 +325,14 @@ impl Chunk {
 fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = take_number(bytes)?;
     bytes.split_off(..usize::try_from(len).ok()?)
+}
+
+impl Relocate for Arc<Chunk> {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        let bytes = self.bytes.len() + self.large.len() * VISIT_BYTES;
+        if Arc::strong_count(self) == 1 && bytes <= MOVED_BYTES_MAX {
+            pass.count(bytes);
+            *self = Arc::new(Chunk::clone(self));
+        }
+    }
 }

@@ -26,7 +26,7 @@ use raftkv_base::rare_paths::ReplicatedThreshold;
 pub(super) use self::chunk::Start;
 pub use self::chunk::{Author, Chunk, Origin};
 use super::cost::WorkLimit;
-use super::defragment::Defragment;
+use super::relocation::Defragment;
 use super::result::ApplyError;
 use super::tree::{Seek, Tree};
 use super::value::{KeyValue, Revisions, Value, unpack};

@@ -11,7 +11,7 @@ use triomphe::Arc;
 
 use super::Tree;
 use super::node::{Children, Entries, Node, Slots, find};
-use crate::store::defragment::{Defragment, Defragmentation, Relocate};
+use crate::store::relocation::{Defragment, Defragmentation, Relocate};
 
 impl<V: Relocate, S> Defragment for Tree<V, S> {
     fn defragment(&mut self, pass: &mut Defragmentation) -> ControlFlow<()> {
