@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::internal::wal::{Append, Options, SEGMENT_BYTES_MIN, Wal, record};
 
 use super::disk::PlainDisk;

@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use raftkv_cluster::discovery::ClusterView;
+use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
+use raftkv_cluster::{ClusterId, Member};
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, Fitness, JoinRequest};
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::writes::SHARED_COMMAND_BYTES_MAX;
 pub use self::writes::Writes;
-use crate::cluster::{ClusterId, Member};
-use crate::discovery::ClusterView;
-use crate::status::{Lags, NodeStatus, Positions, Verification};
 
 /// The largest command in bytes.
 ///

@@ -119,25 +119,14 @@
 )]
 #![warn(clippy::disallowed_types)]
 
-// This crate has the check, so that cargo stops before it compiles the store.
-#[cfg(not(target_pointer_width = "64"))]
-compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolchain, such as aarch64 or x86_64");
-
-mod advice;
 mod channel;
 mod clock;
-mod cluster;
-pub mod discovery;
-pub mod metrics;
 mod node;
 mod replica;
-pub mod settings;
 mod state_checks;
 mod state_machine;
-pub mod status;
 mod transport;
 mod wal;
-mod window;
 
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
@@ -155,11 +144,11 @@ pub use channel::{
 #[doc(hidden)]
 pub use clock::Stamp;
 pub use clock::Timestamp;
-pub use cluster::{
-    ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
-    URLS_MAX,
-};
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
+pub use raftkv_cluster::{
+    ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
+    URLS_MAX, discovery, metrics, settings, status,
+};
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
 pub use replica::startup::{ListenError, listen_for_peers};
 pub use replica::{

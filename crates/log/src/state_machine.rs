@@ -2,11 +2,11 @@
 
 use std::io::Read;
 
+use raftkv_cluster::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::channel::{Space, WriteSnapshot, Writes};
 use crate::clock::Timestamp;
-use crate::cluster::LogPosition;
 
 /// Why a state machine cannot decode a command or restore a snapshot.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -82,7 +82,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Returns the approximate memory usage of the state. It is called after each entry.
     ///
-    /// A member cannot join if its cap for [`QUOTA_BYTES`](crate::settings::QUOTA_BYTES) is lower.
+    /// A member cannot join if its cap for [`QUOTA_BYTES`](raftkv_cluster::settings::QUOTA_BYTES) is lower.
     fn size_bytes(&self) -> u64 {
         0
     }

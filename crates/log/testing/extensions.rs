@@ -4,13 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_net::Tls;
 use tokio::sync::{mpsc, watch};
 
 use crate::channel::{Commit, Leadership, Request, RequestId, Writes};
 use crate::clock::Stamp;
 use crate::replica::apply::{SharedState, View};
-use crate::settings::{Setting, SharedSettings};
 use crate::{Entry, Handle, PeerUrl, StateMachine};
 
 impl Writes {

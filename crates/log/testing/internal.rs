@@ -6,10 +6,6 @@ pub mod channel {
     pub use crate::channel::*;
 }
 
-pub mod cluster {
-    pub use crate::cluster::*;
-}
-
 pub mod node {
     pub use crate::node::*;
 }
@@ -28,8 +24,4 @@ pub mod transport {
 
 pub mod wal {
     pub use crate::wal::*;
-}
-
-pub mod window {
-    pub use crate::window::*;
 }

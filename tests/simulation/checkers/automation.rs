@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::internal::cluster::{LogPosition, Process};
+use raftkv_cluster::{LogPosition, Process};
 use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, Setting};
 use serde_json::Value;
 use tokio::time::Instant;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::internal::replica::data_dir::{DataDir, SET_ASIDE};
 use raftkv_log::internal::wal::disk_memory::MemoryDisk;
 use raftkv_store::Store;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::internal::cluster::{Member, Profile};
+use raftkv_cluster::{Member, Profile};
 use raftkv_log::status::{NodeStatus, Queues};
 use raftkv_store::Consistency;
 use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use protobuf::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
-use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::internal::wal::{self, Recovered};
 use raftkv_log::offline::EntryContent;
 use raftkv_log::status::Role;

@@ -1,6 +1,6 @@
 //! The client and the monitoring of each process in the cluster with the data.
 
-use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::{Handle, Rejection};
 use raftkv_store::Store;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_log::internal::cluster::BOOTSTRAP;
+use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::internal::replica::Applier;
 use raftkv_log::internal::replica::data_dir::DataDir;
 use raftkv_log::internal::replica::startup::decision::WaitsFor;

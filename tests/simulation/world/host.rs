@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_log::StartError;
 use raftkv_log::discovery::ClusterView;
-use raftkv_log::internal::cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::transport::Event;
 use raftkv_log::internal::wal::disk_memory::MemoryDisk;

@@ -14,13 +14,13 @@ use std::pin::Pin;
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use raftkv_base::window::{Seen, Window};
+use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::internal::channel::{Rejection, RequestId};
-use raftkv_log::internal::cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::internal::transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate, possible_urls,
 };
 use raftkv_log::internal::wal;
-use raftkv_log::internal::window::{Seen, Window};
 use raftkv_log::status::PeerStatus;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;

@@ -5,12 +5,12 @@
 
 use std::fmt;
 
+use raftkv_cluster::settings::TooSmall;
+use raftkv_cluster::{Member, PeerUrl};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::Rejection;
-use crate::cluster::{Member, PeerUrl};
-use crate::settings::TooSmall;
 
 /// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

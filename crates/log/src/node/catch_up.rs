@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 
+use raftkv_cluster::status::{Progress, ProgressState};
+
 use super::core::Core;
 use super::peer_table::PeerTable;
-use crate::status::{Progress, ProgressState};
 
 /// Election timeouts after which a round counts as stuck, for example on a full disk.
 const ROUND_TIMEOUTS_MAX: u64 = 120;

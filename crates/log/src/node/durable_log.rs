@@ -12,6 +12,7 @@ use std::path::Path;
 
 use raft::eraftpb::HardState;
 use raftkv_base::blocking;
+use raftkv_cluster::status::WalStatus;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::{error, info};
@@ -19,7 +20,6 @@ use tracing::{error, info};
 use super::Stopped;
 use super::core::Core;
 use crate::channel::{self, Space};
-use crate::status::WalStatus;
 use crate::transport::{DiskLatency, PeerCheck};
 use crate::wal::writer::{Event, Writer};
 use crate::wal::{Append, FreeSpace};

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::Role;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -17,8 +19,6 @@ use super::failure_detector::FailureDetector;
 use super::members::Members;
 use super::peer_table::PeerTable;
 use crate::channel::Leadership;
-use crate::metrics::Metrics;
-use crate::status::Role;
 
 /// Leadership as this member sees it.
 pub struct Election {
@@ -205,10 +205,10 @@ mod tests {
     use std::collections::BTreeMap;
 
     use raft::eraftpb::{Message, MessageType};
+    use raftkv_cluster::{Member, PeerUrl};
 
     use super::super::tests::{new_core, settle};
     use super::*;
-    use crate::cluster::{Member, PeerUrl};
     use crate::wal::snapshot::Meta;
 
     fn election() -> Election {

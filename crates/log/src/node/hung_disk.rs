@@ -12,12 +12,12 @@
 use std::sync::Arc;
 
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::metrics::Metrics;
 use tracing::{info, warn};
 
 use super::core::{Core, CoreStatus};
 use super::durable_log::DurableLog;
 use super::notice::Notice;
-use crate::metrics::Metrics;
 
 /// The hung disk detector. Times are in ticks.
 pub struct HungDisk {

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use raftkv_cluster::status::FindingKind;
 use serde::{Deserialize, Serialize};
 
-use crate::status::FindingKind;
 use crate::transport::Header;
 
 /// What a member knows about its own integrity. It is both the request and the response.

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+use raftkv_cluster::Member;
 use serde::{Deserialize, Serialize};
 
 use crate::channel::{Change, JoinRequest, RequestId};
-use crate::cluster::Member;
 
 /// A membership change as stored in the context field of raft's `ConfChangeV2`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -69,8 +69,9 @@ pub fn members_with<'a>(members: Vec<Member>, entries: impl Iterator<Item = &'a 
 
 #[cfg(test)]
 mod tests {
+    use raftkv_cluster::PeerUrl;
+
     use super::*;
-    use crate::cluster::PeerUrl;
 
     fn member(id: u64, port: u64) -> Member {
         Member { id, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] }

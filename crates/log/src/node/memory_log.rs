@@ -12,10 +12,10 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raftkv_base::rare_paths::Threshold;
+use raftkv_cluster::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::channel::Writes;
-use crate::cluster::LogPosition;
 use crate::wal::record::entry_bytes;
 
 /// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
@@ -275,9 +275,9 @@ pub fn entry_writes(entry: &Entry) -> u64 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use raftkv_cluster::BOOTSTRAP;
 
     use super::*;
-    use crate::cluster::BOOTSTRAP;
 
     fn entry(index: u64, term: u64) -> Entry {
         Entry { index, term, data: vec![7; 100].into(), ..Entry::default() }

@@ -13,6 +13,8 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::metrics::Reason;
+use raftkv_cluster::{BOOTSTRAP, LogSummary, Process};
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
@@ -26,8 +28,6 @@ use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use crate::clock::Timestamp;
-use crate::cluster::{BOOTSTRAP, LogSummary, Process};
-use crate::metrics::Reason;
 use crate::transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
 use crate::wal::Append;
 use crate::wal::record::entry_bytes;

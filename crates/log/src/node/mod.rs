@@ -86,6 +86,8 @@ use std::time::Duration;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
+use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_cluster::{ClusterId, Process};
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
@@ -117,8 +119,6 @@ pub use self::stopped::Stopped;
 use self::succession::Succession;
 use crate::channel::{self, ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, Space, StateCopy};
 use crate::clock::{Clock, ClockRole};
-use crate::cluster::{ClusterId, Process};
-use crate::metrics::{Metrics, Reason};
 use crate::state_checks::StateChecks;
 use crate::transport::{self, Peers};
 use crate::wal;

@@ -4,9 +4,8 @@
 //! names are part of the log format.
 
 use raft::eraftpb::Entry;
+use raftkv_cluster::{ClusterId, Process};
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::{ClusterId, Process};
 
 /// An entry that the leader generates itself. Its data is JSON. Unlike a write, it has no context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

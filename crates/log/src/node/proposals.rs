@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::metrics::{Metrics, Reason};
 use tokio::task::{JoinError, JoinSet};
 use tracing::debug;
 
@@ -19,7 +20,6 @@ use super::members::Members;
 use super::pending::{Expired, Pending, Proposed};
 use crate::channel::{Rejection, Writes};
 use crate::clock::Clock;
-use crate::metrics::{Metrics, Reason};
 use crate::transport::{ForwardError, Peers};
 
 /// Maximum number of writes per batch.

@@ -5,9 +5,10 @@
 //! cluster's. Such a log may hold the only copy of acknowledged writes. Peers accept no messages
 //! from a removed member, so the handshake itself carries a summary of the log.
 
+use raftkv_cluster::LogSummary;
+
 use super::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use super::{Node, Stopped};
-use crate::cluster::LogSummary;
 use crate::transport::{PeerCheck, PeerRejection};
 
 impl<A: Send + 'static> Node<A> {

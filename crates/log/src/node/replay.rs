@@ -10,6 +10,8 @@
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, EntryType, HardState};
+use raftkv_cluster::settings::SharedSettings;
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
 use tokio::sync::watch;
 
 use super::changes::AppliedChanges;
@@ -22,8 +24,6 @@ use super::retention::{Growth, Retention};
 use super::snapshotter::{Origin, metadata};
 use super::{Policy, Settings, Stopped};
 use crate::channel::{Commit, Conflict};
-use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
-use crate::settings::SharedSettings;
 use crate::wal::Recovered;
 use crate::wal::record::entry_bytes;
 use crate::wal::snapshot::Meta;
@@ -232,13 +232,12 @@ mod tests {
 
     use proptest::prelude::*;
     use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+    use raftkv_cluster::Process;
 
     use super::super::core::Effects;
     use super::super::notice::Notice;
     use super::*;
-    use crate::channel::RequestId;
-    use crate::channel::{Change, Writes};
-    use crate::cluster::Process;
+    use crate::channel::{Change, RequestId, Writes};
     use crate::wal::disk_memory::MemoryDisk;
     use crate::wal::{Append, Options, Wal};
 

@@ -6,15 +6,15 @@
 
 use std::time::Duration;
 
+use raftkv_cluster::discovery::ClusterView;
+use raftkv_cluster::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
+use raftkv_cluster::{ClusterId, LogPosition};
 use tokio::sync::oneshot;
 
 use super::Node;
 use super::call::{Call, call_all, to_json};
 use super::timer::ticks;
 use crate::channel;
-use crate::cluster::{ClusterId, LogPosition};
-use crate::discovery::ClusterView;
-use crate::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
 
 /// How long to wait for the positions. A member that does not respond is left out.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(1);

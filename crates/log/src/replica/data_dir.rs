@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use super::apply::Applier;
 use super::options::{MemoryProbe, StartError};
-use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
-use crate::metrics::Metrics;
 use crate::node::{Policy, Replay, Stopped};
 use crate::state_checks::StateChecks;
 use crate::state_machine::StateMachine;

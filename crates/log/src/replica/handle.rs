@@ -10,6 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_cluster::discovery::Report;
+use raftkv_cluster::settings::SharedSettings;
+use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
+use raftkv_cluster::{ClusterId, PeerUrl};
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -18,11 +22,7 @@ use super::apply::View;
 use super::backup::Backup;
 use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Rejection, Request};
 use crate::clock::Timestamp;
-use crate::cluster::{ClusterId, PeerUrl};
-use crate::discovery::Report;
-use crate::settings::SharedSettings;
 use crate::state_machine::StateMachine;
-use crate::status::{Lags, NodeStatus, Positions, Verification};
 
 /// How long the first stale reads after a restart wait for a leader.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);

@@ -21,6 +21,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use raftkv_base::blocking;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{ClientUrl, PeerUrl, Profile};
 use tokio::runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -39,8 +41,6 @@ pub use self::seen::WINDOW_SIZE;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use self::wiring::{WireOptions, Wired, wire};
-use crate::cluster::{ClientUrl, PeerUrl, Profile};
-use crate::metrics::Metrics;
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal::disk::{DiskError, RealDisk, replace_file};

@@ -19,6 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
+
 pub use self::log_tail::{EntryContent, LogTail};
 use self::new_cluster::NewCluster;
 use super::apply::Applier;
@@ -26,7 +28,6 @@ use super::data_dir::DataDir;
 pub use super::data_dir::{SET_ASIDE, Salvaged};
 use super::options::StartError;
 use super::seen::SeenRequests;
-use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use crate::node::Policy;
 use crate::state_machine::StateMachine;
 use crate::transport::unix_micros;

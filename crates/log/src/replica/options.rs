@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use raftkv_cluster::settings::{MemberSettings, TooSmall};
+use raftkv_cluster::{ClusterId, Member, PeerUrl};
 use raftkv_net::Tls;
 
 use super::apply::ApplyStopped;
 use super::disk_usage::DiskUsage;
 use crate::channel::{ChangeFailure, Conflict};
-use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::node::{self, Policy};
-use crate::settings::{MemberSettings, TooSmall};
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::{Identity, LOG_DIR};
 use crate::wal::locked_disk::Durability;
@@ -37,7 +37,7 @@ pub struct Options {
     pub election_ticks: usize,
     /// How long a request may wait for a leader and for its commit.
     pub request_timeout: Duration,
-    /// This member's values for the service's own [shared settings](crate::settings).
+    /// This member's values for the service's own [shared settings](raftkv_cluster::settings).
     pub settings: MemberSettings,
     /// When to take snapshots, and how many to keep.
     pub snapshots: Policy,

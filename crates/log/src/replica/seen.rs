@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
+use raftkv_base::window::{Seen, Window};
 
 use crate::channel::RequestId;
-use crate::window::{Seen, Window};
 
 /// The number of recent writes that are remembered per member. A write is skipped if this many
 /// later ones have overtaken it. All members must use the same value.

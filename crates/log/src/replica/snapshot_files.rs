@@ -5,7 +5,8 @@
 
 use std::io;
 
-use crate::cluster::LogPosition;
+use raftkv_cluster::LogPosition;
+
 use crate::transport::{SnapshotFiles, SnapshotSink};
 use crate::wal;
 use crate::wal::snapshot::{Incoming, Snapshots};

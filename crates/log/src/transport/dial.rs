@@ -12,12 +12,12 @@ use std::time::Duration;
 use hyper::body::Body;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use raftkv_cluster::PeerUrl;
 use raftkv_net::{Connection, DialError, Port, Tls};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::peer::{Peer, Route};
-use crate::cluster::PeerUrl;
 
 /// The timeout for a DNS lookup, and for each connection attempt.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -8,6 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
+use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
+use raftkv_cluster::{Member, PeerUrl};
 use raftkv_net::{DialError, Tls, explain, is_other_protocol};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::timeout;
@@ -19,8 +21,6 @@ use super::handshake::{discovery_request, invitation, join_request};
 use super::rejection::needs_tls;
 use super::versioned_report::parse_report;
 use crate::channel::{Change, ChangeFailure, Conflict, JoinRequest};
-use crate::cluster::{Member, PeerUrl};
-use crate::discovery::{ClusterView, DiscoveryError, Report};
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

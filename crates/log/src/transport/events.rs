@@ -13,6 +13,8 @@ use std::future;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
+use raftkv_cluster::discovery::ClusterView;
+use raftkv_cluster::{LogSummary, PeerUrl, Process};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -20,8 +22,6 @@ use super::IO_TIMEOUT;
 use super::header::Packet;
 use super::rejection::PeerRejection;
 use crate::channel::{Change, ChangeReply, Rejection, RequestId};
-use crate::cluster::{LogSummary, PeerUrl, Process};
-use crate::discovery::ClusterView;
 
 /// An event for the node.
 ///

@@ -16,11 +16,11 @@ use http_body_util::Full;
 use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request};
 use parking_lot::Mutex;
-
-use super::rejection::{PeerRejection, RequestError};
-use crate::cluster::{
+use raftkv_cluster::{
     ClusterId, LogSummary, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids, parse_hex,
 };
+
+use super::rejection::{PeerRejection, RequestError};
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of proposals.
@@ -367,8 +367,9 @@ pub fn urls(headers: &HeaderMap) -> Option<Vec<PeerUrl>> {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_cluster::ClientUrl;
+
     use super::*;
-    use crate::cluster::ClientUrl;
 
     fn process() -> Process {
         let client_urls = vec![ClientUrl::parse("https://kv.example:443").unwrap()];

@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use hyper::HeaderMap;
 use parking_lot::Mutex;
+use raftkv_cluster::PeerUrl;
 
 use super::handshake;
 use super::rejection::{PeerRejection, RequestError};
-use crate::cluster::PeerUrl;
 
 /// Further URLs are ignored until the next [`InboundPeers::take`]. Their members will connect
 /// again.

@@ -16,6 +16,7 @@ use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use raftkv_cluster::discovery::{ClusterView, Report};
 use raftkv_net::{Connection, ConnectionRejection, Protocol};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -35,7 +36,6 @@ use super::stream::send::MessageStream;
 use super::supervisor::Supervisor;
 use super::versioned_report::VersionedReport;
 use super::{IO_TIMEOUT, reverse};
-use crate::discovery::{ClusterView, Report};
 
 /// The header timeout of a connection's first request. Silent connections would otherwise exhaust
 /// the connection limit and lock out members.

@@ -77,6 +77,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::PeerStatus;
+use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -97,9 +100,6 @@ pub use self::startup_port::{StartupPort, record_inbound_peer};
 use self::supervisor::Supervisor;
 pub use self::versioned_report::VersionedReport;
 use crate::channel::{Rejection, RequestId};
-use crate::cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
-use crate::metrics::Metrics;
-use crate::status::PeerStatus;
 
 /// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);

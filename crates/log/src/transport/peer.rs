@@ -16,6 +16,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use raftkv_base::LogThrottle;
+use raftkv_base::window::{Seen, Window};
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::PeerStatus;
+use raftkv_cluster::{ClusterId, PeerUrl, metrics};
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -25,10 +29,6 @@ use super::outbox::Outbox;
 use super::rejection::PeerRejection;
 use super::reverse_slot::ReverseSlot;
 use super::snapshot::progress::Transfers;
-use crate::cluster::{ClusterId, PeerUrl};
-use crate::metrics::{self, Metrics};
-use crate::status::PeerStatus;
-use crate::window::{Seen, Window};
 
 /// The size of the deduplication window. Frames on different connections may be reordered by this
 /// many.

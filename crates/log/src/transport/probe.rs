@@ -10,6 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
+use raftkv_cluster::metrics;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -17,7 +18,6 @@ use super::exchange::{PeerResponse, describe_failure, exchange};
 use super::handshake::PROBING;
 use super::peer::Peer;
 use super::shared::Shared;
-use crate::metrics;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// After a longer round trip, the peer's clock is known too imprecisely for the cluster's time.

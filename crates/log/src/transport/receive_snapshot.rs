@@ -12,6 +12,7 @@ use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::Incoming;
 use raft::eraftpb::{Message, MessageType};
+use raftkv_cluster::LogPosition;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -27,7 +28,6 @@ use super::snapshot::{
     SnapshotSink,
 };
 use crate::channel;
-use crate::cluster::LogPosition;
 
 type Sink = Box<dyn SnapshotSink>;
 

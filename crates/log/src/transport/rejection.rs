@@ -5,10 +5,10 @@
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
+use raftkv_cluster::advice::MOVE_FROM_0_2;
 use strum::VariantArray;
 
 use super::frame::FrameError;
-use crate::advice::MOVE_FROM_0_2;
 
 /// The header that carries the error token.
 pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-rejection");

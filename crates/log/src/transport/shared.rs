@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_cluster::metrics::{Metrics, Reason};
 use raftkv_net::{Connection, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -21,7 +22,6 @@ use super::known_peers::KnownPeers;
 use super::peer::Peer;
 use super::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
 use super::tasks::Tasks;
-use crate::metrics::{Metrics, Reason};
 
 /// The memory limit of all request bodies. The listener rejects further requests with 503.
 pub const BODY_BYTES_MAX: usize = 64 << 20;

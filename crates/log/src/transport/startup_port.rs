@@ -14,6 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use raftkv_cluster::discovery::Report;
 use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -25,7 +26,6 @@ use super::handshake::DISCOVERY;
 use super::inbound_peers::InboundPeers;
 use super::rejection::NEEDS_TLS_RESPONSE;
 use super::versioned_report::VersionedReport;
-use crate::discovery::Report;
 
 /// Bounds the memory of stalled TLS handshakes.
 const CONNECTIONS_MAX: usize = 256;

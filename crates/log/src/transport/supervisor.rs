@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{ClusterId, Member, PeerUrl, metrics};
 
 use super::discover::{discover, find_duplicate, possible_urls};
 use super::handshake::{Incarnation, Requester};
@@ -15,8 +17,6 @@ use super::peer::Peer;
 use super::rejection::{PeerRejection, RequestError};
 use super::shared::Shared;
 use super::{probe, stream};
-use crate::cluster::{ClusterId, Member, PeerUrl};
-use crate::metrics::{self, Metrics};
 
 /// The maximum number of connected peers that the log does not list yet.
 const UNLISTED_PEERS_MAX: usize = 64;
@@ -207,13 +207,13 @@ fn remove_metrics(metrics: &Metrics, peer: u64) {
 mod tests {
     use std::sync::Arc;
 
+    use raftkv_cluster::Process;
     use tokio::sync::mpsc;
     use tokio_util::sync::CancellationToken;
 
     use super::super::Settings;
     use super::super::tests::NoSnapshots;
     use super::*;
-    use crate::cluster::Process;
 
     /// The log lists the peer just as it times out.
     #[tokio::test]

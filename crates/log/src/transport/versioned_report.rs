@@ -4,13 +4,13 @@
 //! Version 0.2 sends and expects a bare report. So neither version can read the other's, and an
 //! empty member of either one waits instead of bootstrapping or joining.
 
+use raftkv_cluster::PeerUrl;
+use raftkv_cluster::advice::MOVE_FROM_0_2;
+use raftkv_cluster::discovery::{DiscoveryError, Report};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::handshake::{VERSION_OF_0_2, VERSIONS};
-use crate::advice::MOVE_FROM_0_2;
-use crate::cluster::PeerUrl;
-use crate::discovery::{DiscoveryError, Report};
 
 /// A report as a process serves it.
 #[derive(Debug, Serialize)]

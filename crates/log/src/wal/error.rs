@@ -4,9 +4,10 @@
 
 use std::path::PathBuf;
 
+use raftkv_cluster::advice::MOVE_FROM_0_2;
+
 use super::disk::DiskError;
 use super::mark::{Mark, Marked};
-use crate::advice::MOVE_FROM_0_2;
 
 /// What an operator can do about lost or corrupt files.
 const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, the next start sets the files \

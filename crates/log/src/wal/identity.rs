@@ -10,12 +10,12 @@ use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftkv_cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 use rustix::fs::OFlags;
 
 use super::disk::{Disk, create_private_dir, failed, open_at, read_all, replace_file};
 use super::error::Error;
 use super::segment;
-use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 
 const LOCK: &str = "LOCK";
 /// The name of the identity file within a data directory.

@@ -16,18 +16,17 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use raft::eraftpb::HardState;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{LogPosition, Member};
 
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::identity::IDENTITY;
 use super::record::{self, FRAME_BYTES_MAX};
-use super::recovery;
 use super::replay::Replay;
 use super::segment::{self, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
 use super::spare::{self, Spare};
-use super::{Append, FreeSpace, Options, Recovered};
-use crate::cluster::{LogPosition, Member};
-use crate::metrics::Metrics;
+use super::{Append, FreeSpace, Options, Recovered, recovery};
 
 /// An open log. It blocks on the disk, so [`Writer`](super::writer::Writer) runs it on its own
 /// thread.

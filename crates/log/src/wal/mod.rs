@@ -56,6 +56,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft::eraftpb::{Entry, HardState};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, Member};
 
 use self::disk::Disk;
 pub use self::entries::Entries;
@@ -65,7 +66,6 @@ pub use self::log::Wal;
 use self::replay::Replay;
 pub use self::scrubber::{ScrubError, Scrubber};
 pub use self::segment::SEGMENT_BYTES_MIN;
-use crate::cluster::{BOOTSTRAP, LogPosition, Member};
 
 /// The settings of a log.
 #[derive(Debug, Clone)]

@@ -6,9 +6,8 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
+use raftkv_cluster::Member;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-use crate::cluster::Member;
 
 /// The maximum length of a frame, including its header. It is the same on all nodes and exceeds
 /// every configurable limit.
@@ -300,9 +299,9 @@ mod tests {
     //! cause no panic.
 
     use proptest::prelude::*;
+    use raftkv_cluster::PeerUrl;
 
     use super::*;
-    use crate::cluster::PeerUrl;
 
     fn put(out: &mut Vec<u8>, record: &Record) {
         match record {

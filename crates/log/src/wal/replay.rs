@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::HardState;
+use raftkv_cluster::{BOOTSTRAP, LogPosition, Member};
 
 use super::record::Record;
 use super::terms::Terms;
-use crate::cluster::{BOOTSTRAP, LogPosition, Member};
 
 /// The state built from the records applied so far.
 #[derive(Debug, Default)]

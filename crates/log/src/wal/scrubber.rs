@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raftkv_base::blocking::Throttle;
+use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use tracing::warn;
 
 use super::disk::{Disk, DiskError};
@@ -18,7 +19,6 @@ use super::log::Stats;
 use super::mark::clear_reloaded;
 use super::snapshot::Snapshots;
 use super::{Error, Wal, recovery, segment, set_aside};
-use crate::cluster::{BOOTSTRAP, LogPosition};
 
 /// Dropping a whole file from the page cache at once would occupy a CPU for many milliseconds.
 const CACHE_DROP_STEP_BYTES: u64 = 2 << 20;

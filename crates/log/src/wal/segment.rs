@@ -8,11 +8,11 @@
 use std::path::{Path, PathBuf};
 
 use raftkv_base::rare_paths::Threshold;
+use raftkv_cluster::parse_hex;
 
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::record::seal_frame;
-use crate::cluster::parse_hex;
 
 /// The minimum WAL segment size: 16 MiB, twice the maximum frame length.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;

@@ -20,6 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raftkv_cluster::{BOOTSTRAP, LogPosition, parse_hex};
+
 pub use self::backup_meta::BackupMeta;
 use self::format::SnapshotWriter;
 pub use self::format::{MAGIC, SnapshotReader, Trailer};
@@ -28,7 +30,6 @@ use self::synced_appender::{Destination, Outgoing, SyncedAppender};
 use super::disk::Disk;
 use super::error::Error;
 use super::identity::SNAPSHOT_DIR;
-use crate::cluster::{BOOTSTRAP, LogPosition, parse_hex};
 
 const SUFFIX: &str = ".snap";
 /// The suffix of a file that is being written or received.

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use raftkv_cluster::metrics::Metrics;
 
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::segment::{HEADER_BYTES, draft_path};
 use super::{FreeSpace, Options};
-use crate::metrics::Metrics;
 
 const NAME: &str = "spare";
 const UNFINISHED: &str = "spare.new";

@@ -5,7 +5,7 @@
 //! Terms change rarely, so they are run-length encoded. For example, if the entries 5 to 9 have the
 //! terms 2, 2, 2, 3, 3, there are two runs: term 2 from index 5, and term 3 from index 8.
 
-use crate::cluster::LogPosition;
+use raftkv_cluster::LogPosition;
 
 /// Contiguous indexes and the term of each entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

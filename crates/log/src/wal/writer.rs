@@ -24,6 +24,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::thread::{self, JoinHandle};
 
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::WalStatus;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 pub use self::log_thread::Event;
@@ -34,8 +36,6 @@ use super::log::Stats;
 use super::record::FRAME_BYTES_MAX;
 use super::spare::Spare;
 use super::{Append, Error, FreeSpace, Wal};
-use crate::metrics::Metrics;
-use crate::status::WalStatus;
 
 /// The handle to the log thread.
 ///

@@ -11,6 +11,8 @@ use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
+use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
 
 use self::choices::{any_change, any_message};
 use super::admit::{AdmitError, admit};
@@ -21,8 +23,6 @@ use super::members::Members;
 use super::notice::Notice;
 use super::snapshotter::{conf_state, metadata};
 use crate::channel::{Change, Directory, JoinRequest, RequestId, Writes};
-use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
-use crate::discovery::{ClusterView, EmptyDirectory, Report};
 use crate::wal::Append;
 use crate::wal::snapshot::Meta;
 

@@ -6,13 +6,13 @@ use bytes::{Bytes, BytesMut};
 use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use raft::eraftpb::Message;
+use raftkv_cluster::Process;
 
 use super::frame::testing::{FRAME_OVERHEAD_BYTES, decode_one};
 use super::frame::{self, Decoder, Frame, FrameError, KEEP_ALIVE};
 use super::handshake::{LocalIdentity, PROPOSE, Requester};
 use super::propose::{decode_proposals, decode_results, encode_proposals, encode_results};
 use super::rejection::{PeerRejection, REJECTION};
-use crate::cluster::Process;
 
 fn process() -> Process {
     Process { directory_id: 0xabc, boot: 7, ..Process::default() }
@@ -134,9 +134,9 @@ pub fn handshake(bytes: &[u8]) {
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     use protobuf::Message as _;
     use raft::eraftpb::{Entry, MessageType};
+    use raftkv_cluster::PeerUrl;
 
     use crate::channel::{Rejection, RequestId};
-    use crate::cluster::PeerUrl;
 
     let mut message = Message { from: 2, to: 1, term: 3, index: 4, log_term: 3, commit: 4, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use arbitrary::{Result, Unstructured};
 use raft::eraftpb::{Entry, HardState};
+use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl};
 
 use super::disk::Disk;
 use super::disk_memory::MemoryDisk;
@@ -18,7 +19,6 @@ use super::record::{self, FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, Malformed, Rec
 use super::segment::{self, HEADER_BYTES, SegmentHeader};
 use super::snapshot::{Meta, SnapshotReader, Snapshots};
 use super::{Append, Error, Options, Recovered, Wal, recovery};
-use crate::cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl};
 
 /// Small segments with space for a few frames.
 const SEGMENT_BYTES: u64 = HEADER_BYTES + 1024;

@@ -7,6 +7,7 @@
 //! - [`hex()`] encodes bytes as text.
 //! - [`blocking`] keeps blocking work off the async threads.
 //! - [`rare_paths`] lets the simulation reach code that a real workload seldom runs.
+//! - [`window`] detects duplicates in a sequence of numbers.
 
 mod backoff;
 pub mod blocking;
@@ -15,6 +16,7 @@ mod hex;
 mod keyed_locks;
 mod log_throttle;
 pub mod rare_paths;
+pub mod window;
 
 pub use self::backoff::Backoff;
 pub use self::counted::counted;

@@ -9,9 +9,9 @@ use raft::eraftpb::{
     SnapshotMetadata,
 };
 use raft::{ReadState, Ready};
+use raftkv_cluster::LogPosition;
 
 use super::{Core, Restoring, Vote, WaitingMessages};
-use crate::cluster::LogPosition;
 use crate::wal::Append;
 
 /// What the caller must do after an iteration.

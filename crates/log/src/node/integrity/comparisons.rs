@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raft::eraftpb::{Message, MessageType};
+use raftkv_cluster::status::FindingKind;
 
 use crate::node::core::Core;
 use crate::node::integrity_report::{Comparison, is_quorum};
 use crate::node::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use crate::node::memory_log::extend_hash;
 use crate::state_checks::StateChecks;
-use crate::status::FindingKind;
 use crate::transport::{Hashes, Header};
 
 /// How a peer differs from this member.
@@ -166,10 +166,10 @@ impl Comparisons {
 #[cfg(test)]
 mod tests {
     use raft::eraftpb::Entry;
+    use raftkv_cluster::status::FindingKind::{Log, State};
 
     use super::*;
     use crate::node::tests::{new_core, settle};
-    use crate::status::FindingKind::{Log, State};
 
     fn entry(index: u64, term: u64, data: &'static str) -> Entry {
         Entry { index, term, data: data.into(), ..Entry::default() }

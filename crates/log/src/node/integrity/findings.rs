@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use raftkv_cluster::metrics::{Kind, Metrics};
+use raftkv_cluster::status::{Finding, FindingKind};
 use tracing::{error, info};
 
 use crate::clock::Clock;
-use crate::metrics::{Kind, Metrics};
 use crate::node::integrity_report::Faults;
-use crate::status::{Finding, FindingKind};
 
 /// The last finding of each member and kind.
 pub struct Findings {

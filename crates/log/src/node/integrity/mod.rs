@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use raft::eraftpb::MessageType;
+use raftkv_cluster::status::{FindingKind, Verification};
 use tokio::sync::oneshot;
 
 use self::comparisons::{Comparisons, Difference};
@@ -37,7 +38,6 @@ use super::members::Members;
 use super::{NodeIo, Settings, Stopped};
 use crate::channel;
 use crate::state_checks::StateChecks;
-use crate::status::{FindingKind, Verification};
 use crate::transport::{Header, Packet, Peers};
 
 /// Election timeouts to wait for the reports that show which of two differing members is wrong.

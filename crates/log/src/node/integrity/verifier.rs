@@ -8,15 +8,15 @@ use std::io;
 use std::time::Duration;
 
 use raftkv_base::{Backoff, blocking};
+use raftkv_cluster::LogPosition;
+use raftkv_cluster::status::FindingKind;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::warn;
 
-use crate::cluster::LogPosition;
 use crate::node::commits::Commits;
 use crate::node::integrity_report::Faults;
 use crate::node::timer::ticks;
-use crate::status::FindingKind;
 use crate::wal::{ScrubError, Scrubber};
 
 /// Backoff before files that were bad or unreadable are verified again. The regular verification

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::{Member, PeerUrl};
+use raftkv_cluster::{Member, PeerUrl};
 
 #[derive(Debug, Default)]
 pub struct AddressBook {

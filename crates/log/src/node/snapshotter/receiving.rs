@@ -10,9 +10,9 @@
 
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::LogPosition;
 
 use super::tasks::{Received, Tasks};
-use crate::cluster::LogPosition;
 use crate::node::core::Core;
 
 /// The received snapshots that are neither installed nor deleted yet.

@@ -4,7 +4,8 @@
 //! in a new segment. Once entry 500 is applied, the member takes a snapshot, which makes all older
 //! files unnecessary.
 
-use crate::cluster::BOOTSTRAP;
+use raftkv_cluster::BOOTSTRAP;
+
 use crate::node::core::Core;
 use crate::node::durable_log::DurableLog;
 

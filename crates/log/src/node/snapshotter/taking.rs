@@ -10,18 +10,18 @@
 //! An entry is *published* once the node has passed it to the service. Times are in ticks.
 
 use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::status::SnapshotStatus;
+use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use tracing::{info, warn};
 
 use super::meta::copy_state;
 use super::repair::Repair;
 use super::tasks::{Taken, Tasks};
-use crate::cluster::{BOOTSTRAP, LogPosition};
 use crate::node::commits::Commits;
 use crate::node::core::Core;
 use crate::node::durable_log::DurableLog;
 use crate::node::members::Members;
 use crate::node::retention::{Growth, Retention};
-use crate::status::SnapshotStatus;
 use crate::wal;
 
 /// Ticks before a failed snapshot is retried. On a full disk, a write that frees space also

@@ -1,9 +1,10 @@
 //! Tests of membership changes requested by operators and forwarded by other members.
 
+use raftkv_cluster::Process;
+
 use super::leader::Leader;
 use super::*;
 use crate::channel::{Conflict, Directory, JoinRequest};
-use crate::cluster::Process;
 use crate::node::call::{Call, to_json};
 use crate::node::logged_change::LoggedChange;
 

@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use raftkv_cluster::status::FindingKind;
+use raftkv_cluster::status::FindingKind::{File, Log, Memory, State};
 use serde_json::json;
 
 use super::*;
 use crate::node::call::{Call, to_json};
 use crate::node::integrity_report::IntegrityReport;
-use crate::status::FindingKind::{self, File, Log, Memory, State};
 use crate::transport::Hashes;
 use crate::wal::disk::Disk;
 use crate::wal::mark::Mark;

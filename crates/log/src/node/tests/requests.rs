@@ -1,9 +1,9 @@
 //! Tests of client reads and writes across leader failures.
 
 use proptest::prelude::*;
+use raftkv_cluster::status::ProgressState;
 
 use super::*;
-use crate::status::ProgressState;
 
 type Outcomes = Result<Vec<Result<(), Rejection>>, ForwardError>;
 

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use raft::eraftpb::HardState;
+use raftkv_cluster::{ClusterId, Member, bootstrap_hash};
 
-use crate::cluster::{ClusterId, Member, bootstrap_hash};
 use crate::replica::data_dir::Salvaged;
 use crate::replica::options::StartError;
 use crate::replica::seen::SeenRequests;

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeSet;
 
+use raftkv_cluster::{Member, PeerUrl, format_members};
+
 use super::decision::WaitsFor::Address;
 use super::decision::{Blocked, wait};
-use crate::cluster::{Member, PeerUrl, format_members};
 use crate::replica::options::{StartError, Startup};
 
 /// How this machine can be addressed.

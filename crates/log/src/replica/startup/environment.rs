@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
+use raftkv_cluster::{Member, PeerUrl};
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
 use tracing::info;
@@ -16,8 +18,6 @@ use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
 use crate::channel::{ChangeFailure, JoinRequest};
-use crate::cluster::{Member, PeerUrl};
-use crate::discovery::{ClusterView, DiscoveryError, Report};
 use crate::replica::options::{StartError, Startup};
 use crate::transport::{self, InboundPeers, StartupPort};
 

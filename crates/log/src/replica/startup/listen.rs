@@ -5,13 +5,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use raftkv_cluster::PeerUrl;
 use raftkv_net::source_address;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::info;
 
-use crate::cluster::PeerUrl;
 use crate::replica::options::StartError;
 
 /// Timeout for resolving a host name.

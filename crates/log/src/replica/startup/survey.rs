@@ -7,10 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftkv_base::blocking;
+use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
+use raftkv_cluster::{ClusterId, PeerUrl};
 use tokio::task::JoinSet;
-
-use crate::cluster::{ClusterId, PeerUrl};
-use crate::discovery::{ClusterView, DiscoveryError, Report};
 
 /// The maximum number of URLs in a survey. Further ones count as unreachable.
 const URLS_MAX: usize = 256;

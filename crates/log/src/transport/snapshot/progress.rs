@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use raftkv_cluster::metrics;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::SnapshotProgress;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 use super::{RESPONSE_TIMEOUT, STALL_TIMEOUT};
-use crate::metrics::{self, Metrics};
-use crate::status::SnapshotProgress;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -2,9 +2,10 @@
 
 use std::sync::LazyLock;
 
+use raftkv_cluster::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
+
 use super::*;
 use crate::channel::{Change, ChangeFailure, Conflict, Directory, JoinRequest};
-use crate::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 
 impl Node {
     /// Responds to the next request for the node's view. `None` drops the request.

@@ -89,7 +89,7 @@ async fn full_outbox_reports_the_peer_as_unreachable() {
     one.event("the stream", |event| matches!(event, Event::StreamOpened { peer: 2 }).then_some(())).await;
     one.send((0..80).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.unreachable(2).await;
-    let dropped = one.metrics.peer_dropped_messages.get_or_create(&crate::metrics::Peer { peer: 2 }).get();
+    let dropped = one.metrics.peer_dropped_messages.get_or_create(&raftkv_cluster::metrics::Peer { peer: 2 }).get();
     assert!((40..=49).contains(&dropped), "{dropped} of 80 appends of 1 MiB were dropped, with a limit of 32 MiB");
     let status = one.transport.status();
     assert!(status[0].queued_bytes <= 32 << 20, "{status:?}");

@@ -17,6 +17,7 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raft::eraftpb::{Entry, MessageType};
+use raftkv_cluster::metrics::Reason;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
@@ -26,7 +27,6 @@ use super::forward::CALL_BYTES_MAX;
 use super::frame::{Decoder, encode};
 use super::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, SNAPSHOT, STREAM};
 use super::*;
-use crate::metrics::Reason;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;
 const DEADLINE: Duration = Duration::from_secs(20);

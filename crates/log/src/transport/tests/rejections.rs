@@ -1,7 +1,8 @@
 //! Tests of rejected requests, responses and frames.
 
+use raftkv_cluster::discovery::Report;
+
 use super::*;
-use crate::discovery::Report;
 use crate::transport::frame::FRAME_ENTRIES_MAX;
 
 #[tokio::test]

@@ -5,9 +5,9 @@ use std::sync::Condvar;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use raft::eraftpb::Snapshot;
+use raftkv_cluster::LogPosition;
 
 use super::*;
-use crate::cluster::LogPosition;
 
 /// The size of a large snapshot.
 const SIZE_BYTES: u64 = 64 << 20;
@@ -285,9 +285,12 @@ async fn large_snapshot_uses_bounded_memory() {
     assert!(in_flight <= IN_FLIGHT_MAX, "{in_flight} bytes were read and not yet written");
     one.until("the end of the transfer", |one| one.transport.status()[0].snapshot.is_none()).await;
     two.until("the end of the transfer", |two| two.transport.status()[0].snapshot.is_none()).await;
-    assert_eq!(one.metrics.peer_snapshot_sent_bytes.get_or_create(&crate::metrics::Peer { peer: 2 }).get(), SIZE_BYTES);
     assert_eq!(
-        two.metrics.peer_snapshot_received_bytes.get_or_create(&crate::metrics::Peer { peer: 1 }).get(),
+        one.metrics.peer_snapshot_sent_bytes.get_or_create(&raftkv_cluster::metrics::Peer { peer: 2 }).get(),
+        SIZE_BYTES
+    );
+    assert_eq!(
+        two.metrics.peer_snapshot_received_bytes.get_or_create(&raftkv_cluster::metrics::Peer { peer: 1 }).get(),
         SIZE_BYTES
     );
     one.close().await;

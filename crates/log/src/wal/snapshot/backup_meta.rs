@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use raftkv_cluster::ClusterId;
 use serde::Deserialize;
-
-use crate::cluster::ClusterId;
 
 /// The fields of [`Meta`](super::Meta) that carry over from a backup to the new cluster.
 ///

@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LearnerReason, LogPosition, Member, Process, ReplacedMember};
 use serde::{Deserialize, Serialize};
-
-use crate::cluster::{BOOTSTRAP, ClusterId, LearnerReason, LogPosition, Member, Process, ReplacedMember};
 
 /// A snapshot's log position, and the cluster membership at that position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,10 +5,11 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftkv_cluster::{Member, PeerUrl, Process};
+
 use super::format::{BLOCK_BYTES_MAX, SnapshotWriter};
 use super::synced_appender::SyncedAppender;
 use super::{Incoming, Meta, SnapshotReader, Snapshots, Trailer};
-use crate::cluster::{Member, PeerUrl, Process};
 use crate::wal::Error;
 use crate::wal::disk::{Disk, RealDisk};
 use crate::wal::disk_memory::MemoryDisk;

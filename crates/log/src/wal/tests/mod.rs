@@ -14,14 +14,14 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use raft::eraftpb::{Entry, HardState};
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{LogPosition, Member};
 
 use super::disk::{Disk, RealDisk};
 use super::disk_memory::MemoryDisk;
 use super::record::FRAME_BYTES_MAX;
 use super::segment::{HEADER_BYTES, SegmentHeader};
 use super::{Append, Error, FreeSpace, Options, Recovered, SEGMENT_BYTES_MIN, Wal, record, segment};
-use crate::cluster::{LogPosition, Member};
-use crate::metrics::Metrics;
 
 /// Small segments with space for a few frames.
 const SEGMENT_BYTES: u64 = HEADER_BYTES + 1024;
@@ -39,7 +39,7 @@ pub(super) const fn position(index: u64, term: u64) -> LogPosition {
 }
 
 fn initial_members() -> Vec<Member> {
-    vec![Member { id: 1, urls: vec![crate::cluster::PeerUrl::parse("http://a:1").unwrap()] }]
+    vec![Member { id: 1, urls: vec![raftkv_cluster::PeerUrl::parse("http://a:1").unwrap()] }]
 }
 
 fn create(disk: &MemoryDisk) -> Result<Wal, Error> {

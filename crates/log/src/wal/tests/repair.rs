@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use raftkv_cluster::BOOTSTRAP;
+
 use super::*;
-use crate::cluster::BOOTSTRAP;
 use crate::wal::identity::Identity;
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{ScrubError, Scrubber};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{LogPosition, PeerUrl, Profile};
+use crate::{LogPosition, PeerUrl, Profile};
 
 /// The status of a node, and what it knows about the other members.
 #[derive(Debug, Clone, Serialize)]
@@ -80,7 +80,7 @@ pub enum FindingKind {
 }
 
 impl FindingKind {
-    pub(crate) const ALL: [Self; 4] = [Self::Log, Self::State, Self::Memory, Self::File];
+    pub const ALL: [Self; 4] = [Self::Log, Self::State, Self::Memory, Self::File];
 
     /// Returns the name in JSON and in the metrics.
     pub fn name(self) -> &'static str {
@@ -93,7 +93,7 @@ impl FindingKind {
     }
 }
 
-/// The result of [`Handle::verify`](crate::Handle::verify).
+/// The result of `Handle::verify`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verification {
     /// The members that have completed their checks, with or without a finding.
@@ -211,7 +211,7 @@ pub struct Position {
     /// The members that a leader has heard from within the last election timeout.
     pub followers: Vec<u64>,
     /// The largest state that its memory can hold now, from
-    /// [`Handle::report_capacity`](crate::Handle::report_capacity).
+    /// `Handle::report_capacity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity_bytes: Option<u64>,
 }

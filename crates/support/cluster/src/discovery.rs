@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterId, Member, PeerUrl, ReplacedMember};
 use crate::settings::Requirements;
+use crate::{ClusterId, Member, PeerUrl, ReplacedMember};
 
 /// The state of the process at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,22 @@
 //! Members, their peer URLs, and the identity of a cluster.
 //!
-//! All layers of the crate share these types. They are stored in the log and sent to peers as JSON,
-//! so their field names are part of those formats.
+//! The node, the WAL and the transport share these types. They are stored in the log and sent to
+//! peers as JSON, so their field names are part of those formats.
+//!
+//! The modules have the rest of what a member knows about its cluster: the [`discovery`] reports,
+//! the shared [`settings`], the [`status`] and the [`metrics`].
+
+#![warn(clippy::disallowed_types)]
+
+// This crate has the check, so that cargo stops before it compiles the store.
+#[cfg(not(target_pointer_width = "64"))]
+compile_error!("raftkv requires a 64-bit target; use a 64-bit system and toolchain, such as aarch64 or x86_64");
+
+pub mod advice;
+pub mod discovery;
+pub mod metrics;
+pub mod settings;
+pub mod status;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -206,7 +221,7 @@ impl PeerUrl {
         self.port
     }
 
-    pub(crate) fn with_port(&self, port: u16) -> Self {
+    pub fn with_port(&self, port: u16) -> Self {
         PeerUrl { port, ..self.clone() }
     }
 
@@ -221,7 +236,7 @@ impl PeerUrl {
     }
 
     /// Returns the form for disks and for other members, which all versions can parse.
-    pub(crate) fn canonical(&self) -> String {
+    pub fn canonical(&self) -> String {
         format!("http://{}:{}", self.host, self.port)
     }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The limit for [`StateMachine::size_bytes`](crate::StateMachine::size_bytes), which the service
+/// The limit for `StateMachine::size_bytes`, which the service
 /// enforces. The log keeps a member from joining or voting if its cap is too low for the state.
 pub const QUOTA_BYTES: &str = "quota-bytes";
 
@@ -113,7 +113,7 @@ impl SharedSettings {
     }
 
     /// Returns what a new voter needs while the state has this size.
-    pub(crate) fn requirements(&self, state_bytes: u64) -> Requirements {
+    pub fn requirements(&self, state_bytes: u64) -> Requirements {
         let own_cap = self.own.get(QUOTA_BYTES).and_then(|quota| quota.cap);
         let lowest_cap = self.lowest_cap(QUOTA_BYTES).or(own_cap).unwrap_or(UNLIMITED);
         // A full store may exceed its quota. It must still accept a machine of the same size as its
@@ -151,7 +151,7 @@ pub struct TooSmall {
 
 impl Requirements {
     /// Checks that a member with these settings can hold the state.
-    pub(crate) fn check(&self, member: &MemberSettings) -> Result<(), TooSmall> {
+    pub fn check(&self, member: &MemberSettings) -> Result<(), TooSmall> {
         match member.get(QUOTA_BYTES).and_then(|quota| quota.cap) {
             Some(cap_bytes) if cap_bytes < self.state_bytes => {
                 Err(TooSmall { cap_bytes, state_bytes: self.state_bytes })
@@ -161,7 +161,7 @@ impl Requirements {
     }
 
     /// Describes each setting that a voter with these settings would reduce.
-    pub(crate) fn reductions(&self, member: &MemberSettings) -> Vec<String> {
+    pub fn reductions(&self, member: &MemberSettings) -> Vec<String> {
         let mut reductions = Vec::new();
         for (name, value) in &self.values {
             if let Some(cap) = member.get(name).and_then(|setting| setting.cap)
