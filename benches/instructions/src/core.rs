@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};
+use raftkv_channels::{RequestId, Writes};
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
-use raftkv_log::internal::channel::{RequestId, Writes};
 use raftkv_log::internal::node::core::{Core, Effects, Start};
 
 use super::{COMPACT_EVERY, Run, command, request};

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use raftkv_log::internal::channel::RequestId;
+use raftkv_channels::RequestId;
 use raftkv_store::command::Command;
 
 /// The approximate number of operations to count. Enough to average out the growth of buffers, and

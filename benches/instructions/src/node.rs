@@ -8,8 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
+use raftkv_channels as channel;
+use raftkv_channels::{Leadership, RequestId};
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
-use raftkv_log::internal::channel::{self, Leadership, RequestId};
 use raftkv_log::internal::node::Policy;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::replica::wiring::{WireOptions, Wired, wire};

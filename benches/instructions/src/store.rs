@@ -5,8 +5,8 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftkv_channels::Writes;
 use raftkv_cluster::BOOTSTRAP;
-use raftkv_log::internal::channel::Writes;
 use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::internal::wal::snapshot::{Meta, Snapshots};
 use raftkv_store::{Store, store};

@@ -119,11 +119,8 @@
 )]
 #![warn(clippy::disallowed_types)]
 
-mod channel;
-mod clock;
 mod node;
 mod replica;
-mod state_checks;
 mod state_machine;
 mod transport;
 mod wal;
@@ -136,15 +133,15 @@ pub mod internal;
 #[path = "../testing/cluster.rs"]
 mod test_cluster;
 
-pub use channel::{
+pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
+#[cfg(any(debug_assertions, feature = "testing"))]
+#[doc(hidden)]
+pub use raftkv_channels::clock::Stamp;
+pub use raftkv_channels::clock::Timestamp;
+pub use raftkv_channels::{
     Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, Fitness, JoinRequest, Leadership,
     Rejection, ServiceGone, Space, WriteSnapshot,
 };
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[doc(hidden)]
-pub use clock::Stamp;
-pub use clock::Timestamp;
-pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
     URLS_MAX, discovery, metrics, settings, status,

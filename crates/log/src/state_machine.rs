@@ -2,11 +2,10 @@
 
 use std::io::Read;
 
+use raftkv_channels::clock::Timestamp;
+use raftkv_channels::{Space, WriteSnapshot, Writes};
 use raftkv_cluster::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-use crate::channel::{Space, WriteSnapshot, Writes};
-use crate::clock::Timestamp;
 
 /// Why a state machine cannot decode a command or restore a snapshot.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

@@ -7,10 +7,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raftkv_channels::{Commit, CommitReceiver, WriteSnapshot};
 use raftkv_cluster::BOOTSTRAP;
 use tokio::sync::oneshot;
 
-use crate::channel::{Commit, CommitReceiver, WriteSnapshot};
 use crate::replica::apply::Applier;
 use crate::state_machine::StateMachine;
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
+use raftkv_channels::{Change, Directory, JoinRequest, Rejection, RequestId};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use tokio::sync::{mpsc, oneshot};
@@ -19,7 +20,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::checker::{Checker, Difference, difference};
-use crate::channel::{Change, Directory, JoinRequest, Rejection, RequestId};
 use crate::node::Policy;
 use crate::replica::Handle;
 use crate::replica::data_dir::{DataDir, Opened};

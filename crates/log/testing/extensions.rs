@@ -1,24 +1,14 @@
 //! Constructors and methods of the log's types that only tests need.
 
-use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
+use raftkv_channels::{Leadership, Request, Writes};
 use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_net::Tls;
 use tokio::sync::{mpsc, watch};
 
-use crate::channel::{Commit, Leadership, Request, RequestId, Writes};
-use crate::clock::Stamp;
 use crate::replica::apply::{SharedState, View};
 use crate::{Entry, Handle, PeerUrl, StateMachine};
-
-impl Writes {
-    /// Returns an entry with a single write, at time 0.
-    pub fn one(request: RequestId, command: Bytes) -> Self {
-        Writes::single(Stamp::default(), request, command)
-    }
-}
 
 impl<'a> Entry<'a> {
     /// Returns the entry that holds these writes.
@@ -67,22 +57,5 @@ impl<S> SharedState<S> {
     /// Changes the state outside of the log, as faulty memory or a bug would.
     pub fn tamper<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
         change(&mut self.state_mut())
-    }
-}
-
-impl<A> fmt::Debug for Commit<A> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Commit::Apply { index, term, writes, .. } => {
-                let requests: Vec<RequestId> = writes.iter().map(|(request, _)| request).collect();
-                write!(f, "Apply({index}, term {term}, {requests:?})")
-            }
-            Commit::Skip { index, term } => write!(f, "Skip({index}, term {term})"),
-            Commit::Identify { index, term, cluster_id } => write!(f, "Identify({index}, term {term}, {cluster_id})"),
-            Commit::Joined => write!(f, "Joined"),
-            Commit::Barrier { replies } => write!(f, "Barrier({} reads)", replies.len()),
-            Commit::Snapshot { .. } => write!(f, "Snapshot"),
-            Commit::Restore { index, .. } => write!(f, "Restore({index})"),
-        }
     }
 }

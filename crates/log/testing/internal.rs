@@ -2,10 +2,6 @@
 
 mod extensions;
 
-pub mod channel {
-    pub use crate::channel::*;
-}
-
 pub mod node {
     pub use crate::node::*;
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
-use raftkv_log::internal::channel::{Commit, Request, RequestId, Responder, Writes};
+use raftkv_channels::{Commit, Request, RequestId, Responder, Writes};
 use raftkv_log::internal::replica::Applier;
 use raftkv_log::{Handle, Stamp, Timestamp};
 use raftkv_memory_budget::Budget;
@@ -88,7 +88,7 @@ impl Member {
             Request::Write { command, reply } => {
                 self.apply_encoded(self.service.position().index + 1, command, Some(reply));
             }
-            Request::Read { reply } => raftkv_log::internal::channel::respond(reply, Ok(())),
+            Request::Read { reply } => raftkv_channels::respond(reply, Ok(())),
             other => panic!("unexpected request: {other:?}"),
         }
     }

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use raftkv_channels::{RequestId, Writes};
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
-use raftkv_log::internal::channel::{RequestId, Writes};
 use raftkv_log::internal::replica::WINDOW_SIZE;
 use raftkv_log::{Entry, StateMachine};
 use raftkv_store::command::{Command, Envelope};

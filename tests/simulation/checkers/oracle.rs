@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
+use raftkv_channels::Commit;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition};
-use raftkv_log::internal::channel::Commit;
 use raftkv_store::store::{CommandResult, Page, State};
 use raftkv_store::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -351,7 +351,7 @@ impl Oracle {
         });
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
-            let none = raftkv_log::internal::channel::Writes::none();
+            let none = raftkv_channels::Writes::none();
             let position = LogPosition { index, term: entry_term };
             self.apply(position, what.unwrap_or(&none));
             if what.is_none()
@@ -462,7 +462,7 @@ impl Oracle {
         self.base + self.committed.len() as u64
     }
 
-    fn apply(&mut self, position: LogPosition, writes: &raftkv_log::internal::channel::Writes) {
+    fn apply(&mut self, position: LogPosition, writes: &raftkv_channels::Writes) {
         let old_limit = self.expected.history_bytes_max();
         let written = match self.expected.apply(position, writes) {
             Ok(written) => written,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::internal::channel::Leadership;
+use raftkv_channels::Leadership;
 use raftkv_store::Error;
 use tokio::time::sleep;
 

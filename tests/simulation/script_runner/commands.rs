@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftkv_channels::{Change, ChangeFailure};
 use raftkv_demo_language::{
     Action, COMMANDS, Command, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState, Request, Target,
     is_command, is_lab_command, split_command, split_line, usage,
 };
-use raftkv_log::internal::channel::{Change, ChangeFailure};
 use raftkv_log::internal::wal::{Options, Wal};
 use raftkv_log::status::Role;
 use raftkv_store::command::VALUE_BYTES_MAX;

@@ -5,7 +5,7 @@ mod restore;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use raftkv_log::internal::channel::{RequestId, Writes};
+use raftkv_channels::{RequestId, Writes};
 use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::{Stamp, Timestamp};
 use raftkv_store::Store;

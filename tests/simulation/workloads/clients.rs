@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv_log::internal::channel::{Change, ChangeFailure, Rejection};
+use raftkv_channels::{Change, ChangeFailure, Rejection};
 use raftkv_store::{Consistency, Error, Service};
 use tokio::time::{sleep, timeout};
 

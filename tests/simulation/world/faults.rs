@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use fastrand::Rng;
+use raftkv_channels::{Change, ChangeFailure};
 use raftkv_cluster::Member;
-use raftkv_log::internal::channel::{Change, ChangeFailure};
 
 use crate::checkers::progress;
 use crate::workloads::clients::{self, ClientLoad};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Message, MessageType};
+use raftkv_channels::RequestId;
 use raftkv_demo_language::Members;
-use raftkv_log::internal::channel::RequestId;
 use raftkv_log::internal::transport::Packet;
 
 use crate::script_runner::event_log::EventLog;

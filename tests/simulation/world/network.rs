@@ -15,8 +15,8 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::window::{Seen, Window};
+use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
-use raftkv_log::internal::channel::{Rejection, RequestId};
 use raftkv_log::internal::transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate, possible_urls,
 };

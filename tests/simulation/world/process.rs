@@ -12,9 +12,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use raft::StateRole;
+use raftkv_channels as channel;
+use raftkv_channels::{Commit, CommitReceiver, CommitSender};
 use raftkv_cluster as cluster;
 use raftkv_cluster::{ClusterId, Member, PeerUrl, Profile};
-use raftkv_log::internal::channel::{self, Commit, CommitReceiver, CommitSender};
 use raftkv_log::internal::node::{self, Replay};
 use raftkv_log::internal::replica::View;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};

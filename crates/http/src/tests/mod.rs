@@ -18,13 +18,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_channels as channel;
+use raftkv_channels::{
+    Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
+    StateCopy, Writes,
+};
 use raftkv_cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits};
-use raftkv_log::internal::channel::{
-    self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
-    StateCopy, Writes,
-};
 use raftkv_log::internal::replica::{Applier, Handle};
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
 use raftkv_memory_budget::Budget;

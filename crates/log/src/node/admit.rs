@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
+use raftkv_channels::{COMMAND_BYTES_MAX, RequestId, Writes};
 use raftkv_cluster::BOOTSTRAP;
 
 use super::core::Core;
-use crate::channel::{COMMAND_BYTES_MAX, RequestId, Writes};
 
 /// How far a message's term may be ahead of this node's.
 ///

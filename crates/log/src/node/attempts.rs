@@ -10,7 +10,7 @@
 //! The first attempt stays open, so the client waits for the commit, or gets "unknown" at its
 //! deadline.
 
-use crate::channel::{Failure, Rejection};
+use raftkv_channels::{Failure, Rejection};
 
 /// The attempts of one request that may be in a log, or may still get into one.
 #[derive(Debug, Default, Clone, Copy)]

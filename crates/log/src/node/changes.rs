@@ -16,6 +16,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raft::eraftpb::ConfState;
 use raftkv_base::blocking;
+use raftkv_channels as channel;
+use raftkv_channels::{Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
@@ -32,7 +34,6 @@ use super::members::Members;
 use super::notice::Notice;
 use super::peer_table::PeerTable;
 use super::succession::Succession;
-use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
 use crate::transport::{ForwardError, Peers};
 
 /// Maximum number of pending changes per member.

@@ -5,6 +5,8 @@
 //! snapshot requests take the same channel, so they see every entry that was published before them.
 
 use raft::eraftpb::{Entry, EntryType};
+use raftkv_channels as channel;
+use raftkv_channels::{Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
 use raftkv_cluster::ClusterId;
 
 use super::Stopped;
@@ -13,7 +15,6 @@ use super::core::Core;
 use super::members::Members;
 use super::notice::Notice;
 use super::peer_table::PeerTable;
-use crate::channel::{self, Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
 
 /// The sending side of the commit channel.
 pub struct Commits<A> {
@@ -166,12 +167,12 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
+    use raftkv_channels::Applied;
     use raftkv_cluster::{Member, PeerUrl, Process};
     use tokio::sync::oneshot;
 
     use super::super::members::DirectoryCheck;
     use super::*;
-    use crate::channel::Applied;
     use crate::wal::snapshot::Meta;
 
     fn members() -> Members {

@@ -21,6 +21,7 @@ use std::ops::Range;
 
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
 use raft::{Config, ReadOnlyOption, SnapshotStatus, StateRole};
+use raftkv_channels::{Rejection, Writes};
 use raftkv_cluster::LogPosition;
 use raftkv_cluster::status::{Progress, ProgressState, Role};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -33,7 +34,6 @@ pub use self::tests::bootstrap;
 use super::memory_log::MemoryLog;
 use super::notice::Notice;
 use super::retention::IN_FLIGHT_BYTES_MAX;
-use crate::channel::{Rejection, Writes};
 
 /// The raft state machine of one node.
 pub struct Core {

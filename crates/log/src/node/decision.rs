@@ -2,11 +2,11 @@
 //! before it proposes the change. Nothing here changes any state.
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
+use raftkv_channels::{Change, ChangeFailure, Conflict, JoinRequest};
 use raftkv_cluster::{Member, PeerUrl, URLS_MAX, separation};
 
 use super::logged_change::LoggedChange;
 use super::members::Members;
-use crate::channel::{Change, ChangeFailure, Conflict, JoinRequest};
 
 /// What the leader does with a valid change.
 #[derive(Debug, Clone, PartialEq)]

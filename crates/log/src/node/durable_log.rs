@@ -12,6 +12,8 @@ use std::path::Path;
 
 use raft::eraftpb::HardState;
 use raftkv_base::blocking;
+use raftkv_channels as channel;
+use raftkv_channels::Space;
 use raftkv_cluster::status::WalStatus;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -19,7 +21,6 @@ use tracing::{error, info};
 
 use super::Stopped;
 use super::core::Core;
-use crate::channel::{self, Space};
 use crate::transport::{DiskLatency, PeerCheck};
 use crate::wal::writer::{Event, Writer};
 use crate::wal::{Append, FreeSpace};

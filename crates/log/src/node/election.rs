@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::Leadership;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::Role;
 use tokio::sync::watch;
@@ -18,7 +19,6 @@ use super::core::Core;
 use super::failure_detector::FailureDetector;
 use super::members::Members;
 use super::peer_table::PeerTable;
-use crate::channel::Leadership;
 
 /// Leadership as this member sees it.
 pub struct Election {

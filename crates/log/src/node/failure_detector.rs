@@ -10,10 +10,10 @@
 
 use std::time::Duration;
 
+use raftkv_channels::Leadership;
 use tokio::time::Instant;
 
 use super::timer::ticks;
-use crate::channel::Leadership;
 
 /// The shortest suspicious silence. It outlasts a heartbeat interval and a TCP retransmission.
 const SILENCE_MIN: Duration = Duration::from_millis(400);

@@ -121,10 +121,10 @@ impl HungDisk {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use raftkv_channels::{RequestId, Writes};
 
     use super::super::tests::{agree, new_core, new_log, settle};
     use super::*;
-    use crate::channel::{RequestId, Writes};
 
     /// The leader writes an entry, and its disk stalls for `ticks`. The others commit the entry
     /// just before tick `committed`.

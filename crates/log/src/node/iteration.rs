@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use raft::ReadState;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
+use raftkv_channels::{Change, JoinRequest};
 use raftkv_cluster::ClusterId;
 use tracing::{info, warn};
 
@@ -15,7 +16,6 @@ use super::core::Effects;
 use super::logged_change::LoggedChange;
 use super::memory_log::entry_writes;
 use super::{Node, Stopped};
-use crate::channel::{Change, JoinRequest};
 use crate::wal::Append;
 
 impl<A: Send + 'static> Node<A> {

@@ -5,9 +5,10 @@
 //! member 3, so no write could succeed. The leader therefore sends heartbeats first, and proceeds
 //! only if a majority of the new voters respond.
 
+use raftkv_channels::Change;
+
 use super::core::Core;
 use super::peer_table::PeerTable;
-use crate::channel::Change;
 
 /// Runs the leader's liveness checks, one change at a time.
 #[derive(Debug, Default)]

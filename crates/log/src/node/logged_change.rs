@@ -7,10 +7,9 @@ use std::collections::BTreeMap;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+use raftkv_channels::{Change, JoinRequest, RequestId};
 use raftkv_cluster::Member;
 use serde::{Deserialize, Serialize};
-
-use crate::channel::{Change, JoinRequest, RequestId};
 
 /// A membership change as stored in the context field of raft's `ConfChangeV2`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

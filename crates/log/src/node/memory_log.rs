@@ -12,10 +12,10 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raftkv_base::rare_paths::Threshold;
+use raftkv_channels::Writes;
 use raftkv_cluster::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::channel::Writes;
 use crate::wal::record::entry_bytes;
 
 /// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.

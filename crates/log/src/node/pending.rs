@@ -12,9 +12,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use raftkv_channels as channel;
+use raftkv_channels::{Failure, Rejection, RequestId, Responder};
 
 use super::attempts::Attempts;
-use crate::channel::{self, Failure, Rejection, RequestId, Responder};
 
 /// Maximum number of pending writes. Further writes are rejected as busy.
 const WRITES_MAX: usize = 16_384;
@@ -280,11 +281,11 @@ mod tests {
     use std::collections::BTreeMap;
 
     use proptest::prelude::*;
+    use raftkv_channels::Applied;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
 
     use super::*;
-    use crate::channel::Applied;
 
     type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
 

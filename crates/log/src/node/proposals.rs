@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::clock::Clock;
+use raftkv_channels::{Rejection, Writes};
 use raftkv_cluster::metrics::{Metrics, Reason};
 use tokio::task::{JoinError, JoinSet};
 use tracing::debug;
@@ -18,8 +20,6 @@ use super::durable_log::DurableLog;
 use super::group_commit::GroupCommit;
 use super::members::Members;
 use super::pending::{Expired, Pending, Proposed};
-use crate::channel::{Rejection, Writes};
-use crate::clock::Clock;
 use crate::transport::{ForwardError, Peers};
 
 /// Maximum number of writes per batch.
@@ -255,11 +255,11 @@ impl<A> Proposals<A> {
 mod tests {
     use std::collections::BTreeMap;
 
+    use raftkv_channels::{Applied, Failure, RequestId, Space};
     use tokio::sync::oneshot;
 
     use super::super::tests::{FakePeers, new_core, new_log, settle};
     use super::*;
-    use crate::channel::{Applied, Failure, RequestId, Space};
     use crate::wal::FreeSpace;
     use crate::wal::snapshot::Meta;
     use crate::wal::writer::Event;

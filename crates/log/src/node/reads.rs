@@ -16,11 +16,12 @@ use std::time::Duration;
 
 use raft::ReadState;
 use raftkv_base::rare_paths::Threshold;
+use raftkv_channels as channel;
+use raftkv_channels::{ReadReply, Rejection, RequestId};
 use tokio::time::Instant;
 
 use super::core::Core;
 use super::timer::Timer;
-use crate::channel::{self, ReadReply, Rejection, RequestId};
 
 /// Maximum number of reads waiting for the leader. Further reads are rejected as busy.
 const READS_MAX: usize = 65_536;

@@ -10,6 +10,7 @@
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Entry, EntryType, HardState};
+use raftkv_channels::{Commit, Conflict};
 use raftkv_cluster::settings::SharedSettings;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
 use tokio::sync::watch;
@@ -23,7 +24,6 @@ use super::memory_log::{entry_memory_bytes, entry_writes, extend_hash};
 use super::retention::{Growth, Retention};
 use super::snapshotter::{Origin, metadata};
 use super::{Policy, Settings, Stopped};
-use crate::channel::{Commit, Conflict};
 use crate::wal::Recovered;
 use crate::wal::record::entry_bytes;
 use crate::wal::snapshot::Meta;
@@ -232,12 +232,12 @@ mod tests {
 
     use proptest::prelude::*;
     use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+    use raftkv_channels::{Change, RequestId, Writes};
     use raftkv_cluster::Process;
 
     use super::super::core::Effects;
     use super::super::notice::Notice;
     use super::*;
-    use crate::channel::{Change, RequestId, Writes};
     use crate::wal::disk_memory::MemoryDisk;
     use crate::wal::{Append, Options, Wal};
 

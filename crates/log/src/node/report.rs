@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use raftkv_channels as channel;
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
 use raftkv_cluster::{ClusterId, LogPosition};
@@ -14,7 +15,6 @@ use tokio::sync::oneshot;
 use super::Node;
 use super::call::{Call, call_all, to_json};
 use super::timer::ticks;
-use crate::channel;
 
 /// How long to wait for the positions. A member that does not respond is left out.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(1);

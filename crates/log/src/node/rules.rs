@@ -4,11 +4,11 @@
 //! a version number. The leader accepts a format only once every member can apply it.
 
 use raft::eraftpb::Entry;
+use raftkv_channels::{Rejection, Space, Writes};
 
 use super::core::Core;
 use super::durable_log::DurableLog;
 use super::members::Members;
-use crate::channel::{Rejection, Space, Writes};
 
 /// The service's callbacks for classifying commands.
 #[derive(Debug, Clone, Copy)]

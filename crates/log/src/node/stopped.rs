@@ -3,9 +3,9 @@
 //! After some errors, the data directory is unsafe to use. The replica then writes a *mark* into
 //! it: a file that the next start finds.
 
+use raftkv_channels::ServiceGone;
 use raftkv_cluster::PeerUrl;
 
-use crate::channel::ServiceGone;
 use crate::wal;
 use crate::wal::mark::Mark;
 

@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use std::mem;
 
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::{Conflict, Fitness};
 use tracing::{info, warn};
 
 use super::core::Core;
 use super::failure_detector::SILENCE_TICKS_MIN;
 use super::peer_table::PeerTable;
-use crate::channel::{Conflict, Fitness};
 use crate::transport::Health;
 
 /// A disk is slow if its median append takes this many times as long as the slowest appends of a

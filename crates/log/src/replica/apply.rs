@@ -12,13 +12,14 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWrite
 use parking_lot::Mutex;
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::{Threshold, count_reached};
+use raftkv_channels as channel;
+use raftkv_channels::clock::Clock;
+use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::{Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
 use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
 
 use super::seen::SeenRequests;
-use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
-use crate::clock::Clock;
-use crate::state_checks::StateChecks;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
 
 /// A slice ends with the entry at which it reaches this many writes.
@@ -384,10 +385,10 @@ mod tests {
     use std::task::{Context, Waker};
 
     use bytes::Bytes;
+    use raftkv_channels::RequestId;
     use raftkv_cluster::LogPosition;
 
     use super::*;
-    use crate::channel::RequestId;
 
     /// A state that checks, while it is changed or freed, that readers need not wait.
     #[derive(Default, Clone)]

@@ -6,10 +6,10 @@ use std::io::Write;
 use std::sync::Arc;
 
 use raftkv_base::blocking;
+use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::{StateCopy, WriteSnapshot};
 
 use super::seen::SeenRequests;
-use crate::channel::{StateCopy, WriteSnapshot};
-use crate::state_checks::StateChecks;
 use crate::wal;
 use crate::wal::snapshot::{self, Meta};
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
+use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use tokio::time::sleep;
@@ -19,7 +20,6 @@ use tracing::{error, info, warn};
 use super::apply::Applier;
 use super::options::{MemoryProbe, StartError};
 use crate::node::{Policy, Replay, Stopped};
-use crate::state_checks::StateChecks;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
 use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};

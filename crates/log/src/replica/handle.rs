@@ -10,6 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_channels::clock::Timestamp;
+use raftkv_channels::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Rejection, Request};
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::settings::SharedSettings;
 use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
@@ -20,8 +22,6 @@ use tokio::time::timeout;
 
 use super::apply::View;
 use super::backup::Backup;
-use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Rejection, Request};
-use crate::clock::Timestamp;
 use crate::state_machine::StateMachine;
 
 /// How long the first stale reads after a restart wait for a leader.

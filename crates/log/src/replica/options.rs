@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use raftkv_channels::{ChangeFailure, Conflict};
 use raftkv_cluster::settings::{MemberSettings, TooSmall};
 use raftkv_cluster::{ClusterId, Member, PeerUrl};
 use raftkv_net::Tls;
 
 use super::apply::ApplyStopped;
 use super::disk_usage::DiskUsage;
-use crate::channel::{ChangeFailure, Conflict};
 use crate::node::{self, Policy};
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::{Identity, LOG_DIR};

@@ -12,8 +12,7 @@ use std::io::{self, Read, Write};
 
 use raftkv_base::rare_paths::ReplicatedThreshold;
 use raftkv_base::window::{Seen, Window};
-
-use crate::channel::RequestId;
+use raftkv_channels::RequestId;
 
 /// The number of recent writes that are remembered per member. A write is skipped if this many
 /// later ones have overtaken it. All members must use the same value.

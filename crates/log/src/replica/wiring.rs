@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_channels as channel;
+use raftkv_channels::{CommitReceiver, Leadership};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{PeerUrl, Process, Profile};
 use raftkv_net::Tls;
@@ -12,7 +14,6 @@ use tokio::sync::{mpsc, watch};
 use super::apply::Applier;
 use super::data_dir::Opened;
 use super::handle::Handle;
-use crate::channel::{self, CommitReceiver, Leadership};
 use crate::node::{Node, NodeIo, Rules, Settings};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Peers};

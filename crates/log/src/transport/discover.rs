@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
+use raftkv_channels::{Change, ChangeFailure, Conflict, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, PeerUrl};
 use raftkv_net::{DialError, Tls, explain, is_other_protocol};
@@ -20,7 +21,6 @@ use super::exchange::{describe_failure, read_response};
 use super::handshake::{discovery_request, invitation, join_request};
 use super::rejection::needs_tls;
 use super::versioned_report::parse_report;
-use crate::channel::{Change, ChangeFailure, Conflict, JoinRequest};
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,6 +13,7 @@ use std::future;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
+use raftkv_channels::{Change, ChangeReply, Rejection, RequestId};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::{LogSummary, PeerUrl, Process};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -21,7 +22,6 @@ use tokio::time::timeout;
 use super::IO_TIMEOUT;
 use super::header::Packet;
 use super::rejection::PeerRejection;
-use crate::channel::{Change, ChangeReply, Rejection, RequestId};
 
 /// An event for the node.
 ///

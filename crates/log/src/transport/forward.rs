@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
+use raftkv_channels::RequestId;
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
@@ -15,7 +16,6 @@ use super::exchange::{ForwardError, describe_failure, exchange};
 use super::handshake::{CALL, PROPOSE};
 use super::propose::{ProposalResult, decode_results, encode_proposals};
 use super::supervisor::Supervisor;
-use crate::channel::RequestId;
 
 /// The size limit of a call and of its response.
 pub const CALL_BYTES_MAX: usize = 64 << 10;

@@ -5,9 +5,8 @@
 //! bincode, so the order of the fields is part of the peer protocol.
 
 use raft::eraftpb::Message;
+use raftkv_channels::clock::Timestamp;
 use serde::{Deserialize, Serialize};
-
-use crate::clock::Timestamp;
 
 /// A raft message with its header.
 #[derive(Debug, Clone, Default, PartialEq)]

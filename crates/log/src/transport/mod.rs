@@ -77,6 +77,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
+use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
@@ -99,7 +100,6 @@ pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
 pub use self::startup_port::{StartupPort, record_inbound_peer};
 use self::supervisor::Supervisor;
 pub use self::versioned_report::VersionedReport;
-use crate::channel::{Rejection, RequestId};
 
 /// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);

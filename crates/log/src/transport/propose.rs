@@ -12,8 +12,7 @@
 
 use bincode::Options;
 use bytes::Bytes;
-
-use crate::channel::{Rejection, RequestId};
+use raftkv_channels::{Rejection, RequestId};
 
 /// The size limit of a request body.
 pub const PROPOSE_BYTES_MAX: usize = 8 << 20;

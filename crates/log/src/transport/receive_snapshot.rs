@@ -12,6 +12,7 @@ use http_body_util::BodyExt;
 use hyper::Request;
 use hyper::body::Incoming;
 use raft::eraftpb::{Message, MessageType};
+use raftkv_channels as channel;
 use raftkv_cluster::LogPosition;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -27,7 +28,6 @@ use super::snapshot::{
     ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT, SnapshotFiles,
     SnapshotSink,
 };
-use crate::channel;
 
 type Sink = Box<dyn SnapshotSink>;
 

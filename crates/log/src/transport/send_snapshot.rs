@@ -14,6 +14,7 @@ use hyper::body::Frame;
 use hyper::{Method, StatusCode};
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::blocking::WriteFn;
+use raftkv_channels::WriteSnapshot;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::dial::{connect, drive, handshake};
@@ -26,7 +27,6 @@ use super::rejection::{REJECTION, RequestError};
 use super::shared::Shared;
 use super::snapshot::progress::Meter;
 use super::snapshot::{ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
-use crate::channel::WriteSnapshot;
 
 /// The response size limit. An error is one line of text.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;

@@ -4,10 +4,10 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
+use raftkv_channels::{Change, RequestId, Writes};
 use raftkv_cluster::{Member, PeerUrl};
 
 use super::{ID, LoggedChange, Notice, TestNode};
-use crate::channel::{Change, RequestId, Writes};
 
 /// Returns a message that is almost valid. Most random messages would fail the first checks.
 pub(super) fn any_message(u: &mut Unstructured<'_>, event: u8, choice: u8, node: &TestNode) -> Result<Message> {

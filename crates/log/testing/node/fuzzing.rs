@@ -11,6 +11,7 @@ use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
+use raftkv_channels::{Change, Directory, JoinRequest, RequestId, Writes};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
 
@@ -22,7 +23,6 @@ use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
 use super::snapshotter::{conf_state, metadata};
-use crate::channel::{Change, Directory, JoinRequest, RequestId, Writes};
 use crate::wal::Append;
 use crate::wal::snapshot::Meta;
 

@@ -134,9 +134,8 @@ pub fn handshake(bytes: &[u8]) {
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     use protobuf::Message as _;
     use raft::eraftpb::{Entry, MessageType};
+    use raftkv_channels::{Rejection, RequestId};
     use raftkv_cluster::PeerUrl;
-
-    use crate::channel::{Rejection, RequestId};
 
     let mut message = Message { from: 2, to: 1, term: 3, index: 4, log_term: 3, commit: 4, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);

@@ -387,7 +387,7 @@ impl fmt::Display for Action<'_> {
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
-    use raftkv_log::internal::channel::Request;
+    use raftkv_channels::Request;
     use raftkv_log::{Failure, Rejection, Space};
 
     use super::*;

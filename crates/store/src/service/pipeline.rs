@@ -337,7 +337,7 @@ impl<'a> Pipeline<'a> {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_log::internal::channel::Request;
+    use raftkv_channels::Request;
     use raftkv_log::{Failure, Rejection};
 
     use super::*;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_log::internal::channel::Request;
+use raftkv_channels::Request;
 use raftkv_memory_budget::SMALL_BYTES_MAX;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use raftkv_log::internal::channel::{Applied, Commit, RequestId, Writes, commits};
+use raftkv_channels::{Applied, Commit, RequestId, Writes, commits};
 use raftkv_log::internal::replica::Applier;
 use tokio::sync::oneshot;
 

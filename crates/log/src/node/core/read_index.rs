@@ -9,9 +9,9 @@
 
 use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::RequestId;
 
 use super::Core;
-use crate::channel::RequestId;
 
 impl Core {
     /// Asks the leader for its commit index, which arrives in `Effects::reads` with this `context`.

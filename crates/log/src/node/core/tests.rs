@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use proptest::prelude::*;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType};
+use raftkv_channels::RequestId;
 use raftkv_cluster::BOOTSTRAP;
 
 use super::*;
-use crate::channel::RequestId;
 use crate::node::admit::admit;
 use crate::node::tests::{new_core, settle};
 use crate::wal::Append;

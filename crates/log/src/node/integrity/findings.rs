@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use raftkv_channels::clock::Clock;
 use raftkv_cluster::metrics::{Kind, Metrics};
 use raftkv_cluster::status::{Finding, FindingKind};
 use tracing::{error, info};
 
-use crate::clock::Clock;
 use crate::node::integrity_report::Faults;
 
 /// The last finding of each member and kind.

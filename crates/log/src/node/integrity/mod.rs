@@ -24,6 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use raft::eraftpb::MessageType;
+use raftkv_channels as channel;
+use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::status::{FindingKind, Verification};
 use tokio::sync::oneshot;
 
@@ -36,8 +38,6 @@ use super::core::Core;
 use super::integrity_report::{Faults, IntegrityReport};
 use super::members::Members;
 use super::{NodeIo, Settings, Stopped};
-use crate::channel;
-use crate::state_checks::StateChecks;
 use crate::transport::{Header, Packet, Peers};
 
 /// Election timeouts to wait for the reports that show which of two differing members is wrong.

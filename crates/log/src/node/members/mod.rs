@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft::eraftpb::{ConfState, Message};
+use raftkv_channels::{Change, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
 use raftkv_cluster::{ClusterId, LearnerReason, Member, PeerUrl, Process, Profile, ReplacedMember};
@@ -27,7 +28,6 @@ use tokio::sync::watch;
 
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
-use crate::channel::{Change, Conflict, Directory, JoinRequest};
 use crate::wal::snapshot::Meta;
 
 /// Replaced members that are remembered. Older ones stay out, as if an operator had removed them.

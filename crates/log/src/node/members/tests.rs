@@ -1,13 +1,13 @@
 //! Tests of peer checks and membership change validation.
 
 use raft::eraftpb::ConfChangeType;
+use raftkv_channels::{ChangeFailure, RequestId};
 use raftkv_cluster::URLS_MAX;
 use raftkv_cluster::settings::Setting;
 
 use super::super::decision::{Decision, voters_after};
 use super::super::logged_change::LoggedChange;
 use super::*;
-use crate::channel::{ChangeFailure, RequestId};
 
 fn member(id: u64, port: u64) -> Member {
     Member { id, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] }

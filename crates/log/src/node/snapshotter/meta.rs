@@ -3,9 +3,9 @@
 //! A snapshot file stores it as [`Meta`]. Raft needs only a part of it, in its own types.
 
 use raft::eraftpb::{ConfState, SnapshotMetadata};
+use raftkv_channels::WriteSnapshot;
 use tokio::sync::oneshot;
 
-use crate::channel::WriteSnapshot;
 use crate::node::commits::Commits;
 use crate::node::core::Core;
 use crate::node::members::Members;

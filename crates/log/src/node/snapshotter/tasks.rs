@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use raft::eraftpb::Message;
 use raftkv_base::blocking;
+use raftkv_channels::WriteSnapshot;
 use raftkv_cluster::LogPosition;
 use tokio::task::{JoinError, JoinSet};
 
 use super::meta::{conf_state, metadata};
-use crate::channel::WriteSnapshot;
 use crate::node::core::raft_rs;
 use crate::transport::OutgoingSnapshot;
 use crate::wal;

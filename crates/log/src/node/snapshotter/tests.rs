@@ -3,6 +3,7 @@ use std::io;
 use std::time::Duration;
 
 use raft::eraftpb::{Entry, HardState};
+use raftkv_channels as channel;
 use raftkv_cluster::{BOOTSTRAP, Member, PeerUrl};
 
 use super::super::core::{Start, bootstrap};
@@ -10,7 +11,6 @@ use super::super::retention::{Growth, Retention};
 use super::super::tests::{new_core, new_log, settle};
 use super::taking::Attempt;
 use super::*;
-use crate::channel;
 use crate::wal::FreeSpace;
 use crate::wal::disk::DiskError;
 use crate::wal::disk_memory::MemoryDisk;

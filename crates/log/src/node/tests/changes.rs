@@ -1,10 +1,10 @@
 //! Tests of membership changes requested by operators and forwarded by other members.
 
+use raftkv_channels::{Conflict, Directory, JoinRequest};
 use raftkv_cluster::Process;
 
 use super::leader::Leader;
 use super::*;
-use crate::channel::{Conflict, Directory, JoinRequest};
 use crate::node::call::{Call, to_json};
 use crate::node::logged_change::LoggedChange;
 

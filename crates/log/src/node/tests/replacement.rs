@@ -1,7 +1,8 @@
 //! Tests of members that lose their data directory or swap their addresses.
 
+use raftkv_channels::{Conflict, Directory, JoinRequest};
+
 use super::*;
-use crate::channel::{Conflict, Directory, JoinRequest};
 use crate::transport::{PeerCheck, PeerRejection};
 
 impl TestNode {

@@ -1,7 +1,8 @@
 //! Tests of snapshot timing and log retention, across restarts.
 
+use raftkv_channels::{RequestId, Writes};
+
 use super::*;
-use crate::channel::{RequestId, Writes};
 
 fn policy(writes: u64) -> Policy {
     Policy { writes, ..Policy::default() }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
+use raftkv_channels::Writes;
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
 
-use crate::channel::Writes;
 use crate::node::notice::Notice;
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::LOG_DIR;

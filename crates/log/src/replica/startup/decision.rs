@@ -19,12 +19,12 @@
 //! - A *replaced* member has lost its place to an empty directory at its address, and may rejoin.
 //! - `format` is the newest command format that this version can apply.
 
+use raftkv_channels::Conflict;
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 use raftkv_cluster::{ClusterId, Member, PeerUrl, ReplacedMember, format_members, format_urls, separation};
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
-use crate::channel::Conflict;
 use crate::replica::options::{StartError, Startup};
 use crate::wal;
 use crate::wal::mark::Marked;

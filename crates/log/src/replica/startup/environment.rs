@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use raftkv_channels::{ChangeFailure, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, PeerUrl};
 use raftkv_net::Tls;
@@ -17,7 +18,6 @@ use tracing::info;
 use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
-use crate::channel::{ChangeFailure, JoinRequest};
 use crate::replica::options::{StartError, Startup};
 use crate::transport::{self, InboundPeers, StartupPort};
 

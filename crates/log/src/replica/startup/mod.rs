@@ -23,6 +23,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use raftkv_base::{Backoff, blocking};
+use raftkv_channels::{ChangeFailure, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::{EmptyDirectory, Report};
 use raftkv_cluster::settings::MemberSettings;
 use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
@@ -37,7 +38,6 @@ use self::monitor::{Monitor, Origin};
 use self::survey::Survey;
 use super::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
 use super::options::{StartError, Startup};
-use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::state_machine::StateMachine;
 use crate::transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use crate::wal;

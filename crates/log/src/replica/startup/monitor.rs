@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raftkv_channels::{Directory, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError};
 use raftkv_cluster::{ClusterId, PeerUrl, format_urls};
 use tokio::sync::{mpsc, oneshot};
@@ -16,7 +17,6 @@ use tracing::warn;
 
 use super::environment::Environment;
 use super::survey::{Survey, has_run_at};
-use crate::channel::{Directory, JoinRequest};
 use crate::transport::Event;
 
 /// The interval between surveys while the member has no leader, changes its URL, is restored and

@@ -14,9 +14,8 @@ use std::io;
 use std::time::Duration;
 
 use hyper::header::HeaderName;
+use raftkv_channels::WriteSnapshot;
 use raftkv_cluster::LogPosition;
-
-use crate::channel::WriteSnapshot;
 
 /// The largest snapshot file that a member sends or accepts.
 pub const FILE_BYTES_MAX: u64 = 64 << 30;

@@ -2,10 +2,10 @@
 
 use std::sync::LazyLock;
 
+use raftkv_channels::{Change, ChangeFailure, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 
 use super::*;
-use crate::channel::{Change, ChangeFailure, Conflict, Directory, JoinRequest};
 
 impl Node {
     /// Responds to the next request for the node's view. `None` drops the request.

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};
-use raftkv_log::internal::channel::{Commit, Request};
+use raftkv_channels::{Commit, Request};
 use raftkv_log::{Failure, Timestamp};
 
 use super::*;

@@ -1,6 +1,6 @@
 use std::borrow::Cow;
 
-use raftkv_log::internal::channel::{Commit, Leadership, RequestId, Writes};
+use raftkv_channels::{Commit, Leadership, RequestId, Writes};
 use raftkv_log::internal::replica::Applier;
 use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;

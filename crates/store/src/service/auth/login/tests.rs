@@ -2,7 +2,7 @@ use std::pin::pin;
 
 use argon2::password_hash::PasswordHasher;
 use argon2::{Argon2, Params};
-use raftkv_log::internal::channel::{Commit, Request};
+use raftkv_channels::{Commit, Request};
 use raftkv_log::{Rejection, Timestamp};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;

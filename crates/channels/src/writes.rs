@@ -18,8 +18,8 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use raftkv_base::rare_paths::Threshold;
 
-use super::{COMMAND_BYTES_MAX, RequestId};
 use crate::clock::{Stamp, Timestamp};
+use crate::{COMMAND_BYTES_MAX, RequestId};
 
 /// The longest command that shares an entry, in bytes.
 ///
@@ -66,7 +66,7 @@ impl Writes {
         packed
     }
 
-    pub(crate) fn single(stamp: Stamp, request: RequestId, command: Bytes) -> Self {
+    pub fn single(stamp: Stamp, request: RequestId, command: Bytes) -> Self {
         let mut context = [0; STAMP_BYTES + RequestId::BYTES];
         context[..STAMP_BYTES].copy_from_slice(&write_stamp(stamp));
         context[STAMP_BYTES..].copy_from_slice(&request.to_bytes());
@@ -184,6 +184,14 @@ fn read_header(header: &[u8; HEADER_BYTES]) -> (RequestId, usize) {
     let (request, len) = header.split_first_chunk::<{ RequestId::BYTES }>().expect("a header starts with a request ID");
     let len: [u8; 4] = len.try_into().expect("a header ends with four bytes of length");
     (RequestId::from_array(request), u32::from_le_bytes(len) as usize)
+}
+
+#[cfg(any(debug_assertions, feature = "testing"))]
+impl Writes {
+    /// Returns an entry with a single write, at time 0.
+    pub fn one(request: RequestId, command: Bytes) -> Self {
+        Writes::single(Stamp::default(), request, command)
+    }
 }
 
 #[cfg(test)]

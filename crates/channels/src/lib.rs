@@ -4,7 +4,11 @@
 //! which applies them in log order. Commands are bytes and the service's output `A` is opaque, so
 //! the node can replicate any service.
 
+#![warn(clippy::disallowed_types)]
+
 mod change;
+pub mod clock;
+pub mod state_checks;
 mod writes;
 
 use std::sync::Arc;
@@ -18,9 +22,7 @@ use raftkv_cluster::{ClusterId, Member};
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, Fitness, JoinRequest};
-#[cfg(any(debug_assertions, feature = "testing"))]
-pub use self::writes::SHARED_COMMAND_BYTES_MAX;
-pub use self::writes::Writes;
+pub use self::writes::{SHARED_COMMAND_BYTES_MAX, Writes};
 
 /// The largest command in bytes.
 ///
@@ -147,7 +149,7 @@ pub struct Applied<A> {
     pub index: u64,
     /// The term of the log entry.
     pub term: u64,
-    /// The result of [`StateMachine::apply`](crate::StateMachine::apply).
+    /// The result of `StateMachine::apply`.
     pub output: A,
 }
 
@@ -219,7 +221,7 @@ pub enum Commit<A> {
 
 impl<A> Commit<A> {
     /// Returns the applied index after this commit, if the commit changes it.
-    pub(crate) fn index(&self) -> Option<u64> {
+    pub fn index(&self) -> Option<u64> {
         match self {
             Commit::Apply { index, .. }
             | Commit::Skip { index, .. }
@@ -239,6 +241,23 @@ impl<A> Commit<A> {
             | Commit::Barrier { .. }
             | Commit::Snapshot { .. }
             | Commit::Restore { .. } => 0,
+        }
+    }
+}
+
+impl<A> fmt::Debug for Commit<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Commit::Apply { index, term, writes, .. } => {
+                let requests: Vec<RequestId> = writes.iter().map(|(request, _)| request).collect();
+                write!(f, "Apply({index}, term {term}, {requests:?})")
+            }
+            Commit::Skip { index, term } => write!(f, "Skip({index}, term {term})"),
+            Commit::Identify { index, term, cluster_id } => write!(f, "Identify({index}, term {term}, {cluster_id})"),
+            Commit::Joined => write!(f, "Joined"),
+            Commit::Barrier { replies } => write!(f, "Barrier({} reads)", replies.len()),
+            Commit::Snapshot { .. } => write!(f, "Snapshot"),
+            Commit::Restore { index, .. } => write!(f, "Restore({index})"),
         }
     }
 }

@@ -10,7 +10,7 @@ use raftkv_cluster::{Member, PeerUrl};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::Rejection;
+use crate::Rejection;
 
 /// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,7 +179,7 @@ pub enum Fitness {
     Finding,
     /// Its disk is much slower than those of a majority.
     SlowDisk,
-    /// It is healthy, but has [`Options::is_last_resort`](crate::Options::is_last_resort).
+    /// It is healthy, but has `Options::is_last_resort`.
     LastResort,
     /// None of the above applies.
     Fit,

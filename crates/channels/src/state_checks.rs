@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::channel::WriteSnapshot;
+use crate::WriteSnapshot;
 
 /// The number of entries whose state hashes are kept. A peer that lags by more is compared once it
 /// has caught up.
