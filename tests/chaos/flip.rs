@@ -2,11 +2,10 @@
 //! Corruption there looks like a torn write (`docs/design/formats.md`), so the member cannot detect
 //! it.
 
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::{fmt, fs};
 
-use raftkv_log::internal::wal::record::read_frame;
+use raftkv_wal::record::read_frame;
 
 use crate::random::Random;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use raftkv_log::internal::wal::disk::{Disk, DiskError, DiskFile};
+use raftkv_wal::disk::{Disk, DiskError, DiskFile};
 
 type SharedBytes = Arc<Mutex<Vec<u8>>>;
 

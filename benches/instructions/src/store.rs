@@ -8,8 +8,8 @@ use bytes::Bytes;
 use raftkv_channels::Writes;
 use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
-use raftkv_log::internal::wal::snapshot::{Meta, Snapshots};
 use raftkv_store::{Store, store};
+use raftkv_wal::snapshot::{Meta, Snapshots};
 
 use super::disk::PlainDisk;
 use super::{Run, command, request};

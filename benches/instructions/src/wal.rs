@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::Entry;
 use raftkv_cluster::BOOTSTRAP;
-use raftkv_log::internal::wal::{Append, Options, SEGMENT_BYTES_MIN, Wal, record};
+use raftkv_wal::{Append, Options, SEGMENT_BYTES_MIN, Wal, record};
 
 use super::disk::PlainDisk;
 use super::{COMPACT_EVERY, Run, command, entry};

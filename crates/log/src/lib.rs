@@ -123,7 +123,6 @@ mod node;
 mod replica;
 mod state_machine;
 mod transport;
-mod wal;
 
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
@@ -147,6 +146,13 @@ pub use raftkv_cluster::{
     URLS_MAX, discovery, metrics, settings, status,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
+pub use raftkv_wal::disk::DiskError;
+#[doc(hidden)]
+pub use raftkv_wal::disk::drop_from_page_cache;
+pub use raftkv_wal::locked_disk::Durability;
+pub use raftkv_wal::mark::{Mark, Marked, Operation, Remedy};
+pub use raftkv_wal::snapshot::MAGIC as SNAPSHOT_MAGIC;
+pub use raftkv_wal::{Error as WalError, SEGMENT_BYTES_MIN};
 pub use replica::startup::{ListenError, listen_for_peers};
 pub use replica::{
     ApplyStopped, Backup, DiskUsage, Handle, MemoryProbe, Options, Owner, Prepared, Replica, StartError, Startup,
@@ -156,10 +162,3 @@ pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub use test_cluster::TestCluster;
 pub use transport::{VersionedReport, discover};
-pub use wal::disk::DiskError;
-#[doc(hidden)]
-pub use wal::disk::drop_from_page_cache;
-pub use wal::locked_disk::Durability;
-pub use wal::mark::{Mark, Marked, Operation, Remedy};
-pub use wal::snapshot::MAGIC as SNAPSHOT_MAGIC;
-pub use wal::{Error as WalError, SEGMENT_BYTES_MIN};

@@ -14,6 +14,11 @@ use raft::eraftpb::Message;
 use raftkv_channels::{Change, Directory, JoinRequest, Rejection, RequestId};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
+use raftkv_wal::SEGMENT_BYTES_MIN;
+use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::mark::Mark;
+use raftkv_wal::snapshot::Snapshots;
+use raftkv_wal::writer::ManualWriter;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
@@ -26,11 +31,6 @@ use crate::replica::data_dir::{DataDir, Opened};
 use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::StateMachine;
 use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
-use crate::wal::SEGMENT_BYTES_MIN;
-use crate::wal::disk_memory::MemoryDisk;
-use crate::wal::mark::Mark;
-use crate::wal::snapshot::Snapshots;
-use crate::wal::writer::ManualWriter;
 
 /// How long a new member may take to become a voter.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -17,7 +17,3 @@ pub mod state_machine {
 pub mod transport {
     pub use crate::transport::*;
 }
-
-pub mod wal {
-    pub use crate::wal::*;
-}

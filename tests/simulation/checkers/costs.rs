@@ -6,9 +6,9 @@ use std::path::Path;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_log::internal::node::SMALL_STATE_BYTES;
-use raftkv_log::internal::wal::disk::Disk as _;
 use raftkv_log::status::SnapshotStatus;
 use raftkv_store::Consistency;
+use raftkv_wal::disk::Disk as _;
 use tokio::task::JoinHandle;
 
 use crate::reached::count_exempt;

@@ -12,11 +12,11 @@ use raftkv_demo_language::{
     Action, COMMANDS, Command, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState, Request, Target,
     is_command, is_lab_command, split_command, split_line, usage,
 };
-use raftkv_log::internal::wal::{Options, Wal};
 use raftkv_log::status::Role;
 use raftkv_store::command::VALUE_BYTES_MAX;
 use raftkv_store::testing::caller;
 use raftkv_store::{Consistency, Service};
+use raftkv_wal::{Options, Wal};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

@@ -9,10 +9,11 @@ use protobuf::Message as _;
 use raft::StateRole;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_cluster::BOOTSTRAP;
-use raftkv_log::internal::wal::{self, Recovered};
 use raftkv_log::offline::EntryContent;
 use raftkv_log::status::Role;
 use raftkv_store::command::{Command, Envelope};
+use raftkv_wal as wal;
+use raftkv_wal::Recovered;
 
 use crate::script_runner::commands::without_padding;
 use crate::world::host::Host;

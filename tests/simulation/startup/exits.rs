@@ -6,8 +6,8 @@ use std::io::ErrorKind;
 
 use raftkv_log::StartError;
 use raftkv_log::internal::node::Stopped;
-use raftkv_log::internal::wal;
-use raftkv_log::internal::wal::mark::Marked;
+use raftkv_wal as wal;
+use raftkv_wal::mark::Marked;
 
 use super::Defect;
 use super::coverage::count_row;

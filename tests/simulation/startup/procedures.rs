@@ -11,14 +11,14 @@ use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::internal::replica::Applier;
 use raftkv_log::internal::replica::data_dir::DataDir;
 use raftkv_log::internal::replica::startup::decision::WaitsFor;
-use raftkv_log::internal::wal::disk::Disk as _;
-use raftkv_log::internal::wal::disk_memory::MemoryDisk;
-use raftkv_log::internal::wal::identity::{Identity, LOG_DIR};
-use raftkv_log::internal::wal::snapshot::SnapshotReader;
 use raftkv_log::offline::new_cluster::NewCluster;
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
 use raftkv_store::Store;
 use raftkv_store::store::State;
+use raftkv_wal::disk::Disk as _;
+use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::identity::{Identity, LOG_DIR};
+use raftkv_wal::snapshot::SnapshotReader;
 use tokio::time::sleep;
 
 use super::client::check_read;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use raftkv_log::internal::replica::startup::decision::WaitsFor;
-use raftkv_log::internal::wal::disk_memory::MemoryDisk;
+use raftkv_wal::disk_memory::MemoryDisk;
 use tokio::time::sleep;
 
 use super::procedures::back_up;

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fastrand::Rng;
-use raftkv_log::internal::wal::disk::Disk;
-use raftkv_log::internal::wal::disk_memory::MemoryDisk;
-use raftkv_log::internal::wal::record::{FRAME_HEADER_BYTES, read_frame};
-use raftkv_log::internal::wal::{Options, Recovered, Wal};
+use raftkv_wal::disk::Disk;
+use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::record::{FRAME_HEADER_BYTES, read_frame};
+use raftkv_wal::{Options, Recovered, Wal};
 
 pub const IDENTITY: &str = "/data/identity";
 /// Offset of the first frame in a segment.

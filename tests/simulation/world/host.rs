@@ -11,9 +11,9 @@ use raftkv_log::StartError;
 use raftkv_log::discovery::ClusterView;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::transport::Event;
-use raftkv_log::internal::wal::disk_memory::MemoryDisk;
 use raftkv_log::metrics::Metrics;
 use raftkv_store::{Service, Store};
+use raftkv_wal::disk_memory::MemoryDisk;
 use tokio::sync::{oneshot, watch};
 
 use crate::startup::{Directory, Mistake, Starting, Volume};

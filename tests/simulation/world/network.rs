@@ -20,8 +20,8 @@ use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::internal::transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate, possible_urls,
 };
-use raftkv_log::internal::wal;
 use raftkv_log::status::PeerStatus;
+use raftkv_wal as wal;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
 

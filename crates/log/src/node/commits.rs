@@ -169,11 +169,11 @@ mod tests {
     use bytes::Bytes;
     use raftkv_channels::Applied;
     use raftkv_cluster::{Member, PeerUrl, Process};
+    use raftkv_wal::snapshot::Meta;
     use tokio::sync::oneshot;
 
     use super::super::members::DirectoryCheck;
     use super::*;
-    use crate::wal::snapshot::Meta;
 
     fn members() -> Members {
         let member = |id| Member { id, urls: vec![PeerUrl::parse("http://a:1").unwrap()] };

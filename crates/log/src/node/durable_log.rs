@@ -15,6 +15,8 @@ use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::Space;
 use raftkv_cluster::status::WalStatus;
+use raftkv_wal::writer::{Event, Writer};
+use raftkv_wal::{Append, FreeSpace};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tracing::{error, info};
@@ -22,8 +24,6 @@ use tracing::{error, info};
 use super::Stopped;
 use super::core::Core;
 use crate::transport::{DiskLatency, PeerCheck};
-use crate::wal::writer::{Event, Writer};
-use crate::wal::{Append, FreeSpace};
 
 /// Log overhead per command, rounded up.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
@@ -310,10 +310,10 @@ mod tests {
     use std::io;
 
     use raft::eraftpb::Entry;
+    use raftkv_wal::disk::DiskError;
 
     use super::super::tests::{new_core, new_log};
     use super::*;
-    use crate::wal::disk::DiskError;
 
     const RESERVE_BYTES: u64 = 100;
     const SEGMENT_BYTES: u64 = 16 << 10;

@@ -206,10 +206,10 @@ mod tests {
 
     use raft::eraftpb::{Message, MessageType};
     use raftkv_cluster::{Member, PeerUrl};
+    use raftkv_wal::snapshot::Meta;
 
     use super::super::tests::{new_core, settle};
     use super::*;
-    use crate::wal::snapshot::Meta;
 
     fn election() -> Election {
         Election::new(1, 10, Duration::from_millis(100), watch::channel(Leadership::default()).0, Arc::default())

@@ -10,13 +10,13 @@ use raft::ReadState;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use raftkv_channels::{Change, JoinRequest};
 use raftkv_cluster::ClusterId;
+use raftkv_wal::Append;
 use tracing::{info, warn};
 
 use super::core::Effects;
 use super::logged_change::LoggedChange;
 use super::memory_log::entry_writes;
 use super::{Node, Stopped};
-use crate::wal::Append;
 
 impl<A: Send + 'static> Node<A> {
     /// Runs the steps of one iteration. Their order matters: reads come after the writes that they

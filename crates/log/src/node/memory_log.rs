@@ -14,9 +14,8 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_channels::Writes;
 use raftkv_cluster::LogPosition;
+use raftkv_wal::record::entry_bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
-
-use crate::wal::record::entry_bytes;
 
 /// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
 /// Freeing everything that a snapshot covers in one go would stall writes.

@@ -18,6 +18,8 @@ use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use raftkv_cluster::metrics::Reason;
 use raftkv_cluster::{BOOTSTRAP, LogSummary, Process};
+use raftkv_wal::Append;
+use raftkv_wal::record::entry_bytes;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
@@ -30,8 +32,6 @@ use super::members::DirectoryCheck;
 use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
-use crate::wal::Append;
-use crate::wal::record::entry_bytes;
 
 fn is_from_leader(message: &Message) -> bool {
     use MessageType::{MsgAppend, MsgHeartbeat, MsgReadIndexResp, MsgTimeoutNow};

@@ -92,6 +92,10 @@ use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::{ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, Space, StateCopy};
 use raftkv_cluster::metrics::{Metrics, Reason};
 use raftkv_cluster::{ClusterId, Process};
+use raftkv_wal as wal;
+use raftkv_wal::snapshot::Snapshots;
+use raftkv_wal::writer;
+use raftkv_wal::writer::Writer;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
@@ -122,9 +126,6 @@ use self::snapshotter::{Finished, Snapshotter};
 pub use self::stopped::Stopped;
 use self::succession::Succession;
 use crate::transport::{self, Peers};
-use crate::wal;
-use crate::wal::snapshot::Snapshots;
-use crate::wal::writer::{self, Writer};
 
 /// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };

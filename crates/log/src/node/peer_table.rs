@@ -215,9 +215,10 @@ impl PeerTable {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_wal::snapshot::Meta;
+
     use super::super::tests::{member, new_core, settle};
     use super::*;
-    use crate::wal::snapshot::Meta;
 
     /// Runs one tick on member 1, which leads. Member 3 has none of its entries.
     fn tick(table: &mut PeerTable, ids: &[u64], now: u64) {

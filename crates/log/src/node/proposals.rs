@@ -256,13 +256,13 @@ mod tests {
     use std::collections::BTreeMap;
 
     use raftkv_channels::{Applied, Failure, RequestId, Space};
+    use raftkv_wal::FreeSpace;
+    use raftkv_wal::snapshot::Meta;
+    use raftkv_wal::writer::Event;
     use tokio::sync::oneshot;
 
     use super::super::tests::{FakePeers, new_core, new_log, settle};
     use super::*;
-    use crate::wal::FreeSpace;
-    use crate::wal::snapshot::Meta;
-    use crate::wal::writer::Event;
 
     type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
 

@@ -13,6 +13,9 @@ use raft::eraftpb::{Entry, EntryType, HardState};
 use raftkv_channels::{Commit, Conflict};
 use raftkv_cluster::settings::SharedSettings;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
+use raftkv_wal::Recovered;
+use raftkv_wal::record::entry_bytes;
+use raftkv_wal::snapshot::Meta;
 use tokio::sync::watch;
 
 use super::changes::AppliedChanges;
@@ -24,9 +27,6 @@ use super::memory_log::{entry_memory_bytes, entry_writes, extend_hash};
 use super::retention::{Growth, Retention};
 use super::snapshotter::{Origin, metadata};
 use super::{Policy, Settings, Stopped};
-use crate::wal::Recovered;
-use crate::wal::record::entry_bytes;
-use crate::wal::snapshot::Meta;
 
 /// The state of a log replay.
 pub struct Replay {
@@ -234,12 +234,12 @@ mod tests {
     use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
     use raftkv_channels::{Change, RequestId, Writes};
     use raftkv_cluster::Process;
+    use raftkv_wal::disk_memory::MemoryDisk;
+    use raftkv_wal::{Append, Options, Wal};
 
     use super::super::core::Effects;
     use super::super::notice::Notice;
     use super::*;
-    use crate::wal::disk_memory::MemoryDisk;
-    use crate::wal::{Append, Options, Wal};
 
     const ID: u64 = 1;
 

@@ -5,9 +5,8 @@
 
 use raftkv_channels::ServiceGone;
 use raftkv_cluster::PeerUrl;
-
-use crate::wal;
-use crate::wal::mark::Mark;
+use raftkv_wal as wal;
+use raftkv_wal::mark::Mark;
 
 /// Why a node stopped without a shutdown request.
 #[derive(Debug, thiserror::Error)]

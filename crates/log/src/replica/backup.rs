@@ -8,10 +8,11 @@ use std::sync::Arc;
 use raftkv_base::blocking;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::{StateCopy, WriteSnapshot};
+use raftkv_wal as wal;
+use raftkv_wal::snapshot;
+use raftkv_wal::snapshot::Meta;
 
 use super::seen::SeenRequests;
-use crate::wal;
-use crate::wal::snapshot::{self, Meta};
 
 /// The state at one log position. It holds on to memory until it is written or dropped.
 pub struct Backup {

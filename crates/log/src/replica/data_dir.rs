@@ -14,6 +14,13 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
+use raftkv_wal as wal;
+use raftkv_wal::disk::Disk;
+use raftkv_wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
+use raftkv_wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
+pub use raftkv_wal::set_aside::SET_ASIDE;
+use raftkv_wal::snapshot::{Meta, Snapshots};
+use raftkv_wal::{Options, Recovered, Wal, set_aside};
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
@@ -21,12 +28,6 @@ use super::apply::Applier;
 use super::options::{MemoryProbe, StartError};
 use crate::node::{Policy, Replay, Stopped};
 use crate::state_machine::StateMachine;
-use crate::wal::disk::Disk;
-use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
-use crate::wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
-pub use crate::wal::set_aside::SET_ASIDE;
-use crate::wal::snapshot::{Meta, Snapshots};
-use crate::wal::{self, Options, Recovered, Wal, set_aside};
 
 /// The interval between progress messages during startup.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);

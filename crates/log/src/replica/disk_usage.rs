@@ -4,9 +4,10 @@
 
 use std::path::{Path, PathBuf};
 
+use raftkv_wal::disk::{Disk, DiskError, RealDisk};
+use raftkv_wal::identity::{LOG_DIR, SNAPSHOT_DIR};
+
 use crate::node::Policy;
-use crate::wal::disk::{Disk, DiskError, RealDisk};
-use crate::wal::identity::{LOG_DIR, SNAPSHOT_DIR};
 
 /// A data directory and the limits on its size.
 ///

@@ -23,6 +23,11 @@ use std::time::Instant;
 use raftkv_base::blocking;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{ClientUrl, PeerUrl, Profile};
+use raftkv_wal as wal;
+use raftkv_wal::disk::{DiskError, RealDisk, replace_file};
+use raftkv_wal::identity::{Identity, Lock};
+use raftkv_wal::locked_disk::LockedDisk;
+use raftkv_wal::writer::Writer;
 use tokio::runtime;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -41,13 +46,9 @@ pub use self::seen::WINDOW_SIZE;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use self::wiring::{WireOptions, Wired, wire};
+use crate::node;
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
-use crate::wal::disk::{DiskError, RealDisk, replace_file};
-use crate::wal::identity::{Identity, Lock};
-use crate::wal::locked_disk::LockedDisk;
-use crate::wal::writer::Writer;
-use crate::{node, wal};
 
 /// Why a running member stopped on its own.
 #[derive(Debug, thiserror::Error)]

@@ -20,6 +20,16 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
+use raftkv_wal as wal;
+use raftkv_wal::disk::{Disk, DiskError, RealDisk};
+pub use raftkv_wal::identity::{IDENTITY, LOG_DIR};
+use raftkv_wal::identity::{Identity, Lock, SNAPSHOT_DIR};
+use raftkv_wal::locked_disk::{Durability, LockedDisk};
+use raftkv_wal::mark::{Mark, Marked, Remedy};
+use raftkv_wal::set_aside::OLD_CLUSTER;
+pub use raftkv_wal::snapshot::Trailer;
+use raftkv_wal::snapshot::{BackupMeta, Meta, SnapshotReader, Snapshots};
+use raftkv_wal::{Recovered, set_aside};
 
 pub use self::log_tail::{EntryContent, LogTail};
 use self::new_cluster::NewCluster;
@@ -31,15 +41,6 @@ use super::seen::SeenRequests;
 use crate::node::Policy;
 use crate::state_machine::StateMachine;
 use crate::transport::unix_micros;
-use crate::wal::disk::{Disk, DiskError, RealDisk};
-pub use crate::wal::identity::{IDENTITY, LOG_DIR};
-use crate::wal::identity::{Identity, Lock, SNAPSHOT_DIR};
-use crate::wal::locked_disk::{Durability, LockedDisk};
-use crate::wal::mark::{Mark, Marked, Remedy};
-use crate::wal::set_aside::{self, OLD_CLUSTER};
-pub use crate::wal::snapshot::Trailer;
-use crate::wal::snapshot::{BackupMeta, Meta, SnapshotReader, Snapshots};
-use crate::wal::{self, Recovered};
 
 /// The size of the first log segment of a new cluster.
 const SEGMENT_BYTES: u64 = 64 << 20;

@@ -10,15 +10,16 @@ use raftkv_channels::{ChangeFailure, Conflict};
 use raftkv_cluster::settings::{MemberSettings, TooSmall};
 use raftkv_cluster::{ClusterId, Member, PeerUrl};
 use raftkv_net::Tls;
+use raftkv_wal as wal;
+use raftkv_wal::disk::RealDisk;
+use raftkv_wal::identity::{Identity, LOG_DIR};
+use raftkv_wal::locked_disk::Durability;
+use raftkv_wal::mark::Mark;
+use raftkv_wal::{SEGMENT_BYTES_MIN, Wal};
 
 use super::apply::ApplyStopped;
 use super::disk_usage::DiskUsage;
 use crate::node::{self, Policy};
-use crate::wal::disk::RealDisk;
-use crate::wal::identity::{Identity, LOG_DIR};
-use crate::wal::locked_disk::Durability;
-use crate::wal::mark::Mark;
-use crate::wal::{self, SEGMENT_BYTES_MIN, Wal};
 
 /// How to start a member. [`Options::new`] provides defaults.
 #[derive(Debug, Clone)]

@@ -6,10 +6,10 @@
 use std::io;
 
 use raftkv_cluster::LogPosition;
+use raftkv_wal as wal;
+use raftkv_wal::snapshot::{Incoming, Snapshots};
 
 use crate::transport::{SnapshotFiles, SnapshotSink};
-use crate::wal;
-use crate::wal::snapshot::{Incoming, Snapshots};
 
 impl SnapshotFiles for Snapshots {
     fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
@@ -36,9 +36,10 @@ impl SnapshotSink for Incoming {
 mod tests {
     use std::sync::Arc;
 
+    use raftkv_wal::disk::RealDisk;
+    use raftkv_wal::identity::SNAPSHOT_DIR;
+
     use super::*;
-    use crate::wal::disk::RealDisk;
-    use crate::wal::identity::SNAPSHOT_DIR;
 
     #[test]
     fn sink_tells_corruption_from_a_disk_error() {

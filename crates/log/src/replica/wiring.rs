@@ -9,6 +9,9 @@ use raftkv_channels::{CommitReceiver, Leadership};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{PeerUrl, Process, Profile};
 use raftkv_net::Tls;
+use raftkv_wal as wal;
+use raftkv_wal::writer::Writer;
+use raftkv_wal::{Scrubber, Wal, writer};
 use tokio::sync::{mpsc, watch};
 
 use super::apply::Applier;
@@ -17,8 +20,6 @@ use super::handle::Handle;
 use crate::node::{Node, NodeIo, Rules, Settings};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Peers};
-use crate::wal::writer::{self, Writer};
-use crate::wal::{self, Scrubber, Wal};
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.
 pub struct Wired<S: StateMachine> {

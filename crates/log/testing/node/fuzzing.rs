@@ -14,6 +14,8 @@ use raft::eraftpb::{Entry, HardState, Message, MessageType};
 use raftkv_channels::{Change, Directory, JoinRequest, RequestId, Writes};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
+use raftkv_wal::Append;
+use raftkv_wal::snapshot::Meta;
 
 use self::choices::{any_change, any_message};
 use super::admit::{AdmitError, admit};
@@ -23,8 +25,6 @@ use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
 use super::snapshotter::{conf_state, metadata};
-use crate::wal::Append;
-use crate::wal::snapshot::Meta;
 
 const ID: u64 = 1;
 

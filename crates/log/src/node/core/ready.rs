@@ -10,9 +10,9 @@ use raft::eraftpb::{
 };
 use raft::{ReadState, Ready};
 use raftkv_cluster::LogPosition;
+use raftkv_wal::Append;
 
 use super::{Core, Restoring, Vote, WaitingMessages};
-use crate::wal::Append;
 
 /// What the caller must do after an iteration.
 #[derive(Debug, Default)]

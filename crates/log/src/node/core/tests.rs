@@ -12,11 +12,11 @@ use proptest::prelude::*;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType};
 use raftkv_channels::RequestId;
 use raftkv_cluster::BOOTSTRAP;
+use raftkv_wal::Append;
 
 use super::*;
 use crate::node::admit::admit;
 use crate::node::tests::{new_core, settle};
-use crate::wal::Append;
 
 /// Returns the synthetic snapshot that every initial member starts from.
 pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {

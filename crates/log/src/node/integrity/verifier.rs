@@ -10,6 +10,7 @@ use std::time::Duration;
 use raftkv_base::{Backoff, blocking};
 use raftkv_cluster::LogPosition;
 use raftkv_cluster::status::FindingKind;
+use raftkv_wal::{ScrubError, Scrubber};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::warn;
@@ -17,7 +18,6 @@ use tracing::warn;
 use crate::node::commits::Commits;
 use crate::node::integrity_report::Faults;
 use crate::node::timer::ticks;
-use crate::wal::{ScrubError, Scrubber};
 
 /// Backoff before files that were bad or unreadable are verified again. The regular verification
 /// takes place even if the backoff is longer.

@@ -24,11 +24,11 @@ use raftkv_channels::{Change, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
 use raftkv_cluster::{ClusterId, LearnerReason, Member, PeerUrl, Process, Profile, ReplacedMember};
+use raftkv_wal::snapshot::Meta;
 use tokio::sync::watch;
 
 use self::address_book::AddressBook;
 use self::vote_guard::VoteGuard;
-use crate::wal::snapshot::Meta;
 
 /// Replaced members that are remembered. Older ones stay out, as if an operator had removed them.
 const REPLACED_MAX: usize = 64;

@@ -4,12 +4,12 @@
 
 use raft::eraftpb::{ConfState, SnapshotMetadata};
 use raftkv_channels::WriteSnapshot;
+use raftkv_wal::snapshot::Meta;
 use tokio::sync::oneshot;
 
 use crate::node::commits::Commits;
 use crate::node::core::Core;
 use crate::node::members::Members;
-use crate::wal::snapshot::Meta;
 
 /// Asks the service for its state at the published index, and adds the metadata of that index.
 ///

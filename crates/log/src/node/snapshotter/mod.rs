@@ -28,6 +28,8 @@ use std::time::Duration;
 
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raftkv_base::rare_paths::count_reached;
+use raftkv_wal as wal;
+use raftkv_wal::snapshot::Snapshots;
 use tokio::task::JoinError;
 use tracing::info;
 
@@ -47,8 +49,6 @@ use super::durable_log::DurableLog;
 use super::members::Members;
 use super::peer_table::PeerTable;
 use super::retention::{Policy, SLOW_BYTES_MAX};
-use crate::wal;
-use crate::wal::snapshot::Snapshots;
 
 /// Election timeouts for which a silent member counts as slow rather than down.
 const SLOW_TIMEOUTS: u64 = 10;

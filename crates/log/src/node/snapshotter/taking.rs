@@ -12,6 +12,7 @@
 use raftkv_base::rare_paths::count_reached;
 use raftkv_cluster::status::SnapshotStatus;
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_wal as wal;
 use tracing::{info, warn};
 
 use super::meta::copy_state;
@@ -22,7 +23,6 @@ use crate::node::core::Core;
 use crate::node::durable_log::DurableLog;
 use crate::node::members::Members;
 use crate::node::retention::{Growth, Retention};
-use crate::wal;
 
 /// Ticks before a failed snapshot is retried. On a full disk, a write that frees space also
 /// triggers a retry.

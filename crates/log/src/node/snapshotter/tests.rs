@@ -5,17 +5,17 @@ use std::time::Duration;
 use raft::eraftpb::{Entry, HardState};
 use raftkv_channels as channel;
 use raftkv_cluster::{BOOTSTRAP, Member, PeerUrl};
+use raftkv_wal::FreeSpace;
+use raftkv_wal::disk::DiskError;
+use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::snapshot::Meta;
+use raftkv_wal::writer::Event;
 
 use super::super::core::{Start, bootstrap};
 use super::super::retention::{Growth, Retention};
 use super::super::tests::{new_core, new_log, settle};
 use super::taking::Attempt;
 use super::*;
-use crate::wal::FreeSpace;
-use crate::wal::disk::DiskError;
-use crate::wal::disk_memory::MemoryDisk;
-use crate::wal::snapshot::Meta;
-use crate::wal::writer::Event;
 
 /// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
 fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use raftkv_wal::disk::Disk;
+
 use super::*;
-use crate::wal::disk::Disk;
 
 /// The log may go missing later, for example if its volume is not mounted. The member must not
 /// start with an empty state then.

@@ -9,17 +9,18 @@ use std::sync::Arc;
 
 use raft::eraftpb::HardState;
 use raftkv_cluster::{ClusterId, Member, bootstrap_hash};
+use raftkv_wal as wal;
+use raftkv_wal::disk::Disk;
+use raftkv_wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
+use raftkv_wal::mark::Mark;
+use raftkv_wal::set_aside::SET_ASIDE;
+use raftkv_wal::snapshot::{Meta, Snapshots};
+use raftkv_wal::{Append, Wal, set_aside};
 
 use crate::replica::data_dir::Salvaged;
 use crate::replica::options::StartError;
 use crate::replica::seen::SeenRequests;
 use crate::state_machine::StateMachine;
-use crate::wal::disk::Disk;
-use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
-use crate::wal::mark::Mark;
-use crate::wal::set_aside::{self, SET_ASIDE};
-use crate::wal::snapshot::{Meta, Snapshots};
-use crate::wal::{self, Append, Wal};
 
 /// Where and when a new cluster is created.
 pub struct NewCluster<'a> {

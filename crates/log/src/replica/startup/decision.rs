@@ -22,12 +22,12 @@
 use raftkv_channels::Conflict;
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 use raftkv_cluster::{ClusterId, Member, PeerUrl, ReplacedMember, format_members, format_urls, separation};
+use raftkv_wal as wal;
+use raftkv_wal::mark::Marked;
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
 use crate::replica::options::{StartError, Startup};
-use crate::wal;
-use crate::wal::mark::Marked;
 
 /// What is left of a data directory that is corrupt, has lost entries, or was replaced.
 #[derive(Debug, Clone)]

@@ -1,0 +1,127 @@
+//! Log and snapshot errors.
+//!
+//! Operators read these messages. Each is one line that names the file and says what to do next.
+
+use std::path::PathBuf;
+
+use raftkv_cluster::advice::MOVE_FROM_0_2;
+
+use crate::disk::DiskError;
+use crate::mark::{Mark, Marked};
+
+/// What an operator can do about lost or corrupt files.
+const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, the next start sets the files \
+                                  aside and rejoins; otherwise keep them, and recover or restore a backup";
+
+/// An error in a member's data directory: its log, its snapshots or its identity file.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Error {
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    #[error(
+        "the data directory {} is in use by another process; stop that process, or choose another data directory. \
+         A process that cannot be killed is blocked on disk I/O",
+        .0.display()
+    )]
+    Locked(PathBuf),
+    #[error(
+        "{} is no longer the directory that this member has opened: a volume was mounted or unmounted there, or the \
+         directory was moved or replaced. The member has changed nothing at that path. Check that it holds the right \
+         data, and start the member again",
+        dir.display()
+    )]
+    DirectoryReplaced { dir: PathBuf },
+    #[error(
+        "{} belongs to another data directory: files were copied or mounted here while the member ran. Stop a member \
+         before you replace its files. If you have copied them, do so again, because it may have written to them",
+        path.display()
+    )]
+    ForeignFiles { path: PathBuf },
+    #[error("{} is corrupt at byte {offset}: {why}; {REPLACE_OR_RESTORE}", file.display())]
+    Corrupt { file: PathBuf, offset: u64, why: String },
+    #[error("{} has format {version}, which this version does not read; use the version that wrote it", file.display())]
+    OtherFormat { file: PathBuf, version: u32 },
+    #[error(
+        "{} was written by raftkv 0.2, whose data directories this version neither reads nor changes. Start the \
+         old members again, and {MOVE_FROM_0_2}",
+        file.display()
+    )]
+    From0_2 { file: PathBuf },
+    #[error("{} is missing, but {} has data; {REPLACE_OR_RESTORE}", identity.display(), data.display())]
+    IdentityMissing { identity: PathBuf, data: PathBuf },
+    #[error("{0}")]
+    Marked(Marked),
+    #[error(
+        "the log in {} is missing; check that its volume is mounted. If the log is lost and the other members of the \
+         cluster have a quorum, move the data directory aside and start again to rejoin",
+        log.display()
+    )]
+    LogMissing { log: PathBuf },
+    #[error(
+        "{} holds no snapshot of entry {index} or a later one, but the log begins after entry {index}; \
+         {REPLACE_OR_RESTORE}",
+        dir.display()
+    )]
+    SnapshotMissing { dir: PathBuf, index: u64 },
+    #[error("the received snapshot is corrupt at byte {offset}: {why}; it was discarded and must be sent again")]
+    IncomingCorrupt { offset: u64, why: String },
+    #[error("the snapshot needs {needed_bytes} bytes, and the disk is {missing_bytes} bytes short: {source}")]
+    SnapshotTooLarge { needed_bytes: u64, missing_bytes: u64, source: DiskError },
+    #[error("cannot write the state into a snapshot: {0}")]
+    SnapshotData(std::io::Error),
+    #[error("a log record of {bytes} bytes does not fit into a frame of {max} bytes")]
+    RecordTooLarge { bytes: u64, max: u64 },
+    #[error("the log stopped after an earlier error; restart the member")]
+    Stopped,
+    #[error("cannot get a random number from the operating system: {0}")]
+    Random(getrandom::Error),
+    #[error("cannot start a thread for the log: {0}")]
+    Thread(std::io::Error),
+}
+
+impl Error {
+    /// Returns the mark that the data directory gets if this error proves it unsafe.
+    ///
+    /// An I/O error proves nothing about the data. Neither does a missing log, whose volume may not
+    /// be mounted yet.
+    pub fn mark(&self) -> Option<Mark> {
+        match self {
+            Error::Corrupt { .. } | Error::IdentityMissing { .. } | Error::SnapshotMissing { .. } => {
+                Some(Mark::Corrupt)
+            }
+            Error::Disk(_)
+            | Error::Locked(_)
+            | Error::DirectoryReplaced { .. }
+            | Error::ForeignFiles { .. }
+            | Error::OtherFormat { .. }
+            | Error::From0_2 { .. }
+            | Error::Marked(_)
+            | Error::LogMissing { .. }
+            | Error::IncomingCorrupt { .. }
+            | Error::SnapshotTooLarge { .. }
+            | Error::SnapshotData(_)
+            | Error::RecordTooLarge { .. }
+            | Error::Stopped
+            | Error::Random(_)
+            | Error::Thread(_) => None,
+        }
+    }
+
+    /// Returns whether the content of a file is wrong or lost.
+    pub fn is_bad_file(&self) -> bool {
+        self.mark().is_some() || matches!(self, Error::Disk(error) if error.has_lost_data())
+    }
+
+    /// Returns the message without the advice to restart or restore. A running member repairs its
+    /// bad files itself.
+    pub fn without_advice(&self) -> String {
+        self.to_string().trim_end_matches(REPLACE_OR_RESTORE).trim_end_matches("; ").to_owned()
+    }
+
+    /// Returns true if the disk is full or a disk quota is exceeded.
+    pub fn is_disk_full(&self) -> bool {
+        matches!(self, Error::Disk(error) | Error::SnapshotTooLarge { source: error, .. } if error.is_disk_full())
+    }
+}

@@ -1,0 +1,303 @@
+//! The disk of a running member: only the data directory that it has opened and locked.
+//!
+//! The same path may later lead to another directory. For example, a member starts before its
+//! volume is mounted, and creates an empty store. Once the volume is mounted, the paths lead to the
+//! real data, which the member would take for corrupt files. So this disk *holds* its directories:
+//! it keeps them open, and resolves each path relative to them, with openat(2) and similar calls.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, fstatvfs, mkdirat, renameat, statat, unlinkat};
+
+use crate::disk::{Disk, DiskError, DiskFile, RealDisk, RealFile, failed, open_at};
+use crate::identity::{LOG_DIR, Lock, SNAPSHOT_DIR};
+
+/// Whether a data directory must outlive its process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Durability {
+    /// Writes survive a power failure, and disk space is reserved ahead of them.
+    #[default]
+    Durable,
+    /// Nothing is synced, and the log's files are sparse. This is for tests.
+    ///
+    /// The directory must never be opened a second time. After a power failure, the member could
+    /// have forgotten its votes without noticing. A temporary member joins only other temporary
+    /// ones.
+    Temporary,
+}
+
+/// The real disk, together with the lock on a data directory.
+///
+/// Each thread that changes the directory has a reference to this disk. So the directory stays
+/// locked until the last thread has ended, even one that hangs in a write after the member stops.
+pub struct LockedDisk {
+    /// The lock is replaced only if the data directory was deleted and is created again.
+    lock: Mutex<Lock>,
+    durability: Durability,
+    data_dir: PathBuf,
+    /// The working directory at the start, if `data_dir` is relative.
+    base: PathBuf,
+    /// The open directories by path: the data directory, `wal` and `snap`. Each may be a volume.
+    held: Mutex<BTreeMap<PathBuf, Arc<File>>>,
+}
+
+impl LockedDisk {
+    /// Returns the disk of the directory that was locked at the path `data_dir`.
+    pub fn new(lock: Lock, data_dir: &Path, durability: Durability) -> Result<Self, DiskError> {
+        let base = if data_dir.is_relative() { std::env::current_dir() } else { Ok(PathBuf::new()) };
+        let base = base.map_err(failed("resolve", data_dir))?;
+        let held = Mutex::new(BTreeMap::from([(data_dir.to_owned(), lock.dir.clone())]));
+        Ok(LockedDisk { lock: Mutex::new(lock), durability, data_dir: data_dir.to_owned(), base, held })
+    }
+
+    /// Returns a directory that is held, or else opens it.
+    fn dir(&self, path: &Path) -> io::Result<Arc<File>> {
+        if let Some(dir) = self.held.lock().get(path) {
+            return Ok(dir.clone());
+        }
+        if !path.starts_with(&self.data_dir) {
+            return Ok(Arc::new(File::open(self.base.join(path))?));
+        }
+        let dir = self.open_dir(path)?;
+        if self.may_be_volume(path) {
+            return Ok(self.held.lock().entry(path.to_owned()).or_insert(dir).clone());
+        }
+        Ok(dir)
+    }
+
+    /// Opens the directory that is at this path within the data directory now.
+    fn open_dir(&self, path: &Path) -> io::Result<Arc<File>> {
+        let (parent, name) = self.locate(path)?;
+        Ok(Arc::new(open_at(&parent, name, OFlags::RDONLY | OFlags::DIRECTORY)?))
+    }
+
+    /// Whether a directory may be a volume of its own, and must therefore be held.
+    fn may_be_volume(&self, path: &Path) -> bool {
+        // The empty name stands for the data directory itself.
+        ["", LOG_DIR, SNAPSHOT_DIR].iter().any(|name| path == self.data_dir.join(name))
+    }
+
+    /// Returns the directory that contains `path`, and the name in it.
+    fn locate<'a>(&self, path: &'a Path) -> io::Result<(Arc<File>, &'a OsStr)> {
+        let parent = path.parent().ok_or(ErrorKind::InvalidInput)?;
+        let name = path.file_name().ok_or(ErrorKind::InvalidInput)?;
+        Ok((self.dir(parent)?, name))
+    }
+
+    /// Creates a directory and its parents, up to the data directory.
+    ///
+    /// If an operator has deleted a directory that is held, the new one takes its place, so that a
+    /// repair can write the state from memory.
+    fn make_dir(&self, path: &Path) -> io::Result<()> {
+        let held = self.held.lock().get(path).cloned();
+        if let Some(dir) = held
+            && self.whereabouts(path, &dir)? != Whereabouts::Deleted
+        {
+            return Ok(());
+        }
+
+        let dir = if path == self.data_dir {
+            let lock = Lock::take(&self.base.join(path)).map_err(io::Error::other)?;
+            let dir = lock.dir.clone();
+            *self.lock.lock() = lock;
+            dir
+        } else {
+            match path.parent() {
+                Some(parent) if parent.starts_with(&self.data_dir) => self.make_dir(parent)?,
+                _ => return Err(ErrorKind::InvalidInput.into()),
+            }
+            let (parent, name) = self.locate(path)?;
+            match mkdirat(parent, name, Mode::RWXU) {
+                Ok(()) | Err(rustix::io::Errno::EXIST) => self.open_dir(path)?,
+                Err(errno) => return Err(errno.into()),
+            }
+        };
+        if self.may_be_volume(path) {
+            self.held.lock().insert(path.to_owned(), dir);
+        }
+        Ok(())
+    }
+
+    /// Finds out whether `path` still leads to the open directory `dir`.
+    fn whereabouts(&self, path: &Path, dir: &File) -> io::Result<Whereabouts> {
+        let own = dir.metadata()?;
+        let found = if_found(File::open(self.base.join(path)))?;
+        if let Some(found) = &found {
+            let other = found.metadata()?;
+            if (other.dev(), other.ino()) == (own.dev(), own.ino()) {
+                return Ok(Whereabouts::AtItsPath);
+            }
+            if !names(found)?.is_empty() {
+                return Ok(Whereabouts::Elsewhere);
+            }
+        }
+        // A deleted directory is always empty. So if this one has files, it was moved.
+        Ok(if names(dir)?.is_empty() { Whereabouts::Deleted } else { Whereabouts::Elsewhere })
+    }
+
+    fn open_file(&self, path: &Path, flags: OFlags) -> io::Result<Box<dyn DiskFile>> {
+        let (dir, name) = self.locate(path)?;
+        let file = Box::new(RealFile { file: open_at(&dir, name, flags)?, path: path.to_owned() });
+        Ok(match self.durability {
+            Durability::Durable => file,
+            Durability::Temporary => Box::new(TemporaryFile(file)),
+        })
+    }
+}
+
+/// Where an open directory is now.
+#[derive(Debug, PartialEq, Eq)]
+enum Whereabouts {
+    AtItsPath,
+    /// It was moved, or its path leads to another directory.
+    Elsewhere,
+    /// It is empty, and there are no files at its path. A new directory can take its place.
+    Deleted,
+}
+
+/// Returns the names in an open directory. The log creates only UTF-8 names.
+fn names(dir: &File) -> io::Result<Vec<String>> {
+    let entries = Dir::read_from(dir).and_then(Iterator::collect::<Result<Vec<_>, _>>).map_err(io::Error::from);
+    let entries = if_found(entries)?.unwrap_or_default();
+
+    let mut names = Vec::new();
+    for entry in entries {
+        match entry.file_name().to_str() {
+            Ok("." | "..") | Err(_) => {}
+            Ok(name) => names.push(name.to_owned()),
+        }
+    }
+    Ok(names)
+}
+
+/// Turns the error `NotFound` into `None`.
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Disk for LockedDisk {
+    fn create_dir(&self, dir: &Path) -> Result<(), DiskError> {
+        self.make_dir(dir).map_err(failed("create directory", dir))
+    }
+
+    fn list(&self, dir: &Path) -> Result<Vec<String>, DiskError> {
+        let listed = if_found(self.dir(dir).and_then(|dir| names(&dir)));
+        Ok(listed.map_err(failed("list", dir))?.unwrap_or_default())
+    }
+
+    fn open(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
+        let opened = match self.open_file(path, OFlags::RDWR) {
+            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) => {
+                self.open_file(path, OFlags::RDONLY)
+            }
+            opened => opened,
+        };
+        opened.map_err(failed("open", path))
+    }
+
+    fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError> {
+        self.open_file(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL).map_err(failed("create", path))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
+        // A member that moves its log and its snapshots aside then creates new directories at the
+        // same paths, so stop holding the old one.
+        self.held.lock().remove(from);
+        let renamed = self.locate(from).and_then(|(from_dir, from_name)| {
+            let (to_dir, to_name) = self.locate(to)?;
+            Ok(renameat(from_dir, from_name, to_dir, to_name)?)
+        });
+        renamed.map_err(failed("rename", from))
+    }
+
+    fn remove(&self, path: &Path) -> Result<(), DiskError> {
+        let removed = self.locate(path).and_then(|(dir, name)| Ok(unlinkat(dir, name, AtFlags::empty())?));
+        removed.map_err(failed("remove", path))
+    }
+
+    fn sync_dir(&self, dir: &Path) -> Result<(), DiskError> {
+        match self.durability {
+            Durability::Durable => self.dir(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync directory", dir)),
+            Durability::Temporary => Ok(()),
+        }
+    }
+
+    fn size(&self, path: &Path) -> Result<Option<u64>, DiskError> {
+        let status = if_found(self.locate(path).and_then(|(dir, name)| Ok(statat(dir, name, AtFlags::empty())?)));
+        Ok(status.map_err(failed("stat", path))?.map(|status| status.st_size.cast_unsigned()))
+    }
+
+    fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError> {
+        let stats = self.dir(dir).and_then(|dir| Ok(fstatvfs(dir)?)).map_err(failed("find free space", dir))?;
+        Ok(stats.f_bavail * stats.f_frsize)
+    }
+
+    fn replaced_dir(&self) -> Option<PathBuf> {
+        // Iterate over a copy. With the mutex locked, a volume that hangs would block the others.
+        let held = self.held.lock().clone();
+        for (path, dir) in held {
+            let Ok(Whereabouts::Elsewhere) = self.whereabouts(&path, &dir) else { continue };
+            // The member itself may have moved the directory aside in the meantime.
+            let is_still_held = self.held.lock().get(&path).is_some_and(|now| Arc::ptr_eq(now, &dir));
+            if is_still_held {
+                return Some(path);
+            }
+        }
+        None
+    }
+
+    fn is_mount_point(&self, dir: &Path) -> bool {
+        RealDisk.is_mount_point(dir)
+    }
+
+    fn is_temporary(&self) -> bool {
+        self.durability == Durability::Temporary
+    }
+
+    fn random(&self) -> Result<u64, getrandom::Error> {
+        RealDisk.random()
+    }
+}
+
+/// A file that is never synced, and takes disk space only for what was written.
+struct TemporaryFile(Box<dyn DiskFile>);
+
+impl DiskFile for TemporaryFile {
+    fn size(&self) -> Result<u64, DiskError> {
+        self.0.size()
+    }
+
+    fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
+        self.0.read_at(offset, buffer)
+    }
+
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        self.0.write_at(offset, bytes)
+    }
+
+    /// Writes only the last byte, which leaves a hole before it.
+    fn allocate(&mut self, len: u64) -> Result<(), DiskError> {
+        if len > 0 {
+            self.0.write_at(len - 1, &[0])?;
+        }
+        Ok(())
+    }
+
+    fn sync_data(&mut self) -> Result<(), DiskError> {
+        Ok(())
+    }
+
+    fn renamed(&mut self, path: &Path) {
+        self.0.renamed(path);
+    }
+}

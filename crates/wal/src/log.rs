@@ -1,0 +1,503 @@
+//! The open log. It writes appends as frames, moves to the next segment when one is full, and
+//! removes segments that are no longer needed.
+//!
+//! A *frame* is one checksummed write, and a *segment* is a file of frames. The log writes to the
+//! *active* segment; the earlier ones are *closed*. The *spare* is a preallocated file that becomes
+//! the next segment. The *boot number* increases with each start of the member.
+//!
+//! A new segment begins as a *draft*, under a temporary name. To *publish* it is to sync its first
+//! frame and give it its final name, so that recovery never finds a half-created segment.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use raft::eraftpb::HardState;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{LogPosition, Member};
+
+use crate::disk::{Disk, DiskFile};
+use crate::error::Error;
+use crate::identity::IDENTITY;
+use crate::record::FRAME_BYTES_MAX;
+use crate::replay::Replay;
+use crate::segment::{ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
+use crate::spare::Spare;
+use crate::{Append, FreeSpace, Options, Recovered, record, recovery, segment, spare};
+
+/// An open log. It blocks on the disk, so [`Writer`](crate::writer::Writer) runs it on its own
+/// thread.
+pub struct Wal {
+    pub(crate) disk: Arc<dyn Disk>,
+    options: Options,
+    pub(crate) metrics: Arc<Metrics>,
+    /// The segments before the active one, oldest first.
+    pub(crate) closed: VecDeque<ClosedSegment>,
+    pub(crate) active: Segment,
+    pub(crate) spare: Arc<Spare>,
+    /// The frame that is being built. The buffer is reused.
+    frame: Vec<u8>,
+    /// The highest entry index in `frame`.
+    frame_last_index: u64,
+    /// `frame` contains a snapshot that replaces the log.
+    frame_resets_log: bool,
+    checkpoint: Checkpoint,
+    /// Segments with a lower ID may be corrupt or missing, so they are not recycled.
+    first_trusted: u64,
+    /// An operation has failed or panicked, so the content of the disk is unknown.
+    stopped: bool,
+    pub(crate) stats: Arc<Stats>,
+}
+
+/// Everything that the log stores besides entries. Each compaction writes it again, so that the
+/// older segments can be removed.
+#[derive(Debug)]
+struct Checkpoint {
+    initial_members: Vec<Member>,
+    boot: u64,
+    hard_state: Option<HardState>,
+    directory_ids: BTreeMap<u64, u64>,
+    /// The entry before the first one in the log.
+    base: LogPosition,
+    last_index: u64,
+}
+
+impl Checkpoint {
+    fn of(replay: &Replay) -> Self {
+        Checkpoint {
+            initial_members: replay.initial_members.clone().expect("recovery checks that the bootstrap record exists"),
+            boot: replay.boot,
+            hard_state: Some(replay.hard_state()),
+            directory_ids: replay.directory_ids.clone(),
+            base: replay.base.expect("recovery checks that the log has a beginning"),
+            last_index: replay.last_index(),
+        }
+    }
+}
+
+/// Statistics that the log thread shares with the node and the scrubber. See `WalStatus`.
+#[derive(Debug, Default)]
+pub(crate) struct Stats {
+    pub(crate) segments: AtomicU64,
+    pub(crate) segments_bytes: AtomicU64,
+    pub(crate) active_bytes: AtomicU64,
+    pub(crate) active_available_bytes: AtomicU64,
+    pub(crate) syncs: AtomicU64,
+    pub(crate) written_bytes: AtomicU64,
+    pub(crate) cut_bytes: AtomicU64,
+    pub(crate) extent: Mutex<Extent>,
+}
+
+/// The segments that the log needs, and the sequence number after its last durable frame.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Extent {
+    pub(crate) first_segment: u64,
+    pub(crate) last_segment: u64,
+    pub(crate) next_sequence: u64,
+}
+
+impl Wal {
+    /// Returns true if there is a log to open. An interrupted [`Wal::create`] leaves none.
+    pub fn exists(disk: &dyn Disk, dir: &Path) -> Result<bool, Error> {
+        // A segment gets its name only after its first frame is durable.
+        Ok(!segment::ids(disk, dir)?.is_empty())
+    }
+
+    /// Deletes a closed log durably. Other files stay, such as the `lost+found` of a volume.
+    pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), Error> {
+        for id in segment::ids(disk, dir)? {
+            disk.remove(&segment::path(dir, id))?;
+        }
+        spare::remove(disk, dir)?;
+        disk.remove_if_exists(&dir.join(IDENTITY))?;
+        Ok(disk.sync_dir(dir)?)
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.options.dir
+    }
+
+    /// Creates a new log. It is durable when this returns.
+    pub fn create(
+        disk: Arc<dyn Disk>,
+        options: &Options,
+        initial_members: &[Member],
+        now_micros: u64,
+        metrics: Arc<Metrics>,
+    ) -> Result<(Wal, Recovered), Error> {
+        disk.create_dir(&options.dir)?;
+        if let Some(data_dir) = options.dir.parent() {
+            disk.sync_dir(data_dir)?;
+        }
+        let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
+        // The frames of a log have sequence numbers from 1.
+        let mut active =
+            Segment::draft(disk.as_ref(), &options.dir, spare.take()?, options.segment_bytes, FIRST_ID, 1)?;
+
+        let mut frame = Vec::new();
+        record::begin_frame(&mut frame);
+        record::put_bootstrap(&mut frame, initial_members);
+        record::put_boot(&mut frame, now_micros);
+        active.write(&mut frame)?;
+        active.publish(disk.as_ref(), &options.dir)?;
+
+        let from_start = true;
+        let replay =
+            Replay { initial_members: Some(initial_members.to_vec()), boot: now_micros, ..Replay::new(from_start) };
+        let checkpoint = Checkpoint { hard_state: None, ..Checkpoint::of(&replay) };
+        let recovered = Recovered::new(replay, disk.clone(), &options.dir, FIRST_ID..=FIRST_ID);
+        let wal = Wal::new(disk, options, metrics, VecDeque::new(), active, spare, checkpoint);
+        wal.count_write(frame.len());
+        Ok((wal, recovered))
+    }
+
+    /// Opens an existing log. Recovers its content, discards a torn write and persists a new boot
+    /// number.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        options: &Options,
+        now_micros: u64,
+        metrics: Arc<Metrics>,
+    ) -> Result<(Wal, Recovered), Error> {
+        let mut found = recovery::recover(disk.as_ref(), &options.dir)?;
+
+        // If the earlier process was killed or stopped after a failed sync, file names and the last
+        // frame may exist only in the page cache. They must be durable before the next frame is
+        // written. Otherwise a power failure could leave a torn frame followed by a valid one,
+        // which looks like corruption.
+        //
+        // The last frame is written again because Linux marks pages as clean after a failed sync. A
+        // new sync alone would skip them.
+        disk.sync_dir(&options.dir)?;
+        if found.cut_bytes > 0 {
+            tracing::warn!(bytes = found.cut_bytes, "discarded a torn write at the end of the log");
+        }
+        if let Some((offset, frame)) = &found.last_frame {
+            found.active.rewrite(*offset, frame)?;
+        }
+        found.active.sync()?;
+
+        let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
+        // The boot number is the time, but it must increase even if the clock was set back.
+        found.replay.boot = now_micros.max(found.replay.boot.saturating_add(1));
+        let checkpoint = Checkpoint::of(&found.replay);
+        let first = found.closed.front().map_or(found.active.header.id, |oldest| oldest.id);
+        let recovered = Recovered::new(found.replay, disk.clone(), &options.dir, first..=found.active.header.id);
+
+        let mut wal = Wal::new(disk, options, metrics, found.closed, found.active, spare, checkpoint);
+        wal.begin_frame();
+        record::put_boot(&mut wal.frame, wal.checkpoint.boot);
+        wal.flush()?;
+        let recovered = Recovered { cut_bytes: found.cut_bytes, segments: wal.closed.len() + 1, ..recovered };
+        wal.stats.cut_bytes.store(recovered.cut_bytes, Ordering::Relaxed);
+        Ok((wal, recovered))
+    }
+
+    fn new(
+        disk: Arc<dyn Disk>,
+        options: &Options,
+        metrics: Arc<Metrics>,
+        closed: VecDeque<ClosedSegment>,
+        active: Segment,
+        spare: Arc<Spare>,
+        checkpoint: Checkpoint,
+    ) -> Wal {
+        let wal = Wal {
+            disk,
+            options: options.clone(),
+            metrics,
+            closed,
+            active,
+            spare,
+            frame: Vec::new(),
+            frame_last_index: 0,
+            frame_resets_log: false,
+            checkpoint,
+            first_trusted: FIRST_ID,
+            stopped: false,
+            stats: Arc::default(),
+        };
+        wal.update_stats();
+        wal
+    }
+
+    /// Appends a batch. It is durable when this returns.
+    ///
+    /// The batch is one frame with one sync. If it does not fit into a frame, it becomes several
+    /// frames, and each one is synced before the next. If the batch installs a snapshot, the old
+    /// segments are removed after all of it is durable.
+    ///
+    /// After an error, no append of the batch may be acknowledged, and every later call fails.
+    pub fn append(&mut self, batch: &[Append]) -> Result<(), Error> {
+        self.run_or_stop(|wal| {
+            wal.append_batch(batch)?;
+            let newest = batch.iter().filter_map(|append| append.snapshot).next_back();
+            if let Some(snapshot) = newest {
+                wal.free_segments(snapshot.index)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Removes the entries up to `index`, which has the term `term`. The compaction is durable
+    /// before any segment is removed.
+    pub fn compact(&mut self, index: u64, term: u64) -> Result<(), Error> {
+        if index <= self.checkpoint.base.index {
+            return Ok(());
+        }
+        self.run_or_stop(|wal| {
+            wal.write_compaction(index, term)?;
+            wal.free_segments(index)
+        })
+    }
+
+    /// Begins a new segment, so that the next compaction can remove all existing ones. The node
+    /// repairs a corrupt segment this way.
+    ///
+    /// This always creates a new file, because the node may already count on the spare's space. If
+    /// creating it fails, on a full disk or for any other reason, the log stays in the active
+    /// segment, and the failure is only logged.
+    pub fn retire_segments(&mut self) -> Result<(), Error> {
+        self.run_or_stop(|wal| {
+            wal.first_trusted = wal.active.header.id + 1;
+            let retired = match wal.rotate(None) {
+                Ok(retired) => retired,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot begin a new log segment");
+                    return Ok(wal.disk.remove_if_exists(&segment::draft_path(&wal.options.dir))?);
+                }
+            };
+            wal.begin_frame();
+            wal.put_checkpoint()?;
+            wal.write_frame(Some(retired))?;
+
+            // A segment may hold overwritten entries with indexes beyond the end of the log. They
+            // must not prevent its removal.
+            for closed in &mut wal.closed {
+                closed.last_index = closed.last_index.min(wal.checkpoint.last_index);
+            }
+            wal.free_segments(wal.checkpoint.base.index)
+        })
+    }
+
+    /// Returns `Full` if the disk had no space for the last spare segment.
+    pub fn free_space(&self) -> FreeSpace {
+        self.spare.free_space()
+    }
+
+    /// Runs an operation. After an error or a panic, all later operations fail.
+    fn run_or_stop(&mut self, change: impl FnOnce(&mut Self) -> Result<(), Error>) -> Result<(), Error> {
+        if self.stopped {
+            return Err(Error::Stopped);
+        }
+        // The flag stays set if `change` fails or panics.
+        self.stopped = true;
+        change(self)?;
+        self.stopped = false;
+        Ok(())
+    }
+
+    fn append_batch(&mut self, batch: &[Append]) -> Result<(), Error> {
+        self.begin_frame();
+        for append in batch {
+            if let Some(LogPosition { index, term }) = append.snapshot {
+                self.reset_to_snapshot(index, term)?;
+            }
+            // Entries precede the hard state, as in etcd, so that a commit index is never durable
+            // before its entry.
+            for entry in &append.entries {
+                self.reserve(record::entry_bytes(entry))?;
+                self.track_entry(entry.index);
+                record::put_entry(&mut self.frame, entry);
+            }
+            if let Some(state) = &append.hard_state {
+                self.reserve(record::HARD_STATE_BYTES)?;
+                record::put_hard_state(&mut self.frame, state);
+                self.checkpoint.hard_state = Some(state.clone());
+            }
+            for (member, directory_id) in &append.directory_ids {
+                self.reserve(record::DIRECTORY_ID_BYTES)?;
+                record::put_directory_id(&mut self.frame, *member, *directory_id);
+                self.checkpoint.directory_ids.insert(*member, *directory_id);
+            }
+        }
+        self.flush()
+    }
+
+    /// Records that the entry at `index` is now the last one. It may overwrite earlier entries.
+    fn track_entry(&mut self, index: u64) {
+        let base = self.checkpoint.base.index;
+        let last = self.checkpoint.last_index;
+        assert!(
+            base < index && index <= last + 1,
+            "entry {index} does not follow a log that begins after {base} and ends at {last}"
+        );
+        self.checkpoint.last_index = index;
+        self.frame_last_index = self.frame_last_index.max(index);
+    }
+
+    /// Replaces the whole log with a snapshot. Entries after the snapshot's index are removed too,
+    /// because they conflict with its history.
+    fn reset_to_snapshot(&mut self, index: u64, term: u64) -> Result<(), Error> {
+        let base = self.checkpoint.base.index;
+        let commit = self.checkpoint.hard_state.as_ref().map_or(0, |state| state.commit);
+        assert!(
+            base.max(commit) <= index,
+            "a snapshot at {index} is older than the log, which begins after {base} and has committed {commit}"
+        );
+        self.checkpoint.base = LogPosition { index, term };
+        self.checkpoint.last_index = index;
+        self.put_checkpoint()?;
+        self.frame_last_index = 0;
+        self.frame_resets_log = true;
+        Ok(())
+    }
+
+    fn write_compaction(&mut self, index: u64, term: u64) -> Result<(), Error> {
+        self.checkpoint.base = LogPosition { index, term };
+        self.checkpoint.last_index = self.checkpoint.last_index.max(index);
+        self.begin_frame();
+        self.put_checkpoint()?;
+        self.flush()
+    }
+
+    /// Adds all state except entries to the frame, so that it survives the removal of older
+    /// segments.
+    fn put_checkpoint(&mut self) -> Result<(), Error> {
+        let mut records = Vec::new();
+        let checkpoint = &self.checkpoint;
+        record::put_bootstrap(&mut records, &checkpoint.initial_members);
+        record::put_boot(&mut records, checkpoint.boot);
+        // This record comes before the hard state, whose commit index refers to entries that are in
+        // the log or compacted.
+        record::put_compacted(&mut records, checkpoint.base.index, checkpoint.base.term, checkpoint.last_index);
+        if let Some(state) = &checkpoint.hard_state {
+            record::put_hard_state(&mut records, state);
+        }
+        for (member, directory_id) in &checkpoint.directory_ids {
+            record::put_directory_id(&mut records, *member, *directory_id);
+        }
+        self.reserve(records.len())?;
+        self.frame.extend_from_slice(&records);
+        Ok(())
+    }
+
+    /// Removes the oldest segments that hold no entry after `index`, or recycles them as the spare.
+    fn free_segments(&mut self, index: u64) -> Result<(), Error> {
+        while self.closed.front().is_some_and(|oldest| oldest.last_index <= index) {
+            let oldest = self.closed.pop_front().expect("the loop condition checked it");
+            // Update the extent first, or the scrubber would report the file as missing.
+            self.update_stats();
+            let path = segment::path(&self.options.dir, oldest.id);
+            if oldest.id < self.first_trusted {
+                self.disk.remove_if_exists(&path)?
+            } else {
+                self.spare.recycle(&path)?
+            }
+            // The removal of each segment is synced before the next one. Otherwise a crash could
+            // leave a gap between segments.
+            self.disk.sync_dir(&self.options.dir)?;
+            tracing::info!(segment = oldest.id, "released a log segment that a snapshot covers");
+        }
+        Ok(())
+    }
+
+    fn begin_frame(&mut self) {
+        record::begin_frame(&mut self.frame);
+        self.frame_last_index = 0;
+        self.frame_resets_log = false;
+    }
+
+    /// Ensures that the frame has space for a record. A full frame is flushed, and a new one
+    /// begins.
+    fn reserve(&mut self, record_bytes: usize) -> Result<(), Error> {
+        // The frame must also fit into an empty segment, and leave space for its padding.
+        let max = FRAME_BYTES_MAX.min(self.options.segment_bytes - HEADER_BYTES) - record::FRAME_ALIGN as u64;
+        if (self.frame.len() + record_bytes) as u64 > max {
+            self.flush()?;
+            self.begin_frame();
+        }
+        if (self.frame.len() + record_bytes) as u64 > max {
+            return Err(Error::RecordTooLarge { bytes: record_bytes as u64, max });
+        }
+        Ok(())
+    }
+
+    /// Writes and syncs the frame, in the active segment or as the first frame of the next one.
+    fn flush(&mut self) -> Result<(), Error> {
+        if self.frame.len() == record::FRAME_HEADER_BYTES {
+            // The frame has no records.
+            return Ok(());
+        }
+        let fits = self.frame.len().next_multiple_of(record::FRAME_ALIGN) as u64 <= self.active.available_bytes();
+        if fits {
+            return self.write_frame(None);
+        }
+        let spare = self.spare.take()?;
+        let full = self.rotate(spare)?;
+        self.write_frame(Some(full))
+    }
+
+    /// Writes and syncs the frame. After `rotate`, pass the previous segment as `full`: this then
+    /// publishes the draft, and closes that segment.
+    fn write_frame(&mut self, full: Option<Segment>) -> Result<(), Error> {
+        self.active.write(&mut self.frame)?;
+        let started = Instant::now();
+        match full {
+            None => self.active.sync()?,
+            Some(full) => {
+                self.active.publish(self.disk.as_ref(), &self.options.dir)?;
+                full.close()?;
+            }
+        }
+        self.metrics.wal_fsync_seconds.observe(started.elapsed().as_secs_f64());
+
+        if self.frame_resets_log {
+            // A snapshot has replaced the log, so no entry from before this frame is needed.
+            for earlier in &mut self.closed {
+                earlier.last_index = 0;
+            }
+            self.active.last_index = 0;
+        }
+        self.active.last_index = self.active.last_index.max(self.frame_last_index);
+        self.count_write(self.frame.len());
+        Ok(())
+    }
+
+    /// Makes a draft the active segment, and returns the previous one. The draft uses `spare`, or a
+    /// new file for `None`. After an error, the active segment is unchanged.
+    ///
+    /// The caller writes the first frame and publishes the draft.
+    fn rotate(&mut self, spare: Option<Box<dyn DiskFile>>) -> Result<Segment, Error> {
+        let Options { dir, segment_bytes } = &self.options;
+        let id = self.active.header.id;
+        let next = Segment::draft(self.disk.as_ref(), dir, spare, *segment_bytes, id + 1, self.active.next_sequence)?;
+        let full = std::mem::replace(&mut self.active, next);
+        self.closed.push_back(ClosedSegment { id, last_index: full.last_index, size_bytes: full.header.size_bytes });
+        Ok(full)
+    }
+
+    fn count_write(&self, bytes: usize) {
+        self.stats.syncs.fetch_add(1, Ordering::Relaxed);
+        self.stats.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.metrics.wal_written_bytes.inc_by(bytes as u64);
+        self.update_stats();
+    }
+
+    fn update_stats(&self) {
+        let last_segment = self.active.header.id;
+        let first_segment = self.closed.front().map_or(last_segment, |oldest| oldest.id);
+        *self.stats.extent.lock() = Extent { first_segment, last_segment, next_sequence: self.active.next_sequence };
+
+        let segments = self.closed.len() as u64 + 1;
+        self.stats.segments.store(segments, Ordering::Relaxed);
+        let closed_bytes: u64 = self.closed.iter().map(|closed| closed.size_bytes).sum();
+        self.stats.segments_bytes.store(closed_bytes + self.active.header.size_bytes, Ordering::Relaxed);
+        self.metrics.wal_segments.set(i64::try_from(segments).expect("the number of files fits an i64"));
+        self.stats.active_bytes.store(self.active.tail, Ordering::Relaxed);
+        self.stats.active_available_bytes.store(self.active.available_bytes(), Ordering::Relaxed);
+    }
+}

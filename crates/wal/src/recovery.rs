@@ -1,0 +1,268 @@
+//! Reads a log back from its segments. Recovery returns exactly what was written, or fails. It
+//! cannot detect corruption of the last frame, which looks like a torn write.
+//!
+//! An invalid frame can mean two things:
+//!
+//! - No valid frame header follows it: the node crashed during the last write. That write was never
+//!   acknowledged, so the next frame overwrites this torn tail.
+//! - A valid frame header follows it: the log is corrupt, and recovery fails.
+//!
+//! The distinction is safe because frame n + 1 is written only after the sync of frame n has
+//! returned. For example, the log ends with the frames 7, 8 and 9. If frame 8 is invalid and the
+//! header of frame 9 is there, frame 8 had been synced, so it is corrupt. If frame 9 is invalid and
+//! nothing follows, the power may have failed while it was written.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+
+use raftkv_base::blocking::Throttle;
+
+use crate::disk::{Disk, DiskError, DiskFile};
+use crate::error::Error;
+use crate::frame_reader::{FrameReader, READ_BYTES};
+use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
+use crate::replay::Replay;
+use crate::segment::{BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
+use crate::{record, segment};
+
+/// A log as recovery found it.
+pub struct RecoveredLog {
+    pub replay: Replay,
+    /// The segments before the last one, oldest first.
+    pub closed: VecDeque<ClosedSegment>,
+    pub active: Segment,
+    /// Offset and bytes of the last frame in the active segment. `Wal::open` writes it again,
+    /// because it may exist only in the page cache.
+    pub last_frame: Option<(u64, Vec<u8>)>,
+    /// The length of the torn write at the end of the log, or 0 if its header is invalid, too. The
+    /// next frame replaces it.
+    pub cut_bytes: u64,
+}
+
+/// Reads all segments in `dir`.
+pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
+    let ids = segment::ids(disk, dir)?;
+    let (Some(&first), Some(&last)) = (ids.first(), ids.last()) else {
+        return Err(corrupt(dir, 0, "the directory contains no segments"));
+    };
+    if let Some(pair) = ids.windows(2).find(|pair| pair[0] + 1 != pair[1]) {
+        return Err(corrupt(&segment::path(dir, pair[0] + 1), 0, "this segment in the middle of the log is missing"));
+    }
+
+    let mut scanner = Scanner { replay: Replay::new(first == FIRST_ID), closed: VecDeque::new(), previous: None };
+    for id in first..last {
+        let path = segment::path(dir, id);
+        let (segment, scan) = scanner.scan_segment(disk, &path, id)?;
+        let size_bytes = segment.header.size_bytes;
+        scanner.closed.push_back(ClosedSegment { id, last_index: scan.last_index, size_bytes });
+        scanner.previous = Some((path, scan));
+    }
+
+    let path = segment::path(dir, last);
+    let (OpenedSegment { header, header_block, frames }, scan) = scanner.scan_segment(disk, &path, last)?;
+    // A segment gets its end marker once the next one exists. So the last must not have one.
+    match header.is_full(&header_block) {
+        Ok(false) => {}
+        Ok(true) => {
+            let why = format!("this segment is missing, with frame {} and all later ones", scan.next_sequence);
+            return Err(corrupt(&segment::path(dir, last.saturating_add(1)), 0, why));
+        }
+        Err(_) => return Err(corrupt(&path, 0, "the end marker in the segment header is invalid")),
+    }
+
+    let cut_bytes = frames.torn_bytes();
+    let file = frames.into_file();
+    if let Some((offset, FrameHeader { sequence, .. })) = find_later_frame(file.as_ref(), &header, scan.tail)? {
+        let why = format!("frame {} is invalid, but frame {sequence} follows at byte {offset}", scan.next_sequence);
+        return Err(corrupt(&path, scan.tail, why));
+    }
+
+    let Scanner { replay, closed, .. } = scanner;
+    // The oldest segments are gone, and no compaction record accounts for that.
+    if replay.base.is_none() {
+        let missing = segment::path(dir, first.saturating_sub(1));
+        return Err(corrupt(&missing, 0, "this segment is missing, but the log needs it"));
+    }
+    replay.check().map_err(|why| corrupt(&path, scan.tail, why))?;
+
+    let last_frame = match scan.last_frame {
+        Some(start) => Some((start, read(file.as_ref(), start, scan.tail)?)),
+        None => None,
+    };
+    let active = Segment::resume(file, header, scan.tail, scan.next_sequence, scan.last_index);
+    Ok(RecoveredLog { replay, closed, active, last_frame, cut_bytes })
+}
+
+/// Replays the segments up to the first corruption. The oldest segments may be missing.
+pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> Replay {
+    let replay = Replay::new(ids.first() == Some(&FIRST_ID));
+    let mut scanner = Scanner { replay, closed: VecDeque::new(), previous: None };
+    // Stop at the first gap: of the IDs 3, 4 and 6, read 3 and 4.
+    let consecutive = ids.chunk_by(|id, next| id + 1 == *next).next().unwrap_or_default();
+    for id in consecutive {
+        let path = segment::path(dir, *id);
+        let Ok((_, scan)) = scanner.scan_segment(disk, &path, *id) else { break };
+        scanner.previous = Some((path, scan));
+    }
+    scanner.replay
+}
+
+/// Checks that a segment has every frame up to, but excluding, the sequence number `end`. Returns
+/// the sequence number of its first frame.
+pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result<u64, Error> {
+    let OpenedSegment { header, header_block, mut frames } = open_segment(disk, path, id)?;
+    header.is_full(&header_block).map_err(|_| corrupt(path, 0, "the end marker in the segment header is invalid"))?;
+    let mut throttle = Throttle::default();
+    for sequence in header.first_sequence..end {
+        throttle.pause();
+        if frames.next()?.is_none_or(|frame| frame.sequence != sequence) {
+            return Err(corrupt(path, frames.tail(), format!("frame {sequence} is invalid")));
+        }
+    }
+    Ok(header.first_sequence)
+}
+
+/// Returns the sequence number at which a segment begins, if its header is intact.
+pub fn first_sequence(disk: &dyn Disk, path: &Path, id: u64) -> Result<u64, Error> {
+    Ok(open_segment(disk, path, id)?.header.first_sequence)
+}
+
+/// Finds a frame header after an invalid frame. Returns it with its offset.
+///
+/// The payload does not matter. The header alone proves that the previous frame had been synced,
+/// because the log writes a frame only after that sync.
+fn find_later_frame(
+    file: &dyn DiskFile,
+    header: &SegmentHeader,
+    tail: u64,
+) -> Result<Option<(u64, FrameHeader)>, DiskError> {
+    let zeros = vec![0; READ_BYTES.get() + FRAME_HEADER_BYTES];
+    let mut bytes = zeros.clone();
+    for start in (tail + FRAME_ALIGN as u64..header.size_bytes).step_by(READ_BYTES.get()) {
+        // Each chunk overlaps the next one by the length of a header.
+        let end = header.size_bytes.min(start + (READ_BYTES.get() + FRAME_HEADER_BYTES) as u64);
+        bytes.truncate((end - start) as usize);
+        file.read_at(start, &mut bytes)?;
+        // The unused part of a segment is zeros, and often nearly all of it.
+        if zeros.starts_with(&bytes) {
+            continue;
+        }
+        for at in (0..bytes.len()).step_by(FRAME_ALIGN) {
+            if let Some(later) = record::read_frame_header(&bytes[at..], header.salt) {
+                return Ok(Some((start + at as u64, later)));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Reads segments in order and checks that each one continues the log.
+struct Scanner {
+    replay: Replay,
+    closed: VecDeque<ClosedSegment>,
+    /// The segment that was read last, which the next one must continue.
+    previous: Option<(PathBuf, Scan)>,
+}
+
+/// The result of reading one segment.
+#[derive(Default)]
+struct Scan {
+    /// Offset after the last valid frame.
+    tail: u64,
+    /// Offset of the last valid frame.
+    last_frame: Option<u64>,
+    next_sequence: u64,
+    /// The highest entry index in the segment that is still needed.
+    last_index: u64,
+    /// The segment contains a record that resets the log to a snapshot.
+    is_reset: bool,
+}
+
+impl Scanner {
+    fn scan_segment(&mut self, disk: &dyn Disk, path: &Path, id: u64) -> Result<(OpenedSegment, Scan), Error> {
+        let mut segment = open_segment(disk, path, id)?;
+        let header = &segment.header;
+        if let Some((path, scan)) = &self.previous
+            && scan.next_sequence != header.first_sequence
+        {
+            let expected = scan.next_sequence;
+            let found = header.first_sequence;
+            let why = format!("frame {expected} should follow, but the next segment begins with frame {found}");
+            return Err(corrupt(path, scan.tail, why));
+        }
+        let scan = self.scan_frames(path, &mut segment)?;
+        if scan.is_reset {
+            // A snapshot replaced the whole log, so no earlier segment is needed.
+            for earlier in &mut self.closed {
+                earlier.last_index = 0;
+            }
+        }
+        Ok((segment, scan))
+    }
+
+    /// Applies the valid frames from the start of a segment.
+    fn scan_frames(&mut self, path: &Path, segment: &mut OpenedSegment) -> Result<Scan, Error> {
+        let frames = &mut segment.frames;
+        let mut scan = Scan { tail: frames.tail(), next_sequence: segment.header.first_sequence, ..Scan::default() };
+        while let Some(frame) = frames.next()? {
+            if frame.sequence != scan.next_sequence {
+                let why = format!("found frame {}, expected frame {}", frame.sequence, scan.next_sequence);
+                return Err(corrupt(path, scan.tail, why));
+            }
+            for record in record::records(frame.payload) {
+                let record = record.map_err(|why| corrupt(path, scan.tail, why.to_string()))?;
+                if let Record::Entry(entry) = &record {
+                    scan.last_index = scan.last_index.max(entry.index);
+                }
+                if Replay::is_reset(&record) {
+                    scan.last_index = 0;
+                    scan.is_reset = true;
+                }
+                self.replay.apply(record).map_err(|why| corrupt(path, scan.tail, why))?;
+            }
+            scan.last_frame = Some(scan.tail);
+            scan.next_sequence += 1;
+            scan.tail = frames.tail();
+        }
+        Ok(scan)
+    }
+}
+
+/// A segment that is open for reading.
+pub struct OpenedSegment {
+    header: SegmentHeader,
+    header_block: Vec<u8>,
+    pub frames: FrameReader,
+}
+
+/// Opens a segment for reading and checks its header.
+pub fn open_segment(disk: &dyn Disk, path: &Path, id: u64) -> Result<OpenedSegment, Error> {
+    let file = disk.open(path)?;
+    let file_bytes = file.size()?;
+    let header_block = read(file.as_ref(), 0, file_bytes.min(HEADER_BYTES))?;
+    let header = match SegmentHeader::decode(&header_block) {
+        Ok(header) if header.id == id => header,
+        Ok(header) => {
+            let why = format!("the file was renamed: it contains segment {:016x}", header.id);
+            return Err(corrupt(path, 0, why));
+        }
+        Err(BadHeader::OtherFormat { version }) => return Err(Error::OtherFormat { file: path.to_owned(), version }),
+        Err(BadHeader::Corrupt) => return Err(corrupt(path, 0, "the segment header is invalid")),
+    };
+    if file_bytes < header.size_bytes {
+        let why = format!("the file ends here, but its full size is {} bytes", header.size_bytes);
+        return Err(corrupt(path, file_bytes, why));
+    }
+    let frames = FrameReader::new(file, &header);
+    Ok(OpenedSegment { header, header_block, frames })
+}
+
+fn read(file: &dyn DiskFile, start: u64, end: u64) -> Result<Vec<u8>, DiskError> {
+    let mut bytes = vec![0; end.saturating_sub(start) as usize];
+    file.read_at(start, &mut bytes)?;
+    Ok(bytes)
+}
+
+fn corrupt(file: &Path, offset: u64, why: impl Into<String>) -> Error {
+    Error::Corrupt { file: file.to_owned(), offset, why: why.into() }
+}

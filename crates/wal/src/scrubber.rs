@@ -1,0 +1,183 @@
+//! Verifies the files of a running member: everything that its next start will read.
+//!
+//! The log keeps changing meanwhile. The scrubber reads only frames that were durable when it
+//! began, and ignores a file that the member has released since.
+//!
+//! To *set a file aside* is to keep a copy for the operator, before a repair replaces the file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raftkv_base::blocking::Throttle;
+use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use tracing::warn;
+
+use crate::disk::{Disk, DiskError};
+use crate::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
+use crate::log::Stats;
+use crate::mark::clear_reloaded;
+use crate::snapshot::Snapshots;
+use crate::{Error, Wal, recovery, segment, set_aside};
+
+/// Dropping a whole file from the page cache at once would occupy a CPU for many milliseconds.
+const CACHE_DROP_STEP_BYTES: u64 = 2 << 20;
+
+/// Why the files of a member have not passed their verification.
+#[derive(Debug, thiserror::Error)]
+pub enum ScrubError {
+    /// Files are bad. They were set aside, so a repair may replace them.
+    #[error("{}", .0.without_advice())]
+    Repairable(Error),
+    /// Files are bad, but a repair would delete their only copy.
+    #[error("{}; it is not repaired, because it cannot be set aside: {cause}", error.without_advice())]
+    NotSetAside { error: Error, cause: DiskError },
+    /// The verification says nothing about the content, for example for lack of file descriptors.
+    #[error(transparent)]
+    Inconclusive(#[from] Error),
+}
+
+/// A file that is corrupt, missing or unreadable.
+struct BadFile {
+    path: PathBuf,
+    error: Error,
+}
+
+/// Reads the files of a data directory. All methods block on the disk.
+#[derive(Clone)]
+pub struct Scrubber {
+    disk: Arc<dyn Disk>,
+    data_dir: PathBuf,
+    identity: Identity,
+    stats: Arc<Stats>,
+}
+
+impl Scrubber {
+    pub fn new(wal: &Wal, identity: Identity) -> Self {
+        let data_dir = wal.directory().parent().expect("the log is in a data directory").to_owned();
+        Scrubber { disk: wal.disk.clone(), data_dir, identity, stats: wal.stats.clone() }
+    }
+
+    /// Verifies both identity files, the `snapshot` that the log continues, and the log.
+    ///
+    /// It sets a copy of each bad file aside. It then replaces a bad identity file at once, and
+    /// still returns the error. The node replaces the other files.
+    pub fn verify(&self, snapshot: LogPosition) -> Result<(), ScrubError> {
+        let disk = self.disk.as_ref();
+        self.identity.check_owner(disk, &self.data_dir)?;
+        // The next snapshot needs its directory.
+        disk.create_dir(&self.data_dir.join(SNAPSHOT_DIR)).map_err(Error::from)?;
+
+        let mut bad_files = Vec::new();
+        let identity_dirs = [self.data_dir.clone(), self.data_dir.join(LOG_DIR)];
+        for dir in &identity_dirs {
+            add_if_bad(&mut bad_files, dir.join(IDENTITY), self.verify_identity(dir))?;
+        }
+        let has_bad_identity = !bad_files.is_empty();
+        self.verify_snapshot(snapshot, &mut bad_files)?;
+        self.verify_log(&mut bad_files)?;
+
+        let kept = bad_files.iter().try_for_each(|bad| self.keep_copy(&bad.path));
+        let Some(BadFile { error, .. }) = bad_files.into_iter().next() else { return Ok(()) };
+        if let Err(cause) = kept {
+            return Err(ScrubError::NotSetAside { error, cause });
+        }
+        if has_bad_identity {
+            // Report the corruption even if this repair fails. The next verification retries it.
+            let saved = identity_dirs.iter().try_for_each(|dir| self.identity.save(disk, dir));
+            if let Err(error) = saved {
+                warn!(%error, "cannot replace the identity file");
+            }
+        }
+        Err(ScrubError::Repairable(error))
+    }
+
+    fn keep_copy(&self, path: &Path) -> Result<(), DiskError> {
+        if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.data_dir, path)? {
+            warn!(file = %path.display(), copy = %copy.display(), "set a bad file aside before its repair");
+        }
+        Ok(())
+    }
+
+    /// Forgets that the member has restarted because of a corrupt state.
+    pub fn clear_reloaded(&self) -> Result<(), Error> {
+        Ok(clear_reloaded(self.disk.as_ref(), &self.data_dir)?)
+    }
+
+    fn verify_identity(&self, dir: &Path) -> Result<(), Error> {
+        let file = dir.join(IDENTITY);
+        self.drop_from_page_cache(&file)?;
+        if Identity::load(self.disk.as_ref(), dir)?.as_ref() != Some(&self.identity) {
+            return Err(Error::Corrupt { file, offset: 0, why: "it is outdated".to_owned() });
+        }
+        Ok(())
+    }
+
+    fn verify_snapshot(&self, position: LogPosition, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
+        // The log continues the initial state, which has no file.
+        if position == BOOTSTRAP {
+            return Ok(());
+        }
+        let snapshots = Snapshots::open_read_only(self.disk.clone(), &self.data_dir);
+        let LogPosition { index, term } = position;
+        let path = snapshots.path(index, term);
+        let verified = match self.drop_from_page_cache(&path).and_then(|()| snapshots.read(index, term)) {
+            // The member has purged this snapshot in the meantime: only newer ones are left.
+            Err(_) if snapshots.list()?.first().is_some_and(|oldest| oldest.index > index) => Ok(()),
+            Err(error) => Err(error),
+            // Reading the data checks each block. The throttle discards the bytes.
+            Ok((_, mut data)) => match io::copy(&mut data, &mut Throttle::default()) {
+                Ok(_) => Ok(()),
+                // `verify` reads the bad block again, and returns an `Error` instead of an I/O
+                // error.
+                Err(_) => data.verify(),
+            },
+        };
+        add_if_bad(bad_files, path, verified)
+    }
+
+    /// Verifies the segments, newest first: each header tells where the previous segment must end.
+    fn verify_log(&self, bad_files: &mut Vec<BadFile>) -> Result<(), Error> {
+        let disk = self.disk.as_ref();
+        let extent = *self.stats.extent.lock();
+        let mut end = extent.next_sequence;
+        for id in (extent.first_segment..=extent.last_segment).rev() {
+            let path = segment::path(&self.data_dir.join(LOG_DIR), id);
+            let verified =
+                self.drop_from_page_cache(&path).and_then(|()| recovery::verify_segment(disk, &path, id, end));
+            // A compaction may have released this segment and all older ones in the meantime.
+            if id < self.stats.extent.lock().first_segment {
+                break;
+            }
+            end = match &verified {
+                Ok(first_sequence) => *first_sequence,
+                // If the header is unreadable too, the end of the previous segment is unknown. With
+                // an end of 0, only that segment's header is verified.
+                Err(_) => recovery::first_sequence(disk, &path, id).unwrap_or(0),
+            };
+            add_if_bad(bad_files, path, verified.map(drop))?;
+        }
+        Ok(())
+    }
+
+    /// Drops a file from the page cache, which would hide what is on the disk.
+    fn drop_from_page_cache(&self, path: &Path) -> Result<(), Error> {
+        let mut file = self.disk.open(path)?;
+        let mut throttle = Throttle::default();
+        for steps in 1..=file.size()?.div_ceil(CACHE_DROP_STEP_BYTES) {
+            // Each call starts at offset 0, but only its last step is still cached.
+            file.drop_from_page_cache(steps * CACHE_DROP_STEP_BYTES);
+            throttle.pause();
+        }
+        Ok(())
+    }
+}
+
+/// Adds the file at `path` if its content has failed the check. Returns any other error.
+fn add_if_bad(bad_files: &mut Vec<BadFile>, path: PathBuf, checked: Result<(), Error>) -> Result<(), Error> {
+    match checked {
+        Err(error) if error.is_bad_file() => bad_files.push(BadFile { path, error }),
+        other => other?,
+    }
+    Ok(())
+}
