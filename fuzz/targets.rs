@@ -5,8 +5,9 @@
 //! `regressions`, so a fixed bug stays fixed without a fuzzer.
 
 use raftkv_http::{etcd, rest};
-use raftkv_log::internal::{node, transport};
+use raftkv_log::internal::node;
 use raftkv_store::store;
+use raftkv_transport as transport;
 use raftkv_wal as wal;
 
 /// A target's name, which is also its directory in `fuzz/corpus`, and its function.

@@ -4,8 +4,8 @@ use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{Message, MessageType};
-use raftkv_log::internal::transport::frame;
 use raftkv_store::command::{Command, Envelope};
+use raftkv_transport::frame;
 
 use super::{Run, VALUE, command, entry, key};
 

@@ -15,10 +15,10 @@ use raftkv_log::internal::node::Policy;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::replica::wiring::{WireOptions, Wired, wire};
 use raftkv_log::internal::state_machine::StateMachine;
-use raftkv_log::internal::transport::{ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use raftkv_log::status::PeerStatus;
 use raftkv_store::testing::caller;
 use raftkv_store::{Service, Store};
+use raftkv_transport::{ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
 use raftkv_wal::writer::ManualWriter;
 use tokio::runtime::{Builder, Runtime};
@@ -136,7 +136,7 @@ async fn write_log(mut writer: ManualWriter) {
 /// The transport of a member without peers.
 struct NoPeers {
     /// Keeps the channel open: the node expects peer events while it has a transport.
-    _events: mpsc::Sender<raftkv_log::internal::transport::Event>,
+    _events: mpsc::Sender<raftkv_transport::Event>,
 }
 
 impl Peers for NoPeers {

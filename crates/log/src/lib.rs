@@ -122,7 +122,6 @@
 mod node;
 mod replica;
 mod state_machine;
-mod transport;
 
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
@@ -146,6 +145,7 @@ pub use raftkv_cluster::{
     URLS_MAX, discovery, metrics, settings, status,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
+pub use raftkv_transport::{VersionedReport, discover};
 pub use raftkv_wal::disk::DiskError;
 #[doc(hidden)]
 pub use raftkv_wal::disk::drop_from_page_cache;
@@ -161,4 +161,3 @@ pub use replica::{
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub use test_cluster::TestCluster;
-pub use transport::{VersionedReport, discover};

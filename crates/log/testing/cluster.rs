@@ -14,6 +14,7 @@ use raft::eraftpb::Message;
 use raftkv_channels::{Change, Directory, JoinRequest, Rejection, RequestId};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
+use raftkv_transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
 use raftkv_wal::disk_memory::MemoryDisk;
 use raftkv_wal::mark::Mark;
@@ -30,7 +31,6 @@ use crate::replica::Handle;
 use crate::replica::data_dir::{DataDir, Opened};
 use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::StateMachine;
-use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
 
 /// How long a new member may take to become a voter.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,7 +13,3 @@ pub mod replica {
 pub mod state_machine {
     pub use crate::state_machine::*;
 }
-
-pub mod transport {
-    pub use crate::transport::*;
-}

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{EntryType, MessageType};
 use raftkv_log::discovery::ClusterView;
-use raftkv_log::internal::transport::Packet;
+use raftkv_transport::Packet;
 
 #[derive(Default)]
 pub struct Directory {

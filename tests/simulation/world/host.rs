@@ -10,9 +10,9 @@ use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_log::StartError;
 use raftkv_log::discovery::ClusterView;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
-use raftkv_log::internal::transport::Event;
 use raftkv_log::metrics::Metrics;
 use raftkv_store::{Service, Store};
+use raftkv_transport::Event;
 use raftkv_wal::disk_memory::MemoryDisk;
 use tokio::sync::{oneshot, watch};
 

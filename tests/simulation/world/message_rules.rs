@@ -7,7 +7,7 @@ use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::RequestId;
 use raftkv_demo_language::Members;
-use raftkv_log::internal::transport::Packet;
+use raftkv_transport::Packet;
 
 use crate::script_runner::event_log::EventLog;
 use crate::world::network::Link;

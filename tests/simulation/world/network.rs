@@ -17,10 +17,10 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_base::window::{Seen, Window};
 use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
-use raftkv_log::internal::transport::{
+use raftkv_log::status::PeerStatus;
+use raftkv_transport::{
     Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, PeerRejection, Peers, find_duplicate, possible_urls,
 };
-use raftkv_log::status::PeerStatus;
 use raftkv_wal as wal;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_transport::Peers;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::integrity_report::IntegrityReport;
 use super::logged_change::LoggedChange;
-use crate::transport::Peers;
 
 /// A request for [`Peers::call`]. It and its response are JSON.
 #[derive(Debug, Serialize, Deserialize)]

@@ -18,6 +18,7 @@ use raft::eraftpb::ConfState;
 use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::{Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
+use raftkv_transport::{ForwardError, Peers};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
@@ -34,7 +35,6 @@ use super::members::Members;
 use super::notice::Notice;
 use super::peer_table::PeerTable;
 use super::succession::Succession;
-use crate::transport::{ForwardError, Peers};
 
 /// Maximum number of pending changes per member.
 const CHANGES_MAX: usize = 64;

@@ -15,6 +15,7 @@ use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::Space;
 use raftkv_cluster::status::WalStatus;
+use raftkv_transport::{DiskLatency, PeerCheck};
 use raftkv_wal::writer::{Event, Writer};
 use raftkv_wal::{Append, FreeSpace};
 use tokio::sync::{mpsc, oneshot};
@@ -23,7 +24,6 @@ use tracing::{error, info};
 
 use super::Stopped;
 use super::core::Core;
-use crate::transport::{DiskLatency, PeerCheck};
 
 /// Log overhead per command, rounded up.
 const COMMAND_OVERHEAD_BYTES: usize = 128;

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 
 use raftkv_cluster::status::FindingKind;
+use raftkv_transport::Header;
 use serde::{Deserialize, Serialize};
-
-use crate::transport::Header;
 
 /// What a member knows about its own integrity. It is both the request and the response.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -103,8 +102,9 @@ pub fn is_quorum(group: &[u64], voters: &[u64]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raftkv_transport::Hashes;
+
     use super::*;
-    use crate::transport::Hashes;
 
     /// Returns the reports of members 2 and 3, which have agreed at entry 5.
     fn pair() -> [IntegrityReport; 2] {

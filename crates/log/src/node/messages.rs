@@ -18,6 +18,7 @@ use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use raftkv_cluster::metrics::Reason;
 use raftkv_cluster::{BOOTSTRAP, LogSummary, Process};
+use raftkv_transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
 use raftkv_wal::Append;
 use raftkv_wal::record::entry_bytes;
 use tokio::sync::oneshot;
@@ -31,7 +32,6 @@ use super::integrity::Loss;
 use super::members::DirectoryCheck;
 use super::snapshotter::Received;
 use super::{Node, Stopped};
-use crate::transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
 
 fn is_from_leader(message: &Message) -> bool {
     use MessageType::{MsgAppend, MsgHeartbeat, MsgReadIndexResp, MsgTimeoutNow};

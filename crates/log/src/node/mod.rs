@@ -92,6 +92,8 @@ use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::{ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, Space, StateCopy};
 use raftkv_cluster::metrics::{Metrics, Reason};
 use raftkv_cluster::{ClusterId, Process};
+use raftkv_transport as transport;
+use raftkv_transport::Peers;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot::Snapshots;
 use raftkv_wal::writer;
@@ -125,7 +127,6 @@ pub use self::rules::Rules;
 use self::snapshotter::{Finished, Snapshotter};
 pub use self::stopped::Stopped;
 use self::succession::Succession;
-use crate::transport::{self, Peers};
 
 /// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };

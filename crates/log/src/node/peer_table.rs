@@ -16,10 +16,10 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
+use raftkv_transport::Health;
 
 use super::core::{Core, raft_rs};
 use super::members::Members;
-use crate::transport::Health;
 
 /// One row per member, including this one, which is always up.
 pub struct PeerTable {

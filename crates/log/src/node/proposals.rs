@@ -11,6 +11,7 @@ use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::{Rejection, Writes};
 use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_transport::{ForwardError, Peers};
 use tokio::task::{JoinError, JoinSet};
 use tracing::debug;
 
@@ -20,7 +21,6 @@ use super::durable_log::DurableLog;
 use super::group_commit::GroupCommit;
 use super::members::Members;
 use super::pending::{Expired, Pending, Proposed};
-use crate::transport::{ForwardError, Peers};
 
 /// Maximum number of writes per batch.
 const BATCH_WRITES_MAX: usize = 1024;

@@ -6,10 +6,10 @@
 //! from a removed member, so the handshake itself carries a summary of the log.
 
 use raftkv_cluster::LogSummary;
+use raftkv_transport::{PeerCheck, PeerRejection};
 
 use super::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use super::{Node, Stopped};
-use crate::transport::{PeerCheck, PeerRejection};
 
 impl<A: Send + 'static> Node<A> {
     /// Returns why this member stops after it has applied its own removal.

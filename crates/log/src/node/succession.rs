@@ -17,12 +17,12 @@ use std::mem;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::{Conflict, Fitness};
+use raftkv_transport::Health;
 use tracing::{info, warn};
 
 use super::core::Core;
 use super::failure_detector::SILENCE_TICKS_MIN;
 use super::peer_table::PeerTable;
-use crate::transport::Health;
 
 /// A disk is slow if its median append takes this many times as long as the slowest appends of a
 /// majority, and at least [`SLOW_MILLIS_MIN`] longer.
@@ -269,10 +269,10 @@ mod tests {
     use std::ops::Range;
 
     use raft::eraftpb::MessageType;
+    use raftkv_transport::DiskLatency;
 
     use super::super::tests::{agree, new_core, settle};
     use super::*;
-    use crate::transport::DiskLatency;
 
     const ALL: [u64; 3] = [1, 2, 3];
 

@@ -23,6 +23,8 @@ use std::time::Instant;
 use raftkv_base::blocking;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{ClientUrl, PeerUrl, Profile};
+use raftkv_transport as transport;
+use raftkv_transport::Transport;
 use raftkv_wal as wal;
 use raftkv_wal::disk::{DiskError, RealDisk, replace_file};
 use raftkv_wal::identity::{Identity, Lock};
@@ -43,12 +45,12 @@ pub use self::handle::Handle;
 pub use self::options::{MemoryProbe, Options, Owner, StartError, Startup, owner};
 #[cfg(any(debug_assertions, feature = "testing"))]
 pub use self::seen::WINDOW_SIZE;
+use self::snapshot_files::SnapshotDirectory;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use self::wiring::{WireOptions, Wired, wire};
 use crate::node;
 use crate::state_machine::StateMachine;
-use crate::transport::{self, Transport};
 
 /// Why a running member stopped on its own.
 #[derive(Debug, thiserror::Error)]
@@ -290,7 +292,7 @@ impl<S: StateMachine> Prepared<S> {
             urls: own_urls.clone(),
             inbound_peers: environment.inbound_peers.clone(),
             tls: tls.clone(),
-            snapshots: opened.snapshots.clone(),
+            snapshots: Arc::new(SnapshotDirectory(opened.snapshots.clone())),
             metrics: data_dir.metrics.clone(),
         };
 

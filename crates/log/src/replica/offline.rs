@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
+use raftkv_transport::unix_micros;
 use raftkv_wal as wal;
 use raftkv_wal::disk::{Disk, DiskError, RealDisk};
 pub use raftkv_wal::identity::{IDENTITY, LOG_DIR};
@@ -40,7 +41,6 @@ use super::options::StartError;
 use super::seen::SeenRequests;
 use crate::node::Policy;
 use crate::state_machine::StateMachine;
-use crate::transport::unix_micros;
 
 /// The size of the first log segment of a new cluster.
 const SEGMENT_BYTES: u64 = 64 << 20;

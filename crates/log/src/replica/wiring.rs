@@ -9,6 +9,8 @@ use raftkv_channels::{CommitReceiver, Leadership};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{PeerUrl, Process, Profile};
 use raftkv_net::Tls;
+use raftkv_transport as transport;
+use raftkv_transport::Peers;
 use raftkv_wal as wal;
 use raftkv_wal::writer::Writer;
 use raftkv_wal::{Scrubber, Wal, writer};
@@ -19,7 +21,6 @@ use super::data_dir::Opened;
 use super::handle::Handle;
 use crate::node::{Node, NodeIo, Rules, Settings};
 use crate::state_machine::StateMachine;
-use crate::transport::{self, Peers};
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.
 pub struct Wired<S: StateMachine> {

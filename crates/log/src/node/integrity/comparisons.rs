@@ -9,12 +9,12 @@ use std::sync::Arc;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::status::FindingKind;
+use raftkv_transport::{Hashes, Header};
 
 use crate::node::core::Core;
 use crate::node::integrity_report::{Comparison, is_quorum};
 use crate::node::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use crate::node::memory_log::extend_hash;
-use crate::transport::{Hashes, Header};
 
 /// How a peer differs from this member.
 #[derive(Debug, Clone, Copy)]

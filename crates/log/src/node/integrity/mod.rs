@@ -27,6 +27,7 @@ use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::status::{FindingKind, Verification};
+use raftkv_transport::{Header, Packet, Peers};
 use tokio::sync::oneshot;
 
 use self::comparisons::{Comparisons, Difference};
@@ -38,7 +39,6 @@ use super::core::Core;
 use super::integrity_report::{Faults, IntegrityReport};
 use super::members::Members;
 use super::{NodeIo, Settings, Stopped};
-use crate::transport::{Header, Packet, Peers};
 
 /// Election timeouts to wait for the reports that show which of two differing members is wrong.
 /// Reads wait meanwhile, so this is less than the request timeout.

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raftkv_base::blocking;
+use raftkv_transport::Peers;
 use tokio::task::JoinSet;
 
 use crate::node::integrity_report::IntegrityReport;
-use crate::transport::Peers;
 
 /// The last report of each peer, and the calls that ask for the next ones.
 #[derive(Default)]

@@ -9,13 +9,13 @@ use raft::eraftpb::Message;
 use raftkv_base::blocking;
 use raftkv_channels::WriteSnapshot;
 use raftkv_cluster::LogPosition;
+use raftkv_transport::OutgoingSnapshot;
 use raftkv_wal as wal;
 use raftkv_wal::snapshot::{Meta, Snapshots};
 use tokio::task::{JoinError, JoinSet};
 
 use super::meta::{conf_state, metadata};
 use crate::node::core::raft_rs;
-use crate::transport::OutgoingSnapshot;
 
 /// The running tasks, and the snapshot files that they work on.
 pub struct Tasks {

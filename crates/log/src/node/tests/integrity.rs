@@ -4,6 +4,7 @@ use std::path::Path;
 
 use raftkv_cluster::status::FindingKind;
 use raftkv_cluster::status::FindingKind::{File, Log, Memory, State};
+use raftkv_transport::Hashes;
 use raftkv_wal::disk::Disk;
 use raftkv_wal::mark::Mark;
 use serde_json::json;
@@ -11,7 +12,6 @@ use serde_json::json;
 use super::*;
 use crate::node::call::{Call, to_json};
 use crate::node::integrity_report::IntegrityReport;
-use crate::transport::Hashes;
 
 impl TestNode {
     /// Sends a report to the node, and returns the node's.

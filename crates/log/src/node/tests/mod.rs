@@ -23,6 +23,7 @@ use raftkv_base::blocking;
 use raftkv_channels::{Change, RequestId, WriteSnapshot, Writes};
 use raftkv_cluster::status::{NodeStatus, PeerStatus};
 use raftkv_cluster::{BOOTSTRAP, LogPosition, LogSummary, Member, PeerUrl, Profile};
+use raftkv_transport::{Event, ForwardError, ForwardFuture, Header, OutgoingSnapshot, Packet};
 use raftkv_wal::disk_memory::MemoryDisk;
 use raftkv_wal::snapshot::Meta;
 use raftkv_wal::writer::ManualWriter;
@@ -38,7 +39,6 @@ use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
 use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::{Error, StateMachine};
-use crate::transport::{Event, ForwardError, ForwardFuture, Header, OutgoingSnapshot, Packet};
 
 const TICK: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

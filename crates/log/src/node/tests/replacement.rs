@@ -1,9 +1,9 @@
 //! Tests of members that lose their data directory or swap their addresses.
 
 use raftkv_channels::{Conflict, Directory, JoinRequest};
+use raftkv_transport::{PeerCheck, PeerRejection};
 
 use super::*;
-use crate::transport::{PeerCheck, PeerRejection};
 
 impl TestNode {
     /// Completes a handshake with a peer, which makes its data directory known.

@@ -12,6 +12,8 @@ use raftkv_channels::{ChangeFailure, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_cluster::{Member, PeerUrl};
 use raftkv_net::Tls;
+use raftkv_transport as transport;
+use raftkv_transport::{InboundPeers, StartupPort};
 use tokio::net::TcpListener;
 use tracing::info;
 
@@ -19,7 +21,6 @@ use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
 use crate::replica::options::{StartError, Startup};
-use crate::transport::{self, InboundPeers, StartupPort};
 
 /// What startup needs besides the disk. The simulation has its own implementation.
 pub trait Environment: Clone + Send + Sync + 'static {

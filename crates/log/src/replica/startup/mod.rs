@@ -27,6 +27,7 @@ use raftkv_channels::{ChangeFailure, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::{EmptyDirectory, Report};
 use raftkv_cluster::settings::MemberSettings;
 use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
+use raftkv_transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use raftkv_wal as wal;
 use raftkv_wal::identity::Identity;
 use raftkv_wal::mark::{Marked, Operation, Remedy};
@@ -42,7 +43,6 @@ use self::survey::Survey;
 use super::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
 use super::options::{StartError, Startup};
 use crate::state_machine::StateMachine;
-use crate::transport::{InboundPeers, find_duplicate, record_inbound_peer};
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);

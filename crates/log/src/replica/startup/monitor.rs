@@ -10,6 +10,7 @@ use std::time::Duration;
 use raftkv_channels::{Directory, JoinRequest};
 use raftkv_cluster::discovery::{ClusterView, DiscoveryError};
 use raftkv_cluster::{ClusterId, PeerUrl, format_urls};
+use raftkv_transport::Event;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -17,7 +18,6 @@ use tracing::warn;
 
 use super::environment::Environment;
 use super::survey::{Survey, has_run_at};
-use crate::transport::Event;
 
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
 /// still alone, or has new inbound peers.

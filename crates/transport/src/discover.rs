@@ -1,0 +1,164 @@
+//! The requests that need no membership: `GET /v1/discovery` for a [`Report`], and `POST
+//! /raft/join` for a member ID.
+//!
+//! Only TLS can verify the responses, because the sender does not know the cluster yet.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{Request, StatusCode};
+use raftkv_channels::{Change, ChangeFailure, Conflict, JoinRequest};
+use raftkv_cluster::discovery::{ClusterView, DiscoveryError, Report};
+use raftkv_cluster::{Member, PeerUrl};
+use raftkv_net::{DialError, Tls, explain, is_other_protocol};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use tokio::time::timeout;
+
+use crate::IO_TIMEOUT;
+use crate::dial::{dial_url, drive, handshake};
+use crate::exchange::{describe_failure, read_response};
+use crate::handshake::{discovery_request, invitation, join_request};
+use crate::rejection::needs_tls;
+use crate::versioned_report::parse_report;
+
+const REPORT_BYTES_MAX: usize = 1 << 20;
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Requests the report of the process at `url`.
+///
+/// # Errors
+///
+/// Fails if the connection fails, or if no valid report arrives within 2 s.
+pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
+    let body = exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await?;
+    parse_report(url, body)
+}
+
+/// Tells a process that is starting at `url` where this member's cluster is.
+pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
+    let Some(cluster_id) = own.cluster_id else { return };
+    if let Err(error) = exchange::<IgnoredAny>(tls, invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
+        tracing::debug!(%error, "an invited machine is not up yet");
+    }
+}
+
+/// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
+///
+/// After a [`DiscoveryError`], the change may still have been made.
+pub async fn join(
+    tls: &Tls,
+    url: &PeerUrl,
+    request: &JoinRequest,
+) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
+    let body = serde_json::to_vec(request).expect("a join request is plain data");
+    // The responder times out after `IO_TIMEOUT`. Wait long enough to receive its error.
+    exchange(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await
+}
+
+/// Calls the sender of a join request back, and checks that it reports the request's directory ID.
+/// Returns the membership change: a join for an empty directory, or a move for a running member.
+///
+/// If one of the URLs belongs to an existing member, the sender must respond at that URL, because
+/// the leader may replace that member.
+pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
+    request: JoinRequest,
+    view: &ClusterView,
+    discover: impl Fn(PeerUrl) -> F,
+) -> Result<Change, Conflict> {
+    let listed = view.member_at(&request.urls);
+    let directory_id = request.directory.map(|own| own.directory_id);
+    let mut why = "it has no URL".to_owned();
+    for url in &request.urls {
+        if listed.is_some_and(|member| !member.urls.contains(url)) {
+            continue;
+        }
+        why = match discover(url.clone()).await {
+            Ok(Report::Empty(empty)) if directory_id == Some(empty.directory_id) => return Ok(Change::Join(request)),
+            Ok(Report::Member(found)) if directory_id == Some(found.directory_id()) && found.is_same_cluster(view) => {
+                return Ok(Change::Move(Member { id: found.id, urls: found.urls }));
+            }
+            Ok(_) => format!("another process listens at {url}"),
+            Err(error) => error.to_string(),
+        };
+    }
+    Err(Conflict::JoinerUnreachable(why))
+}
+
+/// Returns every URL at which member `id` may run: the `dialed` ones, and then those in the log.
+///
+/// The two differ if discovery has found the member elsewhere. Either may be stale, so the search
+/// for a duplicate tries both.
+pub fn possible_urls(id: u64, dialed: Vec<PeerUrl>, logged: &[Member]) -> Vec<PeerUrl> {
+    let mut urls = dialed;
+    if let Some(member) = logged.iter().find(|member| member.id == id) {
+        for url in &member.urls {
+            if !urls.contains(url) {
+                urls.push(url.clone());
+            }
+        }
+    }
+    urls
+}
+
+/// Returns the first of `urls` at which a process has this directory ID, but another boot number.
+/// Then two processes run with copies of one data directory.
+pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
+    urls: &[PeerUrl],
+    directory_id: u64,
+    boot: u64,
+    discover: impl Fn(PeerUrl) -> F,
+) -> Option<PeerUrl> {
+    for url in urls {
+        let (found_directory_id, found_boot) = match discover(url.clone()).await {
+            Ok(Report::Loading { directory_id, boot }) => (directory_id, boot),
+            Ok(Report::Member(view)) => (view.directory_id(), view.boot),
+            Ok(Report::Empty(_)) | Err(_) => continue,
+        };
+        if found_directory_id == directory_id && found_boot != boot {
+            return Some(url.clone());
+        }
+    }
+    None
+}
+
+/// Sends a request on a new connection, and parses the JSON response.
+async fn exchange<T: DeserializeOwned>(
+    tls: &Tls,
+    request: Request<Full<Bytes>>,
+    url: &PeerUrl,
+    limit: Duration,
+) -> Result<T, DiscoveryError> {
+    // Only a failure to connect counts as unreachable. Otherwise a member with the wrong secret
+    // would consider its peers absent, and bootstrap a new cluster without them.
+    let connection = dial_url(tls, url).await.map_err(|error| match &error.cause {
+        DialError::Handshake(cause) if is_other_protocol(cause) => DiscoveryError::OtherProgram(url.clone()),
+        DialError::Handshake(cause) if explain(cause).is_some() => DiscoveryError::Untrusted(error.to_string()),
+        DialError::Handshake(_) => DiscoveryError::Unusable(error.to_string()),
+        DialError::Connect(_) => DiscoveryError::Unreachable(error.to_string()),
+    })?;
+
+    let unusable = |why: String| DiscoveryError::Unusable(format!("request to {url}: {why}"));
+    let (mut sender, connection) = handshake(connection).await.map_err(|error| unusable(error.to_string()))?;
+    let exchanged = drive(connection, async {
+        // In TLS 1.3, the peer's rejection of this member's certificate arrives after the request.
+        let response = sender.send_request(request).await.map_err(|error| match explain(&error) {
+            Some(why) => DiscoveryError::Untrusted(format!("request to {url}: {why}")),
+            None => unusable(error.to_string()),
+        })?;
+        read_response(response, REPORT_BYTES_MAX).await.map_err(unusable)
+    });
+    let response = timeout(limit, exchanged).await.unwrap_or_else(|_| Err(unusable("timed out".to_owned())))?;
+
+    if response.status() == StatusCode::OK
+        && let Ok(body) = serde_json::from_slice(response.body())
+    {
+        Ok(body)
+    } else if needs_tls(response.headers()) {
+        Err(DiscoveryError::NeedsTls(url.clone()))
+    } else if response.status() == StatusCode::NOT_FOUND {
+        Err(DiscoveryError::OtherProgram(url.clone()))
+    } else {
+        Err(unusable(describe_failure(&response)))
+    }
+}

@@ -1,0 +1,162 @@
+//! Events from the transport to the node.
+//!
+//! The *node* is the task that runs raft. The startup monitor uses the same channel for the results
+//! of *discovery*, in which it asks other processes which cluster they belong to.
+//!
+//! A *stream* is an endless HTTP response with raft messages, so their receiver opens it. This
+//! member requests the *inbound* stream of a peer's messages, and the peer requests the *outbound*
+//! one.
+
+use std::collections::BTreeSet;
+use std::future;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft::eraftpb::Message;
+use raftkv_channels::{Change, ChangeReply, Rejection, RequestId};
+use raftkv_cluster::discovery::ClusterView;
+use raftkv_cluster::{LogSummary, PeerUrl, Process};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::timeout;
+
+use crate::IO_TIMEOUT;
+use crate::header::Packet;
+use crate::rejection::PeerRejection;
+
+/// An event for the node.
+///
+/// The channel is bounded. While it is full, the transport stops reading from its peers, and TCP
+/// applies backpressure.
+#[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "nearly every event is a message, and a box would cost an allocation each"
+)]
+pub enum Event {
+    /// A deduplicated raft message from a verified sender. The transport has not checked its
+    /// content.
+    Message(Packet),
+    /// A part of a long message has arrived: the link is slow, but the peer is alive.
+    PartialMessage { peer: u64 },
+    /// Member `from` forwards writes to the leader.
+    ///
+    /// Dropping `reply` tells the member that their outcome is unknown.
+    Propose { from: u64, proposals: Vec<(RequestId, Bytes)>, reply: oneshot::Sender<Vec<Result<(), Rejection>>> },
+    /// A request from another member's node, such as a membership change.
+    ///
+    /// The transport does not parse the request or the response; each has at most
+    /// `CALL_BYTES_MAX` bytes. Dropping `reply` tells the member that the outcome is
+    /// unknown.
+    Call { body: Bytes, reply: oneshot::Sender<Bytes> },
+    /// A snapshot from a verified sender. Its file is verified and durable.
+    Snapshot { message: Message },
+    /// A [`Peers::send_snapshot`](crate::Peers::send_snapshot) has finished. Sent once for each
+    /// call.
+    SnapshotSent { peer: u64, delivered: bool },
+    /// A peer has found the snapshot from this member corrupt.
+    SnapshotRejected,
+    /// Another process, or the discovery monitor, asks for this member's view of the cluster.
+    Describe { reply: oneshot::Sender<ClusterView> },
+    /// Discovery found a peer at this URL.
+    Located { peer: u64, url: PeerUrl },
+    /// This member has bootstrapped alone, but discovery found that its address belongs to the
+    /// cluster of the member at `by`.
+    Displaced { by: PeerUrl },
+    /// Discovery found that the member at `by` already has a cluster, while this one bootstraps.
+    Preempted { by: PeerUrl },
+    /// Discovery found a working cluster at `at`, while this member is restored and still alone.
+    OtherCluster { at: PeerUrl },
+    /// Discovery found these voters in the log of a member of this cluster.
+    PeerVoters { voters: Vec<u64> },
+    /// A member asks to join or to move. The transport has verified that it listens at its URL.
+    Join { change: Change, reply: ChangeReply },
+    /// A peer process introduces itself for the first time. `process` has its *directory ID*, the
+    /// random number that identifies its data directory, and its *profile*, such as its name and
+    /// client URLs.
+    ///
+    /// The transport accepts the peer once the node has returned `Ok`. Otherwise, it asks again
+    /// when the peer reconnects.
+    CheckPeer { peer: u64, process: Process, log: Option<LogSummary>, reply: oneshot::Sender<PeerCheck> },
+    /// The inbound stream is open: the peer has accepted this member's request for it. `leader` is
+    /// the peer's current leader, or 0 for none.
+    Accepted { peer: u64, leader: u64 },
+    /// The outbound stream is open: this member has accepted the peer's request for it.
+    StreamOpened { peer: u64 },
+    /// Messages to the peer were lost, or a stream broke.
+    ///
+    /// The transport coalesces reports that the node has not received yet.
+    Unreachable { peer: u64 },
+    /// All addresses of the peer refuse connections: its process is gone, and the hosts are up.
+    ///
+    /// Sent after each connection attempt.
+    ConnectionRefused { peer: u64 },
+    /// The peer rejected this member. Sent after each connection attempt.
+    ///
+    /// [`PeerRejection::is_from_peer`] tells whether it comes from the verified peer, or from any
+    /// process at the peer's address.
+    Rejected { peer: u64, rejection: PeerRejection },
+}
+
+/// The node's response to [`Event::CheckPeer`].
+///
+/// The node records the first directory ID of each member durably, and rejects any other. If the
+/// node does not lead, it also accepts a peer that its log does not list yet: the node may have
+/// missed the join, and need that peer's entries to catch up.
+pub type PeerCheck = Result<(), PeerRejection>;
+
+/// Sends events to the node.
+pub struct EventSender {
+    events: mpsc::Sender<Event>,
+    /// Peers whose [`Event::Unreachable`] waits for capacity in the channel.
+    unreachable: Mutex<BTreeSet<u64>>,
+    unreachable_added: Notify,
+}
+
+impl EventSender {
+    pub fn new(events: mpsc::Sender<Event>) -> Self {
+        EventSender { events, unreachable: Mutex::default(), unreachable_added: Notify::new() }
+    }
+
+    /// Sends an event. Waits while the channel is full.
+    pub async fn send(&self, event: Event) {
+        if self.events.send(event).await.is_err() {
+            // The node has stopped and is about to close this transport, which cancels the caller.
+            future::pending().await
+        }
+    }
+
+    /// Sends a request to the node and waits for the response.
+    ///
+    /// Returns `None` if the node does not respond in time. It may still have received the request.
+    pub async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
+        let (reply, response) = oneshot::channel();
+        let asked = async {
+            self.send(request(reply)).await;
+            response.await.ok()
+        };
+        timeout(IO_TIMEOUT, asked).await.ok().flatten()
+    }
+
+    /// Reports a peer as unreachable, without waiting.
+    ///
+    /// [`EventSender::send_unreachable`] sends the event.
+    pub fn report_unreachable(&self, peer: u64) {
+        if self.unreachable.lock().insert(peer) {
+            self.unreachable_added.notify_one();
+        }
+    }
+
+    /// Sends the event for each reported peer, until the task is cancelled.
+    pub async fn send_unreachable(&self) {
+        loop {
+            self.unreachable_added.notified().await;
+            while let Some(peer) = self.next_unreachable() {
+                self.send(Event::Unreachable { peer }).await;
+            }
+        }
+    }
+
+    fn next_unreachable(&self) -> Option<u64> {
+        self.unreachable.lock().pop_first()
+    }
+}

@@ -1,0 +1,191 @@
+//! Sends single requests to a peer and checks that the response comes from that peer.
+//!
+//! A [`ForwardError`] says whether the peer may have received the request. If it has not, a
+//! forwarded write is safe to retry. Otherwise the outcome of the write is unknown.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::SendRequest;
+use hyper::{HeaderMap, Request, Response};
+use tokio::time::timeout;
+
+use crate::IO_TIMEOUT;
+use crate::dial::{connect, handshake};
+use crate::handshake::Responder;
+use crate::peer::Peer;
+use crate::rejection::{PeerRejection, RequestError};
+use crate::shared::Shared;
+
+/// The maximum number of idle connections per peer.
+const IDLE_MAX: usize = 4;
+/// The response size limit. It leaves space for the results of the largest batch of proposals.
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// The maximum length of response text quoted in an error message.
+const ERROR_TEXT_BYTES_MAX: usize = 200;
+
+type Sender = SendRequest<Full<Bytes>>;
+
+/// A response from the verified peer, with any status.
+pub struct PeerResponse {
+    pub response: Response<Bytes>,
+    /// Time from the start of the request to the end of the response.
+    pub round_trip: Duration,
+}
+
+/// Why a request to a peer has no response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ForwardError {
+    /// The peer has not accepted the request.
+    #[error("{0}")]
+    NotSent(String),
+    /// The peer may have accepted the request.
+    #[error("{0}")]
+    Unknown(String),
+}
+
+/// Sends a request over an idle connection or a new one, and reads the whole response.
+pub async fn exchange(
+    shared: &Shared,
+    peer: &Peer,
+    mut request: Request<Full<Bytes>>,
+) -> Result<PeerResponse, ForwardError> {
+    loop {
+        let idle = peer.idle.lock().pop();
+        let is_new = idle.is_none();
+        let mut sender = match idle {
+            Some(sender) => sender,
+            None => open_connection(shared, peer).await?,
+        };
+
+        let start = Instant::now();
+        let Ok(attempt) = timeout(IO_TIMEOUT, send(&mut sender, request)).await else {
+            return Err(ForwardError::Unknown("timed out".to_owned()));
+        };
+        match attempt.map_err(ForwardError::Unknown)? {
+            Attempt::Response(response) => {
+                let round_trip = start.elapsed();
+                keep_idle(peer, sender);
+                return match verify_response(shared, peer, &response).await {
+                    Ok(_) => Ok(PeerResponse { response, round_trip }),
+                    // A 4xx status means that the responder, whichever it is, has done nothing.
+                    Err(error) if response.status().is_client_error() => Err(ForwardError::NotSent(error.to_string())),
+                    Err(error) => Err(ForwardError::Unknown(error.to_string())),
+                };
+            }
+            // The peer closed the connection while it was idle. Try the next one.
+            Attempt::Unsent(unsent) if !is_new => request = unsent,
+            Attempt::Unsent(_) => {
+                return Err(ForwardError::NotSent("the peer closed the connection immediately".to_owned()));
+            }
+        }
+    }
+}
+
+/// How an attempt on one connection has ended.
+enum Attempt {
+    Response(Response<Bytes>),
+    /// The connection returned the request without writing a byte.
+    Unsent(Request<Full<Bytes>>),
+}
+
+async fn send(sender: &mut Sender, request: Request<Full<Bytes>>) -> Result<Attempt, String> {
+    if sender.ready().await.is_err() {
+        return Ok(Attempt::Unsent(request));
+    }
+    match sender.try_send_request(request).await {
+        Ok(response) => read_response(response, RESPONSE_BYTES_MAX).await.map(Attempt::Response),
+        Err(mut error) => match error.take_message() {
+            Some(request) => Ok(Attempt::Unsent(request)),
+            None => Err(error.into_error().to_string()),
+        },
+    }
+}
+
+async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, ForwardError> {
+    if !peer.may_connect() {
+        return Err(ForwardError::NotSent("the peer was unreachable a moment ago".to_owned()));
+    }
+
+    let connections = peer.connections();
+    let connecting = async { handshake(connect(&shared.tls, peer).await?).await };
+    let Some(connected) = connections.run_until_cancelled(connecting).await else {
+        return Err(ForwardError::NotSent(peer.why_cancelled().to_owned()));
+    };
+    let (sender, connection) = connected.map_err(|error| ForwardError::NotSent(error.to_string()))?;
+
+    shared.tasks.spawn_until(&connections, async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(%error, "a connection to a peer ended");
+        }
+    });
+    Ok(sender)
+}
+
+fn keep_idle(peer: &Peer, sender: Sender) {
+    let mut idle = peer.idle.lock();
+    idle.retain(|sender| !sender.is_closed());
+    if idle.len() < IDLE_MAX && !sender.is_closed() {
+        idle.push(sender);
+    }
+}
+
+/// Reads the whole body of a response, up to `bytes_max`.
+pub async fn read_response(response: Response<Incoming>, bytes_max: usize) -> Result<Response<Bytes>, String> {
+    let (parts, body) = response.into_parts();
+    let body = Limited::new(body, bytes_max).collect().await.map_err(|error| error.to_string())?;
+    Ok(Response::from_parts(parts, body.to_bytes()))
+}
+
+/// Describes an unsuccessful response, for logs and errors.
+pub fn describe_failure(response: &Response<Bytes>) -> String {
+    let text = &response.body()[..response.body().len().min(ERROR_TEXT_BYTES_MAX)];
+    format!("the peer returned {}: {}", response.status(), String::from_utf8_lossy(text).trim_end())
+}
+
+/// Checks that a response comes from this peer: cluster, ID, data directory and boot number.
+pub async fn verify_response<T>(
+    shared: &Shared,
+    peer: &Peer,
+    response: &Response<T>,
+) -> Result<Responder, RequestError> {
+    let verified = check_responder(shared, peer, response.headers()).await;
+    if let Err(error) = &verified {
+        shared.count_rejected(error.token());
+        // The members connected before they knew their cluster IDs, which turn out to differ. Close
+        // the connections; the handshake rejects any new ones.
+        if *error == RequestError::Rejected(PeerRejection::AnotherCluster) {
+            peer.disconnect();
+        }
+    }
+    verified
+}
+
+async fn check_responder(shared: &Shared, peer: &Peer, headers: &HeaderMap) -> Result<Responder, RequestError> {
+    let responder = shared.identity.check_response(headers, peer.id)?;
+    shared.known_peers.check(&shared.events, peer.id, &responder.sender).await?;
+    peer.record_cluster_id(responder.cluster_id);
+    peer.check_incarnation(responder.sender.incarnation)?;
+    Ok(responder)
+}
+
+/// Returns the rejection in a response, if it can be trusted.
+///
+/// Some rejections make this process stop. Only the verified peer can send those: another process
+/// may have taken over the peer's address.
+pub async fn trusted_rejection<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
+    let rejection = PeerRejection::from_headers(response.headers())?;
+    let is_trusted = if rejection == PeerRejection::ClusterReplaced {
+        // After a disaster recovery, the responder has another cluster ID, so `verify_response`
+        // would fail. It must name this member's cluster ID instead.
+        shared.identity.is_replaced_by(response.headers())
+    } else if rejection.is_from_peer() {
+        verify_response(shared, peer, response).await.is_ok()
+    } else {
+        // The rejection does not claim to come from the peer, so there is nothing to verify.
+        true
+    };
+    is_trusted.then_some(rejection)
+}

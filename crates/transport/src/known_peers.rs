@@ -1,0 +1,74 @@
+//! The peer processes that the node has accepted.
+//!
+//! Only the node, which runs raft, knows the membership and each member's data directory. So the
+//! transport asks it about each new *incarnation* of a peer: a directory ID and a boot number.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+
+use crate::events::{Event, EventSender};
+use crate::handshake::{Incarnation, Sender};
+use crate::rejection::RequestError;
+
+/// Caches each accepted peer, so that not every connection has to ask the node.
+#[derive(Default)]
+pub struct KnownPeers {
+    known: Mutex<Known>,
+    /// Held while querying the node, so that concurrent connections share one query.
+    asking: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The accepted process of each peer, by member ID.
+    processes: BTreeMap<u64, Incarnation>,
+    /// Counts the calls to [`KnownPeers::forget`].
+    forget_count: u64,
+}
+
+impl KnownPeers {
+    /// Checks that the node accepts this process of a peer.
+    ///
+    /// Asks the node unless it has accepted the process before.
+    pub async fn check(&self, events: &EventSender, peer: u64, sender: &Sender) -> Result<(), RequestError> {
+        let incarnation = sender.incarnation;
+        if self.contains(peer, incarnation) {
+            return Ok(());
+        }
+
+        let _asking = self.asking.lock().await;
+        if self.contains(peer, incarnation) {
+            return Ok(());
+        }
+
+        let process = sender.process()?;
+        let forget_count = self.known.lock().forget_count;
+        let check = events.ask(|reply| Event::CheckPeer { peer, process, log: sender.log, reply }).await;
+        match check {
+            Some(Ok(())) => {}
+            Some(Err(rejection)) => return Err(rejection.into()),
+            None => return Err(RequestError::Busy),
+        }
+
+        let mut known = self.known.lock();
+        if known.forget_count != forget_count {
+            // A peer was removed meanwhile. If it was this one, the result is stale.
+            return Err(RequestError::Busy);
+        }
+        known.processes.insert(peer, incarnation);
+        Ok(())
+    }
+
+    /// Returns whether the node has accepted this process of a peer.
+    pub fn contains(&self, peer: u64, incarnation: Incarnation) -> bool {
+        self.known.lock().processes.get(&peer) == Some(&incarnation)
+    }
+
+    /// Forgets a peer that was removed. The node is asked again at the peer's next attempt.
+    pub fn forget(&self, peer: u64) {
+        let mut known = self.known.lock();
+        known.processes.remove(&peer);
+        known.forget_count += 1;
+    }
+}

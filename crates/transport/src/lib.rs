@@ -1,0 +1,301 @@
+//! Carries raft messages, snapshots and forwarded requests between the members of a cluster.
+//!
+//! The transport speaks HTTP/1.1, like etcd's rafthttp. `docs/design/peer-protocol.md` describes
+//! the protocol. The node calls a [`Transport`] through the trait [`Peers`], and receives
+//! [`Event`]s.
+//!
+//! ```text
+//! node ──Peers::send──▶ outbox ──▶ stream ──▶ peer
+//! node ◀─Event::Message─────────── stream ◀── peer
+//! state ──▶ send_snapshot ──▶ receive_snapshot ──▶ snapshot file
+//! ```
+//!
+//! # Guarantees
+//!
+//! - The node receives messages only from members that it has accepted, and each message at most
+//!   once.
+//! - Messages can be lost and reordered. The transport reports a peer that loses messages as
+//!   [`Event::Unreachable`]. Raft retransmits them.
+//! - Heartbeats, votes and acknowledgements overtake log entries.
+//! - A snapshot arrives whole or not at all.
+//! - A forwarded request is sent at most once. An error says whether the leader may have received
+//!   it.
+//! - Two members exchange everything if either of them can dial the other.
+//! - Every queue is bounded, and the node never waits for a peer.
+//!
+//! The transport does not know the rules of raft. The node checks the content of the messages.
+//!
+//! # Reading order
+//!
+//! 1. Formats, without I/O: `header`, `frame`, `propose`, `rejection`, `handshake`,
+//!    `versioned_report`.
+//! 2. State: `events`, `outbox`, `snapshot/progress`, `reverse_slot`, `peer`,
+//!    `known_peers`, `inbound_peers`, `tasks`, `shared`.
+//! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
+//! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
+//! 5. Requests: `forward`, `send_snapshot`, `receive_snapshot`, and `listener`, which
+//!    serves them. `startup_port` takes its place until raft starts.
+//!
+//! Each file imports only files that come before it.
+
+#![warn(clippy::disallowed_types)]
+
+mod dial;
+mod discover;
+mod events;
+mod exchange;
+mod forward;
+pub mod frame;
+#[cfg(any(debug_assertions, feature = "testing"))]
+#[path = "../testing/fuzzing.rs"]
+pub mod fuzzing;
+mod handshake;
+mod header;
+mod inbound_peers;
+mod known_peers;
+mod listener;
+mod outbox;
+mod peer;
+mod probe;
+mod propose;
+mod receive_snapshot;
+mod rejection;
+mod reverse;
+mod reverse_slot;
+mod send_snapshot;
+mod shared;
+mod snapshot;
+mod startup_port;
+mod stream;
+mod supervisor;
+mod tasks;
+#[cfg(test)]
+mod tests;
+mod versioned_report;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::eraftpb::Message;
+use raftkv_channels::{Rejection, RequestId};
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::PeerStatus;
+use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
+use raftkv_net::Tls;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+pub use self::discover::{discover, find_duplicate, invite, join, possible_urls, verify_joiner};
+pub use self::events::{Event, PeerCheck};
+pub use self::exchange::ForwardError;
+pub use self::header::{DiskLatency, Hashes, Header, Health, Packet};
+pub use self::inbound_peers::InboundPeers;
+pub use self::probe::unix_micros;
+pub use self::rejection::PeerRejection;
+use self::shared::Shared;
+pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
+pub use self::startup_port::{StartupPort, record_inbound_peer};
+use self::supervisor::Supervisor;
+pub use self::versioned_report::VersionedReport;
+
+/// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The connections to and from all peers.
+pub struct Transport {
+    supervisor: Arc<Supervisor>,
+}
+
+/// The identity of this member, and what the transport needs from the rest of the process.
+pub struct Settings {
+    pub id: u64,
+    pub bootstrap_hash: u64,
+    /// The process that this member announces to its peers.
+    ///
+    /// Peers reject a member that returns with a different directory ID. The boot number must be
+    /// durable before the transport starts: peers use it to drop delayed messages from an earlier
+    /// process, and to tell two processes on copies of one directory apart.
+    pub process: Process,
+    /// The cluster ID, if already known.
+    pub cluster_id: Option<ClusterId>,
+    /// The lost clusters that this member replaced in a disaster recovery. Their members must stop.
+    pub replaces: Vec<ClusterId>,
+    pub urls: Vec<PeerUrl>,
+    /// Receives the URLs of the members that try to open a stream.
+    pub inbound_peers: InboundPeers,
+    pub tls: Tls,
+    pub metrics: Arc<Metrics>,
+    pub snapshots: Arc<dyn SnapshotFiles>,
+}
+
+impl Transport {
+    /// Serves peers on `listeners` and connects to `peers`, until `shutdown` is cancelled or
+    /// [`Peers::close`] is called.
+    ///
+    /// `peers` may contain this member, which is ignored.
+    pub fn start(
+        settings: Settings,
+        listeners: Vec<TcpListener>,
+        peers: Vec<Member>,
+        events: mpsc::Sender<Event>,
+        shutdown: CancellationToken,
+    ) -> Transport {
+        let shared = Shared::new(settings, events, shutdown.child_token());
+        let supervisor = Supervisor::new(shared.clone());
+        let reporter = shared.clone();
+        shared.tasks.spawn(async move { reporter.events.send_unreachable().await });
+        shared.tasks.spawn_stopping(listener::serve(supervisor.clone(), listeners));
+        supervisor.set_members(peers);
+        Transport { supervisor }
+    }
+}
+
+/// The node's interface to its peers. No method blocks.
+///
+/// [`Transport`] implements it, and so does the simulated network.
+pub trait Peers: Send {
+    /// Queues each message for the peer in its `to`.
+    ///
+    /// A queue that is full or has no stream drops the message, and reports the peer as
+    /// unreachable. A message to a member without a known address is dropped. Pass all messages of
+    /// an iteration in one call: each call wakes a peer's connection at most once.
+    fn send(&self, packets: Vec<Packet>);
+
+    /// Sends a snapshot: the MsgSnapshot, and the content that its metadata names.
+    ///
+    /// The node receives one [`Event::SnapshotSent`], unless the transport closes first. At most
+    /// four transfers run concurrently, one per peer; further calls fail immediately. Panics if the
+    /// message is not a MsgSnapshot or carries data.
+    fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot);
+
+    /// Forwards writes to the leader. Returns the result of each, in order.
+    ///
+    /// Panics if they exceed `PROPOSE_BYTES_MAX`.
+    fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>>;
+
+    /// Sends a request to a peer's node, such as a membership change. Returns the response.
+    ///
+    /// Both have at most `CALL_BYTES_MAX` bytes.
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes>;
+
+    /// Sets the leader that this member reports to its peers, 0 for none.
+    ///
+    /// If this member is not that leader, its queued appends may be dropped.
+    fn set_leader(&self, leader: u64);
+
+    /// Sets the summary of the log that this member sends in its handshakes.
+    fn set_log_summary(&self, log: Option<LogSummary>);
+
+    /// Sets the cluster ID once the node knows it. Members of other clusters are then rejected.
+    fn set_cluster_id(&self, cluster_id: ClusterId);
+
+    /// Sets the members that the log lists.
+    ///
+    /// Connects to new members, and reconnects immediately if a member's URLs have changed. Removes
+    /// peers that are no longer listed. Peers that were never listed stay.
+    ///
+    /// `peers` has the URLs to dial, and `logged` those in the log. They differ if discovery has
+    /// found a member elsewhere. Either may be stale, so the check for a copy of a member tries
+    /// both.
+    fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>);
+
+    /// Closes all connections with a member. The node must accept it again at its next attempt.
+    ///
+    /// Use it for removed members that [`Peers::set_peers`] never listed, for example after a
+    /// snapshot.
+    fn drop_peer(&self, id: u64);
+
+    /// Returns the status of all peers, by ID.
+    fn status(&self) -> Vec<PeerStatus>;
+
+    /// Returns the Unix time of this member's system clock, and then of each peer that has
+    /// reported one, in milliseconds.
+    fn system_clocks(&self) -> Vec<u64>;
+
+    /// Stops all tasks and closes all connections. Queued messages are lost.
+    fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
+}
+
+/// A peer's response to forwarded writes or to a call.
+pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
+
+impl Peers for Transport {
+    fn send(&self, mut packets: Vec<Packet>) {
+        packets.sort_by_key(|packet| packet.message.to);
+        let mut packets = packets.into_iter().peekable();
+        while let Some(to) = packets.peek().map(|packet| packet.message.to) {
+            let group = std::iter::from_fn(|| packets.next_if(|packet| packet.message.to == to));
+            match self.supervisor.peer(to) {
+                Some(peer) => {
+                    let dropped = peer.outbox.push(group);
+                    self.supervisor.shared.record_dropped(&peer, dropped);
+                }
+                None => {
+                    // Counted outside of the macro, which skips its arguments when the level is
+                    // disabled. The loop ends only if the messages are consumed.
+                    let messages = group.count();
+                    tracing::debug!(to, messages, "dropped messages to a member without a known address");
+                }
+            }
+        }
+    }
+
+    fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
+        let peer = self.supervisor.peer(message.to);
+        send_snapshot::send_snapshot(&self.supervisor.shared, peer, message, snapshot);
+    }
+
+    fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
+        let supervisor = self.supervisor.clone();
+        Box::pin(async move { forward::propose(&supervisor, leader, &proposals).await })
+    }
+
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
+        let supervisor = self.supervisor.clone();
+        Box::pin(async move { forward::call(&supervisor, peer, body).await })
+    }
+
+    fn set_leader(&self, leader: u64) {
+        self.supervisor.shared.set_leader(leader);
+        // A former leader drops its queued appends, because on a slow link they would keep its
+        // followers from electing the next one.
+        if leader != self.supervisor.shared.identity.id {
+            for peer in self.supervisor.peers() {
+                peer.outbox.drop_appends();
+            }
+        }
+    }
+
+    fn set_log_summary(&self, log: Option<LogSummary>) {
+        *self.supervisor.shared.identity.log.lock() = log;
+    }
+
+    fn set_cluster_id(&self, cluster_id: ClusterId) {
+        self.supervisor.set_cluster_id(cluster_id);
+    }
+
+    fn set_peers(&self, peers: Vec<Member>, logged: Vec<Member>) {
+        *self.supervisor.logged.lock() = logged;
+        self.supervisor.set_members(peers);
+    }
+
+    fn drop_peer(&self, id: u64) {
+        self.supervisor.remove(id);
+    }
+
+    fn status(&self) -> Vec<PeerStatus> {
+        self.supervisor.peers().iter().map(|peer| peer.status()).collect()
+    }
+
+    fn system_clocks(&self) -> Vec<u64> {
+        let peers = self.supervisor.peers().into_iter().filter_map(|peer| peer.system_clock());
+        std::iter::once(probe::system_clock()).chain(peers).map(|time| time.as_millis() as u64).collect()
+    }
+
+    fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(self.supervisor.shared.tasks.close())
+    }
+}

@@ -1,0 +1,296 @@
+//! Serves the peer port: accepts connections and handles requests from other members.
+//!
+//! Probes, discovery and join requests need no membership. For all other requests, the listener
+//! first checks the headers that identify the sender, and that the node accepts this peer.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Either, Full, LengthLimitError, Limited};
+use hyper::body::{Body, Incoming};
+use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use raftkv_cluster::discovery::{ClusterView, Report};
+use raftkv_net::{Connection, ConnectionRejection, Protocol};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::discover::{discover, verify_joiner};
+use crate::events::Event;
+use crate::forward::CALL_BYTES_MAX;
+use crate::handshake::{CALL, DISCOVERY, JOIN, PROBING, PROPOSE, REVERSE, SNAPSHOT, STREAM, check_host_and_version};
+use crate::peer::Peer;
+use crate::probe::Probe;
+use crate::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
+use crate::receive_snapshot::receive_snapshot;
+use crate::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
+use crate::shared::Shared;
+use crate::stream::send::MessageStream;
+use crate::supervisor::Supervisor;
+use crate::versioned_report::VersionedReport;
+use crate::{IO_TIMEOUT, reverse};
+
+/// The header timeout of a connection's first request. Silent connections would otherwise exhaust
+/// the connection limit and lock out members.
+const FIRST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The header timeout of later requests, which also closes idle connections.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The size of a connection's read and write buffers. They are small, because a heartbeat cannot
+/// overtake the entries that are already in a buffer.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
+/// The maximum number of inbound peer connections.
+const CONNECTIONS_MAX: usize = 256;
+
+/// Serves peers until the transport closes.
+pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
+    let limits = raftkv_net::PortLimits { connections_max: CONNECTIONS_MAX, ..raftkv_net::PortLimits::default() };
+    let open = supervisor.shared.connections.clone();
+    let stop = supervisor.shared.tasks.stop.clone();
+    supervisor.shared.tasks.spawn(serve_reversed(supervisor.clone()));
+    raftkv_net::serve(listeners, supervisor.shared.tls.clone(), Port(supervisor), limits, open, stop).await;
+}
+
+/// Serves the connections that this member has opened for its peers' requests.
+async fn serve_reversed(supervisor: Arc<Supervisor>) {
+    let shared = &supervisor.shared;
+    let mut reversed = shared.reversed_receiver.lock().await;
+    while let Some(connection) = reversed.recv().await {
+        shared.tasks.spawn(Port(supervisor.clone()).serve(connection, shared.tasks.stop.child_token()));
+    }
+}
+
+/// The protocol of the peer port.
+#[derive(Clone)]
+struct Port(Arc<Supervisor>);
+
+impl Protocol for Port {
+    const PORT: raftkv_net::Port = raftkv_net::Port::Peer;
+
+    /// Returns immediately if the transport closes, or if the peer is no longer a member.
+    async fn serve(self, connection: Connection, stop: CancellationToken) {
+        // Exempt the connection from the memory limit that applies to clients before login.
+        connection.account().set_user("");
+        stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
+    }
+
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
+        match why {
+            ConnectionRejection::TooManyConnections => {
+                tracing::warn!("closed a connection to the peer port: {CONNECTIONS_MAX} are open")
+            }
+            ConnectionRejection::NeedsTls => connection.finish(NEEDS_TLS_RESPONSE).await,
+        }
+    }
+}
+
+async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, stop: CancellationToken) {
+    let has_request = AtomicBool::new(false);
+    let service = service_fn(|request| {
+        has_request.store(true, Ordering::Relaxed);
+        let supervisor = supervisor.clone();
+        let stop = stop.clone();
+        async move { Ok::<_, Infallible>(respond(&supervisor, stop, request).await) }
+    });
+    let served = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(BUFFER_BYTES_MAX)
+        .serve_connection(TokioIo::new(connection), service)
+        .with_upgrades();
+
+    let mut served = pin!(served);
+    let result = tokio::select! {
+        biased;
+        result = &mut served => result,
+        () = sleep(FIRST_HEADER_TIMEOUT) => {
+            if !has_request.load(Ordering::Relaxed) {
+                tracing::debug!("closed a peer connection that sent no request");
+                return;
+            }
+            served.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "a connection from a peer ended");
+    }
+}
+
+/// Handles one request. Cancelling `connection` closes the connection on which it has arrived.
+async fn respond(
+    supervisor: &Arc<Supervisor>,
+    connection: CancellationToken,
+    request: Request<Incoming>,
+) -> Response<ResponseBody> {
+    let shared = &supervisor.shared;
+    let mut response = match route(supervisor, connection, request).await {
+        Ok(response) => response,
+        Err(error) => {
+            shared.count_rejected(error.token());
+            tracing::debug!(%error, "rejected a peer's request");
+            error_response(&error)
+        }
+    };
+    shared.identity.insert_response_headers(response.headers_mut(), shared.leader());
+    response
+}
+
+async fn route(
+    supervisor: &Arc<Supervisor>,
+    connection: CancellationToken,
+    request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, RequestError> {
+    let shared = &supervisor.shared;
+    let path = request.uri().path();
+    let allowed = match path {
+        PROPOSE | SNAPSHOT | CALL | JOIN => Method::POST,
+        STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
+        _ => return Err(RequestError::NotFound),
+    };
+    if *request.method() != allowed {
+        return Err(RequestError::Method(allowed));
+    }
+
+    match path {
+        // A probe needs no headers, so that an operator can send one with curl. The IDs in the
+        // response are no secret: every error response has them, too.
+        PROBING => return Ok(json(&Probe::new(shared))),
+        // A joining member does not know the cluster yet, so it cannot send the handshake headers.
+        DISCOVERY => return Ok(json(&VersionedReport::from(Report::Member(view(shared).await?)))),
+        JOIN => {
+            check_host_and_version(request.headers())?;
+            return join(shared, request.into_body()).await;
+        }
+        // Record the sender before any check, so that discovery also learns of a member that is
+        // rejected below.
+        STREAM => shared.inbound_peers.record(request.headers()),
+        _ => {}
+    }
+
+    let requester = shared.identity.check_request(request.headers())?;
+    let peer = supervisor.accept_peer(requester).await?;
+    match path {
+        STREAM => Ok(open_stream(shared, peer, connection).await),
+        PROPOSE => propose(shared, &peer, request.into_body()).await,
+        CALL => call(shared, request.into_body()).await,
+        SNAPSHOT => {
+            receive_snapshot(shared, &peer, request).await?;
+            Ok(empty(StatusCode::NO_CONTENT))
+        }
+        REVERSE => {
+            reverse::accept(shared, peer, request);
+            let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
+            reverse::insert_upgrade_headers(response.headers_mut());
+            Ok(response)
+        }
+        _ => Err(RequestError::NotFound),
+    }
+}
+
+/// Returns the endless response from which the peer reads this member's raft messages.
+async fn open_stream(shared: &Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Response<ResponseBody> {
+    peer.wake();
+    let id = peer.id;
+    let stream = MessageStream::attach(shared.clone(), peer, connection);
+    shared.events.send(Event::StreamOpened { peer: id }).await;
+    Response::new(Either::Right(stream))
+}
+
+async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+    let body = read_body(shared, body, PROPOSE_BYTES_MAX).await?;
+    let proposals = decode_proposals(&body).ok_or(RequestError::Malformed("the proposals"))?;
+    drop(body);
+    let results = shared.events.ask(|reply| Event::Propose { from: peer.id, proposals, reply }).await;
+    let results = results.ok_or(RequestError::Timeout)?;
+    Ok(Response::new(Either::Left(Full::new(encode_results(&results)))))
+}
+
+/// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.
+async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+    let body = read_body(shared, body, CALL_BYTES_MAX).await?;
+    let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
+    let view = view(shared).await?;
+    let discover = |url| async move { discover(&shared.tls, &url).await };
+    let response = match verify_joiner(join_request, &view, discover).await {
+        Ok(change) => shared.events.ask(|reply| Event::Join { change, reply }).await.ok_or(RequestError::Timeout)?,
+        Err(conflict) => Err(conflict.into()),
+    };
+    Ok(json(&response))
+}
+
+async fn view(shared: &Shared) -> Result<ClusterView, RequestError> {
+    shared.events.ask(|reply| Event::Describe { reply }).await.ok_or(RequestError::Busy)
+}
+
+async fn call(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+    let body = read_body(shared, body, CALL_BYTES_MAX).await?;
+    let response = shared.events.ask(|reply| Event::Call { body, reply }).await;
+    Ok(encoded_json(response.ok_or(RequestError::Timeout)?))
+}
+
+/// Reads a body of at most `bytes_max`. All bodies in memory share one limit.
+async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<Bytes, RequestError> {
+    // A body of unknown length counts as `bytes_max`.
+    let length = body.size_hint().upper().unwrap_or(bytes_max as u64);
+    if length > bytes_max as u64 {
+        return Err(RequestError::TooLarge);
+    }
+    let _permits = shared.body_bytes.try_acquire_many(length as u32).map_err(|_| RequestError::Busy)?;
+    let body = timeout(IO_TIMEOUT, Limited::new(body, bytes_max).collect()).await;
+    match body {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(RequestError::TooLarge),
+        Ok(Err(_)) => Err(RequestError::Malformed("the body is incomplete")),
+        Err(_) => Err(RequestError::Malformed("timed out reading the body")),
+    }
+}
+
+fn empty(status: StatusCode) -> Response<ResponseBody> {
+    let mut response = Response::new(Either::Left(Full::default()));
+    *response.status_mut() = status;
+    response
+}
+
+fn json(value: &impl serde::Serialize) -> Response<ResponseBody> {
+    encoded_json(serde_json::to_vec(value).expect("a response is plain data").into())
+}
+
+fn encoded_json(body: Bytes) -> Response<ResponseBody> {
+    let mut response = Response::new(Either::Left(Full::new(body)));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+}
+
+fn error_response(error: &RequestError) -> Response<ResponseBody> {
+    let mut response = Response::new(Either::Left(Full::new(format!("{error}\n").into())));
+    *response.status_mut() = error.status();
+    let headers = response.headers_mut();
+    headers.insert(REJECTION, HeaderValue::from_static(error.token()));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    match error {
+        RequestError::Method(allowed) => {
+            let allowed = HeaderValue::try_from(allowed.as_str()).expect("a method is ASCII");
+            headers.insert(ALLOW, allowed);
+        }
+        // The rest of the body may still be on the connection, or the sender is broken.
+        RequestError::Frame(_)
+        | RequestError::Malformed(_)
+        | RequestError::TooLarge
+        | RequestError::SnapshotCorrupt
+        | RequestError::SnapshotMismatch
+        | RequestError::SnapshotNotStored => {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        RequestError::NotFound | RequestError::Rejected(_) | RequestError::Busy | RequestError::Timeout => {}
+    }
+    response
+}
+
+/// A complete body, or the stream of raft messages.
+type ResponseBody = Either<Full<Bytes>, MessageStream>;

@@ -1,0 +1,513 @@
+//! One peer: its addresses, its outbox and its connection state.
+//!
+//! All tasks that talk to the peer share this state. The peer's *stream* is the long-lived
+//! connection on which its raft messages arrive. An *incarnation* is one run of its process. A peer
+//! is *listed* if this member's log has it as a member; a lagging log may lack a new one.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::client::conn::http1::SendRequest;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use raftkv_base::LogThrottle;
+use raftkv_base::window::{Seen, Window};
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::PeerStatus;
+use raftkv_cluster::{ClusterId, PeerUrl, metrics};
+use tokio::sync::{Notify, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+use crate::frame::FrameError;
+use crate::handshake::Incarnation;
+use crate::outbox::Outbox;
+use crate::rejection::PeerRejection;
+use crate::reverse_slot::ReverseSlot;
+use crate::snapshot::progress::Transfers;
+
+/// The size of the deduplication window. Frames on different connections may be reordered by this
+/// many.
+const WINDOW_FRAMES: usize = 8192;
+/// The maximum number of concurrent forwarded requests per peer. Further ones wait.
+const FORWARDED_MAX: usize = 8;
+/// After a failed connection attempt, requests fail fast for this long. The stream has its own
+/// backoff. Together they dial a dead peer at most 10 times per second.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+
+/// One peer. The supervisor starts its tasks.
+pub struct Peer {
+    pub id: u64,
+    pub outbox: Outbox,
+    /// Wakes the task that opens the stream, which then connects immediately.
+    pub connect_now: Notify,
+    /// Wakes the task that probes the peer.
+    pub probe_now: Notify,
+    /// The pool of idle connections.
+    pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
+    pub reverse_slot: ReverseSlot,
+    /// Limits the batches of forwarded writes in flight to this peer.
+    pub forwarding: Semaphore,
+    /// Limits the *calls* in flight: other requests to the peer's node, such as membership changes.
+    /// They have their own permits, so that they do not delay forwarded writes.
+    pub calling: Semaphore,
+    pub snapshots: Transfers,
+    // These counters are looked up once, because they change with every message.
+    pub sent_bytes: Counter,
+    pub received_bytes: Counter,
+    pub dropped_messages: Counter,
+    pub round_trips: Histogram,
+    pub log_throttles: LogThrottles,
+    /// Cancelled when the peer is removed. Stops its tasks.
+    pub stop: CancellationToken,
+    address: Mutex<Address>,
+    received: Mutex<ReceivedFrames>,
+    /// The cluster ID that the peer last reported.
+    cluster_id: Mutex<Option<ClusterId>>,
+    health: Mutex<Health>,
+    /// 1 while the stream is open.
+    up: Gauge,
+}
+
+/// Where the peer is reached.
+struct Address {
+    urls: Arc<[PeerUrl]>,
+    /// Index of the URL that worked last.
+    preferred: usize,
+    /// Whether the log lists the peer as a member. If not, the URLs are those that it advertised.
+    is_listed: bool,
+    /// After a failed connection attempt, requests open no connection until this time.
+    no_connect_before: Option<Instant>,
+    /// The route of the peer's stream, while it is open.
+    route: Option<Route>,
+    /// Cancelled when the URLs change. Closes the connections to the old ones.
+    connections: CancellationToken,
+}
+
+/// How connections reach the peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// This member dials the address.
+    Direct(SocketAddr),
+    /// The peer dials this member.
+    Reverse,
+}
+
+/// Limits for log lines that a peer can cause at any rate.
+#[derive(Default)]
+pub struct LogThrottles {
+    pub superseded: LogThrottle,
+    pub snapshot_rejected: LogThrottle,
+    pub snapshot_not_delivered: LogThrottle,
+}
+
+/// The newest incarnation of the peer, and the frames received from it.
+struct ReceivedFrames {
+    incarnation: Incarnation,
+    window: Window,
+}
+
+impl ReceivedFrames {
+    fn new(incarnation: Incarnation) -> Self {
+        ReceivedFrames { incarnation, window: Window::new(WINDOW_FRAMES) }
+    }
+}
+
+/// What the status and the log messages report about the connection.
+#[derive(Default)]
+struct Health {
+    stream: Option<StreamState>,
+    /// The last state that was logged.
+    logged: Option<StreamState>,
+    log_throttle: LogThrottle,
+    round_trip: Option<Duration>,
+    clock_drift_seconds: Option<f64>,
+    /// The Unix time of the peer's system clock, and when it had that time.
+    system_clock: Option<(Duration, Instant)>,
+    last_error: Option<String>,
+    secrets: Vec<String>,
+}
+
+/// The state of the stream that carries the peer's messages to this member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StreamState {
+    Open,
+    Unreachable,
+    /// A process listens, but the two sides cannot agree on TLS.
+    TlsFailed,
+    Rejected(PeerRejection),
+}
+
+impl Peer {
+    pub fn new(id: u64, urls: Vec<PeerUrl>, is_listed: bool, metrics: &Metrics, stop: CancellationToken) -> Self {
+        let label = metrics::Peer { peer: id };
+        Peer {
+            id,
+            outbox: Outbox::default(),
+            connect_now: Notify::new(),
+            probe_now: Notify::new(),
+            idle: Mutex::default(),
+            reverse_slot: ReverseSlot::default(),
+            forwarding: Semaphore::new(FORWARDED_MAX),
+            calling: Semaphore::new(FORWARDED_MAX),
+            snapshots: Transfers::new(id, metrics),
+            sent_bytes: metrics.peer_sent_bytes.get_or_create(&label).clone(),
+            received_bytes: metrics.peer_received_bytes.get_or_create(&label).clone(),
+            dropped_messages: metrics.peer_dropped_messages.get_or_create(&label).clone(),
+            round_trips: metrics.round_trips_to(id),
+            log_throttles: LogThrottles::default(),
+            address: Mutex::new(Address {
+                urls: urls.into(),
+                preferred: 0,
+                is_listed,
+                no_connect_before: None,
+                route: None,
+                connections: stop.child_token(),
+            }),
+            stop,
+            // No directory has the ID 0, so the first handshake replaces this incarnation.
+            received: Mutex::new(ReceivedFrames::new(Incarnation { directory_id: 0, boot: 0 })),
+            cluster_id: Mutex::default(),
+            health: Mutex::default(),
+            up: metrics.peer_up.get_or_create(&label).clone(),
+        }
+    }
+
+    /// Sets the URLs that the log lists for the peer.
+    pub fn set_listed_urls(&self, urls: Vec<PeerUrl>) {
+        let mut address = self.address.lock();
+        address.is_listed = true;
+        self.set_urls(&mut address, urls);
+    }
+
+    /// Sets the URLs that the peer advertises. Ignored if the log lists the peer.
+    ///
+    /// The log takes precedence, because the peer's configuration may be outdated.
+    pub fn set_claimed_urls(&self, urls: Vec<PeerUrl>) {
+        let mut address = self.address.lock();
+        if !address.is_listed {
+            self.set_urls(&mut address, urls);
+        }
+    }
+
+    fn set_urls(&self, address: &mut Address, urls: Vec<PeerUrl>) {
+        if *address.urls == *urls {
+            return;
+        }
+        address.urls = urls.into();
+        address.preferred = 0;
+        address.no_connect_before = None;
+        // Any process may listen at the old URLs from now on.
+        self.reconnect(address);
+    }
+
+    /// Closes all connections to the peer. New ones begin with a handshake.
+    pub fn disconnect(&self) {
+        self.reconnect(&mut self.address.lock());
+    }
+
+    fn reconnect(&self, address: &mut Address) {
+        address.connections.cancel();
+        address.connections = self.stop.child_token();
+        address.route = None;
+        self.idle.lock().clear();
+        self.connect_now.notify_one();
+    }
+
+    /// Records the cluster ID from the peer's handshake, if it sent one.
+    pub fn record_cluster_id(&self, cluster_id: Option<ClusterId>) {
+        *self.cluster_id.lock() = cluster_id;
+    }
+
+    /// Returns the cluster ID that the peer last reported.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        *self.cluster_id.lock()
+    }
+
+    /// Returns the token that is cancelled when the URLs change or the peer is removed.
+    ///
+    /// Get the token before [`Peer::urls`], and run every connection to these URLs under it.
+    pub fn connections(&self) -> CancellationToken {
+        self.address.lock().connections.clone()
+    }
+
+    /// Returns whether the peer was removed, or this member is stopping. Then there are no further
+    /// connections.
+    pub fn is_stopping(&self) -> bool {
+        // Cancellation reaches child tokens first, so `stop` itself may not show it yet.
+        self.connections().is_cancelled()
+    }
+
+    /// Returns why a connection was cancelled.
+    pub fn why_cancelled(&self) -> &'static str {
+        if self.is_stopping() {
+            "the peer was removed, or this member is stopping"
+        } else {
+            "the peer's URLs have changed"
+        }
+    }
+
+    /// Returns whether the log lists the peer as a member.
+    pub fn is_listed(&self) -> bool {
+        self.address.lock().is_listed
+    }
+
+    /// Skips the reconnect backoff. Called when the peer has connected to this member.
+    pub fn wake(&self) {
+        self.address.lock().no_connect_before = None;
+        self.connect_now.notify_one();
+    }
+
+    /// Returns the URLs with their indices, starting with the one that worked last.
+    pub fn urls(&self) -> Vec<(usize, PeerUrl)> {
+        let address = self.address.lock();
+        let mut urls: Vec<_> = address.urls.iter().cloned().enumerate().collect();
+        urls.rotate_left(address.preferred);
+        urls
+    }
+
+    /// Returns the route of the peer's stream, if it is open.
+    pub fn route(&self) -> Option<Route> {
+        self.address.lock().route
+    }
+
+    /// Records that the peer's stream has opened on `route`, or that it has ended.
+    pub fn set_route(&self, route: Option<Route>) {
+        let mut address = self.address.lock();
+        address.route = route;
+        address.no_connect_before = None;
+        // The other connections may lead to another process, or may have died with the stream.
+        self.idle.lock().clear();
+        if route.is_none() {
+            drop(self.reverse_slot.take());
+        }
+    }
+
+    /// Returns whether a request may open a connection now.
+    ///
+    /// After a failed attempt, one request per [`RECONNECT_DELAY`] may retry.
+    pub fn may_connect(&self) -> bool {
+        let mut address = self.address.lock();
+        let now = Instant::now();
+        match address.no_connect_before {
+            None => true,
+            Some(instant) if now < instant => false,
+            Some(_) => {
+                address.no_connect_before = Some(now + RECONNECT_DELAY);
+                true
+            }
+        }
+    }
+
+    /// Records a connection attempt: the index of the URL that worked, or `None` if all failed.
+    pub fn record_connect(&self, url: Option<usize>) {
+        let mut address = self.address.lock();
+        match url {
+            Some(index) => {
+                address.no_connect_before = None;
+                // The list of URLs may have changed since the attempt began.
+                address.preferred = if index < address.urls.len() { index } else { 0 };
+            }
+            None => {
+                address.no_connect_before = Some(Instant::now() + RECONNECT_DELAY);
+                address.preferred = 0;
+            }
+        }
+    }
+
+    /// Rejects an incarnation that is older than the newest known one on the same data directory.
+    ///
+    /// The older process has exited and its packets arrive late, or it runs on a copy of the
+    /// directory and must stop. A new incarnation is recorded. Boot numbers of different
+    /// directories are not compared: the node decides which directory is the member's.
+    pub fn check_incarnation(&self, incarnation: Incarnation) -> Result<(), PeerRejection> {
+        let mut received = self.received.lock();
+        let is_same_directory = received.incarnation.directory_id == incarnation.directory_id;
+        if is_same_directory && incarnation.boot < received.incarnation.boot {
+            if self.log_throttles.superseded.is_due() {
+                let peer = self.id;
+                let boot = incarnation.boot;
+                let newest = received.incarnation.boot;
+                tracing::warn!(
+                    peer,
+                    boot,
+                    newest,
+                    "rejected an older process of this peer; check whether it is running twice"
+                );
+            }
+            return Err(PeerRejection::Superseded);
+        }
+        if received.incarnation != incarnation {
+            *received = ReceivedFrames::new(incarnation);
+        }
+        Ok(())
+    }
+
+    /// Records a frame as received. Returns `true` if it is new, `false` if it is a duplicate.
+    pub fn check_sequence(&self, boot: u64, sequence: u64) -> Result<bool, FrameError> {
+        let mut received = self.received.lock();
+        if boot < received.incarnation.boot {
+            return Err(FrameError::OldBoot(boot));
+        }
+        if boot > received.incarnation.boot {
+            *received = ReceivedFrames::new(Incarnation { boot, ..received.incarnation });
+        }
+        // A frame below the window counts as a duplicate: raft tolerates every lost message, but
+        // not every duplicate.
+        Ok(received.window.insert(sequence) == Seen::New)
+    }
+
+    /// Records the state of the stream, and logs it if it has changed.
+    ///
+    /// A flapping stream logs at most one disconnect per second. A suppressed disconnect is logged
+    /// at the next failed attempt.
+    pub fn set_stream_state(&self, stream: StreamState, error: Option<String>) {
+        let mut health = self.health.lock();
+        health.stream = Some(stream);
+        self.up.set((stream == StreamState::Open).into());
+        if stream == StreamState::Open {
+            // An election may follow, and its winner needs the peer's clock.
+            self.probe_now.notify_one();
+        }
+        if error.is_some() {
+            health.last_error = error;
+        }
+
+        if health.logged == Some(stream) {
+            return;
+        }
+        // `Open` is recorded once per stream. There is no later chance to log it, so the throttle
+        // does not apply.
+        if stream != StreamState::Open && !health.log_throttle.is_due() {
+            return;
+        }
+        health.logged = Some(stream);
+        let peer = self.id;
+        let error = health.last_error.as_deref().unwrap_or_default();
+        match stream {
+            StreamState::Open => tracing::info!(peer, "connected to peer"),
+            StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable"),
+            StreamState::TlsFailed => tracing::warn!(peer, error, "cannot secure the connection to peer"),
+            StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer rejected this member: {rejection}"),
+        }
+    }
+
+    /// Records an error that does not change the state of the stream.
+    pub fn record_error(&self, error: String) {
+        self.health.lock().last_error = Some(error);
+    }
+
+    pub fn record_probe(&self, round_trip: Duration, clock_drift_seconds: f64, secrets: Vec<String>) {
+        let mut health = self.health.lock();
+        health.round_trip = Some(round_trip);
+        health.clock_drift_seconds = Some(clock_drift_seconds);
+        health.secrets = secrets;
+    }
+
+    pub fn record_system_clock(&self, unix_time: Duration) {
+        self.health.lock().system_clock = Some((unix_time, Instant::now()));
+    }
+
+    /// Estimates the peer's current Unix time: the result of the last probe, plus the time since.
+    pub fn system_clock(&self) -> Option<Duration> {
+        self.health.lock().system_clock.map(|(unix_time, read_at)| unix_time + read_at.elapsed())
+    }
+
+    pub fn status(&self) -> PeerStatus {
+        let (queued_messages, queued_bytes) = self.outbox.queued();
+        let health = self.health.lock();
+        PeerStatus {
+            id: self.id,
+            urls: self.address.lock().urls.to_vec(),
+            stream_in: health.stream == Some(StreamState::Open),
+            stream_out: self.outbox.is_attached(),
+            round_trip_seconds: health.round_trip.map(|round_trip| round_trip.as_secs_f64()),
+            clock_drift_seconds: health.clock_drift_seconds,
+            queued_messages,
+            queued_bytes,
+            snapshot: self.snapshots.progress(),
+            last_error: health.last_error.clone(),
+            secrets: health.secrets.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unlisted_peer() -> Peer {
+        let urls = ["http://a:1", "http://b:2"].map(|url| PeerUrl::parse(url).unwrap());
+        Peer::new(2, urls.into(), false, &Metrics::default(), CancellationToken::new())
+    }
+
+    #[test]
+    fn duplicate_or_old_boot_frame_is_not_new() {
+        let peer = unlisted_peer();
+        assert_eq!(peer.check_sequence(5, 1), Ok(true));
+        assert_eq!(peer.check_sequence(5, 1), Ok(false));
+        assert_eq!(peer.check_sequence(6, 1), Ok(true), "each boot has its own sequence numbers");
+        assert_eq!(peer.check_sequence(5, 2), Err(FrameError::OldBoot(5)));
+    }
+
+    #[test]
+    fn older_boot_on_same_directory_is_rejected() {
+        let (peer, incarnation) = (unlisted_peer(), |directory_id, boot| Incarnation { directory_id, boot });
+        assert_eq!(peer.check_incarnation(incarnation(1, 5)), Ok(()));
+        assert_eq!(peer.check_sequence(5, 1), Ok(true));
+        assert_eq!(peer.check_incarnation(incarnation(1, 5)), Ok(()));
+        assert_eq!(peer.check_sequence(5, 1), Ok(false), "a second handshake keeps the received sequence numbers");
+        assert_eq!(peer.check_incarnation(incarnation(1, 6)), Ok(()));
+        assert_eq!(peer.check_sequence(5, 2), Err(FrameError::OldBoot(5)), "open streams of the older boot end");
+        assert_eq!(peer.check_incarnation(incarnation(1, 5)), Err(PeerRejection::Superseded));
+        assert_eq!(peer.check_incarnation(incarnation(2, 1)), Ok(()), "the node decides between directories");
+    }
+
+    /// The stream keeps breaking right after it opens. Its final state must be logged.
+    #[test]
+    fn flapping_stream_logs_one_disconnect_per_second() {
+        let peer = unlisted_peer();
+        let logged = || peer.health.lock().logged;
+        for _ in 0..10 {
+            peer.set_stream_state(StreamState::Unreachable, None);
+            assert!(logged().is_some());
+            peer.set_stream_state(StreamState::Open, None);
+            assert_eq!(logged(), Some(StreamState::Open));
+        }
+        peer.set_stream_state(StreamState::Unreachable, None);
+        assert_eq!(logged(), Some(StreamState::Open), "the disconnect is suppressed");
+        peer.health.lock().log_throttle = LogThrottle::default();
+        peer.set_stream_state(StreamState::Unreachable, None);
+        assert_eq!(logged(), Some(StreamState::Unreachable), "the disconnect is logged a second later");
+    }
+
+    #[test]
+    fn url_that_worked_last_is_tried_first() {
+        let peer = unlisted_peer();
+        peer.record_connect(Some(1));
+        assert_eq!(peer.urls()[0].1.authority(), "b:2");
+        peer.set_claimed_urls(vec![PeerUrl::parse("http://c:3").unwrap()]);
+        assert_eq!(peer.urls()[0], (0, PeerUrl::parse("http://c:3").unwrap()));
+    }
+
+    #[test]
+    fn listed_urls_take_precedence_over_claimed_urls() {
+        let peer = unlisted_peer();
+        peer.set_listed_urls(vec![PeerUrl::parse("http://c:3").unwrap()]);
+        peer.set_claimed_urls(vec![PeerUrl::parse("http://d:4").unwrap()]);
+        assert_eq!(peer.status().urls[0].authority(), "c:3");
+    }
+
+    #[test]
+    fn unreachable_peer_is_not_dialed_until_woken() {
+        let peer = unlisted_peer();
+        peer.record_connect(None);
+        assert!(!peer.may_connect());
+        peer.wake();
+        assert!(peer.may_connect());
+    }
+}

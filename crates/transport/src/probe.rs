@@ -1,0 +1,120 @@
+//! Probes each peer periodically, to measure the round-trip time and the drift of its system clock.
+//!
+//! Operators see the results, and the leader derives the cluster's Unix time from the clocks.
+//!
+//! A response also has the fingerprints of the peer's TLS secrets, so that an operator can follow a
+//! rotation of the secret.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use bytes::Bytes;
+use hyper::{Method, StatusCode};
+use raftkv_cluster::metrics;
+use serde::{Deserialize, Serialize};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::exchange::{PeerResponse, describe_failure, exchange};
+use crate::handshake::PROBING;
+use crate::peer::Peer;
+use crate::shared::Shared;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(4);
+/// After a longer round trip, the peer's clock is known too imprecisely for the cluster's time.
+const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// A larger clock drift is logged as a warning. Replication does not depend on system clocks.
+const DRIFT_SECONDS_MAX: f64 = 1.0;
+
+/// The response to `GET /raft/probing`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Probe {
+    pub id: u64,
+    /// 16 hex digits, as in the headers.
+    pub bootstrap_hash: String,
+    pub unix_micros: u64,
+    /// The fingerprints of the secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
+}
+
+impl Probe {
+    /// Returns this member's response.
+    pub fn new(Shared { identity, tls, .. }: &Shared) -> Self {
+        let bootstrap_hash = format!("{:016x}", identity.bootstrap_hash);
+        Probe { id: identity.id, bootstrap_hash, unix_micros: unix_micros(), secrets: tls.fingerprints() }
+    }
+}
+
+/// Probes a peer every [`PROBE_INTERVAL`] and when it connects, until the task is cancelled.
+pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
+    let label = metrics::Peer { peer: peer.id };
+    let mut was_drifting = false;
+    let mut ticks = interval(PROBE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            _ = ticks.tick() => {}
+            () = peer.probe_now.notified() => {}
+        }
+
+        let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
+        let Ok(PeerResponse { response, round_trip }) = exchange(&shared, &peer, request).await else { continue };
+        let local_micros = unix_micros();
+        let probe = match serde_json::from_slice::<Probe>(response.body()) {
+            Ok(probe) if response.status() == StatusCode::OK => probe,
+            _ => {
+                peer.record_error(format!("probe: {}", describe_failure(&response)));
+                continue;
+            }
+        };
+
+        let drift = drift_seconds(local_micros, probe.unix_micros, round_trip);
+        peer.record_probe(round_trip, drift, probe.secrets);
+        peer.round_trips.observe(round_trip.as_secs_f64());
+        if round_trip <= CLOCK_ROUND_TRIP_MAX {
+            peer.record_system_clock(Duration::from_micros(probe.unix_micros) + round_trip / 2);
+        }
+        // The supervisor deletes the metrics of a removed peer. Do not create them again.
+        if !peer.stop.is_cancelled() {
+            shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());
+            shared.metrics.peer_clock_drift_seconds.get_or_create(&label).set(drift);
+        }
+
+        let is_drifting = drift.abs() > DRIFT_SECONDS_MAX;
+        if is_drifting && !was_drifting {
+            tracing::warn!(peer = peer.id, drift_seconds = drift, "the peer's clock differs from this member's");
+        } else if was_drifting && !is_drifting {
+            tracing::info!(peer = peer.id, drift_seconds = drift, "the peer's clock agrees with this member's again");
+        }
+        was_drifting = is_drifting;
+    }
+}
+
+/// Returns the peer's clock minus this member's.
+///
+/// Assumes that the peer read its clock half a round trip ago.
+fn drift_seconds(local_micros: u64, remote_micros: u64, round_trip: Duration) -> f64 {
+    (remote_micros as f64 - local_micros as f64) / 1e6 + round_trip.as_secs_f64() / 2.0
+}
+
+/// Returns the Unix time of this member. A clock before 1970 counts as 1970.
+pub fn system_clock() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
+pub fn unix_micros() -> u64 {
+    system_clock().as_micros() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drift_excludes_half_the_round_trip() {
+        let drift = drift_seconds(10_000_000, 9_900_000, Duration::from_millis(200));
+        assert!(drift.abs() < 1e-9, "{drift}");
+        assert!((drift_seconds(10_000_000, 12_000_000, Duration::ZERO) - 2.0).abs() < 1e-9);
+    }
+}

@@ -1,0 +1,192 @@
+//! Receives a snapshot from a peer. A thread writes the file, a few blocks behind the connection.
+//!
+//! A leader sends a snapshot to a member that needs entries which the leader has compacted. The
+//! request body is one frame with raft's `MsgSnapshot`, followed by the snapshot file.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::TryStreamExt;
+use http_body_util::BodyExt;
+use hyper::Request;
+use hyper::body::Incoming;
+use raft::eraftpb::{Message, MessageType};
+use raftkv_channels as channel;
+use raftkv_cluster::LogPosition;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use crate::events::Event;
+use crate::frame::{Decoder, Frame};
+use crate::header::Packet;
+use crate::peer::Peer;
+use crate::rejection::RequestError;
+use crate::shared::Shared;
+use crate::snapshot::progress::Meter;
+use crate::snapshot::{
+    ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT, SnapshotFiles,
+    SnapshotSink,
+};
+
+type Sink = Box<dyn SnapshotSink>;
+
+/// Receives a snapshot from a verified peer.
+///
+/// The node receives its message once the file is verified and durable.
+pub async fn receive_snapshot(
+    shared: &Arc<Shared>,
+    peer: &Peer,
+    request: Request<Incoming>,
+) -> Result<(), RequestError> {
+    let received = peer.stop.run_until_cancelled(receive_file(shared, peer, request)).await;
+    // `None` means that the peer was removed. It learns the reason at its next attempt.
+    let received = received.unwrap_or(Err(RequestError::Busy));
+    if let Err(error) = &received
+        && peer.log_throttles.snapshot_rejected.is_due()
+    {
+        tracing::warn!(peer = peer.id, "rejected a snapshot: {error}");
+    }
+    received
+}
+
+async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incoming>) -> Result<(), RequestError> {
+    let about_bytes = request.headers().get(ABOUT_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+    let mut body = request.into_body();
+    let permit = shared.snapshots_receiving.clone().try_acquire_owned().map_err(|_| RequestError::Busy)?;
+    let (frame, rest) = read_frame(&mut body).await?;
+    let message = check_message(shared, peer, frame)?;
+
+    let meter = peer.snapshots.start_receiving(about_bytes.unwrap_or(0));
+    let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
+    let files = shared.snapshot_files.clone();
+    let writing = shared.tasks.spawn_blocking(move || write_file(files.as_ref(), blocks));
+    // If the writing thread fails, `read_file` returns `Ok` early, and `writing` has the error.
+    read_file(rest, body, blocks_in, &meter).await?;
+    let sink = writing.await.map_err(io::Error::other).flatten().map_err(|error| store_error(&error))?;
+
+    // From here on the file may become durable. The node must then receive the message even if the
+    // connection breaks, so the rest runs in a task of its own.
+    let (reply, finished) = oneshot::channel();
+    let owned = shared.clone();
+    shared.tasks.spawn(async move {
+        let finished = finish_file(&owned, sink, message).await;
+        drop((meter, permit));
+        channel::respond(reply, finished);
+    });
+    finished.await.unwrap_or(Err(RequestError::Busy))
+}
+
+/// Checks that a frame holds a new `MsgSnapshot` without data, and returns that message.
+fn check_message(shared: &Shared, peer: &Peer, frame: Frame) -> Result<Message, RequestError> {
+    let Some(Packet { message, .. }) = shared.check_frame(peer, frame)? else {
+        return Err(RequestError::Malformed("the snapshot's message is a duplicate"));
+    };
+    if message.get_msg_type() != MessageType::MsgSnapshot || message.get_snapshot().get_metadata().index == 0 {
+        return Err(RequestError::Malformed("the message names no snapshot"));
+    }
+    if !message.get_snapshot().data.is_empty() {
+        return Err(RequestError::Malformed("the message itself contains the snapshot"));
+    }
+    Ok(message)
+}
+
+/// Reads the frame ahead of the file. Returns the first bytes of the file that came with it.
+async fn read_frame(body: &mut Incoming) -> Result<(Frame, Bytes), RequestError> {
+    let mut decoder = Decoder::default();
+    let mut read_bytes = 0;
+    while read_bytes <= MESSAGE_FRAME_BYTES_MAX {
+        let chunk = read_chunk(body).await?.ok_or(RequestError::Malformed("the body is incomplete"))?;
+        read_bytes += chunk.len();
+        decoder.push(chunk);
+        if let Some(frame) = decoder.next()? {
+            return Ok((frame, decoder.rest()));
+        }
+    }
+    Err(RequestError::TooLarge)
+}
+
+/// Reads the file and sends it to the writing thread. `rest` is the start of the file, which has
+/// arrived together with the frame.
+///
+/// Body chunks can be as small as a few bytes, so they are collected into blocks. Returns `Ok`
+/// early if the thread has exited.
+async fn read_file(
+    rest: Bytes,
+    mut body: Incoming,
+    blocks: mpsc::Sender<Bytes>,
+    meter: &Meter,
+) -> Result<(), RequestError> {
+    let mut block = BytesMut::with_capacity(BLOCK_BYTES);
+    let mut chunk = rest;
+    loop {
+        meter.add(chunk.len() as u64);
+        if meter.done_bytes() > FILE_BYTES_MAX {
+            return Err(RequestError::TooLarge);
+        }
+        while !chunk.is_empty() {
+            let capacity = BLOCK_BYTES - block.len();
+            block.extend_from_slice(&chunk.split_to(capacity.min(chunk.len())));
+            if block.len() < BLOCK_BYTES {
+                break;
+            }
+            let full = std::mem::replace(&mut block, BytesMut::with_capacity(BLOCK_BYTES));
+            if !send_block(&blocks, full).await? {
+                return Ok(());
+            }
+        }
+        let Some(next) = read_chunk(&mut body).await? else { break };
+        chunk = next;
+    }
+    send_block(&blocks, block).await?;
+    Ok(())
+}
+
+/// Sends a block to the writing thread. Returns `false` if the thread has exited.
+///
+/// Waits while the channel is full.
+async fn send_block(blocks: &mpsc::Sender<Bytes>, block: BytesMut) -> Result<bool, RequestError> {
+    match timeout(STALL_TIMEOUT, blocks.send(block.freeze())).await {
+        Ok(sent) => Ok(sent.is_ok()),
+        Err(_) => Err(RequestError::SnapshotNotStored),
+    }
+}
+
+/// Returns the next bytes of a body, or `None` at its end.
+async fn read_chunk(body: &mut Incoming) -> Result<Option<Bytes>, RequestError> {
+    let chunk = timeout(STALL_TIMEOUT, body.into_data_stream().try_next()).await;
+    let chunk = chunk.map_err(|_| RequestError::Malformed("timed out reading the body"))?;
+    chunk.map_err(|_| RequestError::Malformed("the body is incomplete"))
+}
+
+/// Writes all blocks. The file may be incomplete when the channel closes.
+///
+/// The task that reads the body then fails and drops the sink, which removes the file.
+fn write_file(files: &dyn SnapshotFiles, mut blocks: mpsc::Receiver<Bytes>) -> io::Result<Sink> {
+    let mut sink = files.receive()?;
+    while let Some(block) = blocks.blocking_recv() {
+        sink.write(&block)?;
+    }
+    Ok(sink)
+}
+
+/// Verifies the file, makes it durable and sends the message to the node.
+async fn finish_file(shared: &Shared, sink: Sink, message: Message) -> Result<(), RequestError> {
+    let finished = shared.tasks.spawn_blocking(move || sink.finish()).await.map_err(io::Error::other).flatten();
+    let LogPosition { index, term } = finished.map_err(|error| store_error(&error))?;
+    let metadata = message.get_snapshot().get_metadata();
+    if (index, term) != (metadata.index, metadata.term) {
+        return Err(RequestError::SnapshotMismatch);
+    }
+    tracing::info!(peer = message.from, index, term, "received a snapshot");
+    shared.events.send(Event::Snapshot { message }).await;
+    Ok(())
+}
+
+fn store_error(error: &io::Error) -> RequestError {
+    tracing::warn!(%error, "cannot store a received snapshot");
+    match error.kind() {
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => RequestError::SnapshotCorrupt,
+        _ => RequestError::SnapshotNotStored,
+    }
+}

@@ -1,0 +1,209 @@
+//! The errors that a member returns to its peers.
+//!
+//! An error response has an HTTP status, a message for the logs, and a *token* in the header
+//! `X-Raft-Rejection`. The requester acts on the token. For example, it stops after `removed`.
+
+use hyper::header::{HeaderMap, HeaderName};
+use hyper::{Method, StatusCode};
+use raftkv_cluster::advice::MOVE_FROM_0_2;
+use strum::VariantArray;
+
+use crate::frame::FrameError;
+
+/// The header that carries the error token.
+pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-rejection");
+
+/// The whole response to plain text at a port that requires TLS.
+pub const NEEDS_TLS_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nx-raft-rejection: needs-tls\r\nconnection: close\r\n\
+    content-length: 55\r\n\r\nthis peer port requires TLS and a member's certificate\n";
+
+/// Returns whether these are the headers of [`NEEDS_TLS_RESPONSE`].
+pub fn needs_tls(headers: &HeaderMap) -> bool {
+    headers.get(REJECTION).is_some_and(|token| token == "needs-tls")
+}
+
+/// Why a member rejects another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, VariantArray)]
+pub enum PeerRejection {
+    /// The members were bootstrapped with different initial members.
+    #[error("the members belong to different clusters")]
+    BootstrapMismatch,
+    /// The bootstrap hashes match, but the cluster IDs differ.
+    #[error("the members have different cluster IDs: one of them belongs to an older cluster at the same addresses")]
+    AnotherCluster,
+    /// Disaster recovery has replaced the sender's cluster.
+    #[error("the sender's cluster was lost and recovered from another member's data, so the sender's data is obsolete")]
+    ClusterReplaced,
+    /// The request is addressed to a different member ID.
+    #[error("another member is listening at this address")]
+    WrongReceiver,
+    /// The receiver does not support the sender's protocol version.
+    #[error("the members speak different versions of the peer protocol; to move from raftkv 0.2, {MOVE_FROM_0_2}")]
+    Version,
+    /// The receiver has a different directory ID on record for the sender.
+    #[error("the sender's ID belongs to another data directory")]
+    OtherDirectory,
+    /// Another process with the same data directory responds at the sender's logged address, or has
+    /// a higher boot number.
+    #[error("another process runs with the sender's data directory; check for a copy or a leftover process")]
+    Superseded,
+    /// The receiver's log does not list the sender.
+    #[error("the sender is not a member, as far as the receiver knows")]
+    NotAMember,
+    /// The sender's ID belongs to a removed member.
+    #[error("the sender was removed from the cluster")]
+    Removed,
+    /// The sender was removed automatically, and may rejoin under a new ID.
+    #[error("the sender was replaced by another data directory")]
+    MemberReplaced,
+    #[error("the sender was replaced, and its log contradicts the cluster's")]
+    /// The sender was replaced, and its log contradicts the cluster's. It must keep its files,
+    /// which may hold the only copy of acknowledged writes.
+    Diverged,
+}
+
+impl PeerRejection {
+    /// Returns the `X-Raft-Rejection` value. These tokens are part of the peer protocol.
+    pub fn token(self) -> &'static str {
+        match self {
+            PeerRejection::BootstrapMismatch => "bootstrap-mismatch",
+            PeerRejection::AnotherCluster => "another-cluster",
+            PeerRejection::ClusterReplaced => "cluster-replaced",
+            PeerRejection::WrongReceiver => "wrong-receiver",
+            PeerRejection::Version => "version",
+            PeerRejection::OtherDirectory => "other-directory",
+            PeerRejection::Superseded => "superseded",
+            PeerRejection::NotAMember => "not-a-member",
+            PeerRejection::Removed => "removed",
+            PeerRejection::MemberReplaced => "member-replaced",
+            PeerRejection::Diverged => "diverged",
+        }
+    }
+
+    /// Returns whether the responder must prove its identity before this rejection is believed. The
+    /// other rejections mean that an unrelated or incompatible process listens at the peer's
+    /// address.
+    pub fn is_from_peer(self) -> bool {
+        match self {
+            PeerRejection::BootstrapMismatch
+            | PeerRejection::AnotherCluster
+            | PeerRejection::WrongReceiver
+            | PeerRejection::Version => false,
+            PeerRejection::ClusterReplaced
+            | PeerRejection::OtherDirectory
+            | PeerRejection::Superseded
+            | PeerRejection::NotAMember
+            | PeerRejection::Removed
+            | PeerRejection::MemberReplaced
+            | PeerRejection::Diverged => true,
+        }
+    }
+
+    fn status(self) -> StatusCode {
+        match self {
+            PeerRejection::BootstrapMismatch
+            | PeerRejection::AnotherCluster
+            | PeerRejection::ClusterReplaced
+            | PeerRejection::WrongReceiver
+            | PeerRejection::Version
+            | PeerRejection::OtherDirectory
+            | PeerRejection::Superseded => StatusCode::PRECONDITION_FAILED,
+            PeerRejection::NotAMember => StatusCode::FORBIDDEN,
+            PeerRejection::Removed | PeerRejection::MemberReplaced | PeerRejection::Diverged => StatusCode::GONE,
+        }
+    }
+
+    /// Returns the rejection in the headers of a response. Returns `None` for any other error, and
+    /// for a response that is not from a member.
+    pub fn from_headers(headers: &HeaderMap) -> Option<PeerRejection> {
+        let token = headers.get(REJECTION)?;
+        PeerRejection::VARIANTS.iter().copied().find(|rejection| token == rejection.token())
+    }
+}
+
+/// Why a peer's request failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("no such endpoint")]
+    NotFound,
+    #[error("only {0} is allowed here")]
+    Method(Method),
+    #[error("{0}")]
+    Rejected(#[from] PeerRejection),
+    #[error("malformed: {0}")]
+    Malformed(&'static str),
+    #[error("{0}")]
+    Frame(#[from] FrameError),
+    #[error("the body is too large")]
+    TooLarge,
+    #[error("the snapshot file is corrupt")]
+    SnapshotCorrupt,
+    #[error("the snapshot file does not match the message")]
+    SnapshotMismatch,
+    #[error("the snapshot could not be stored")]
+    SnapshotNotStored,
+    #[error("too busy, try again")]
+    Busy,
+    #[error("timed out; the request may still take effect")]
+    Timeout,
+}
+
+impl RequestError {
+    /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
+    pub fn token(&self) -> &'static str {
+        match self {
+            RequestError::Rejected(rejection) => rejection.token(),
+            RequestError::Frame(error) => error.token(),
+            RequestError::NotFound => "not-found",
+            RequestError::Method(_) => "method",
+            RequestError::Malformed(_) => "malformed",
+            RequestError::TooLarge => "too-large",
+            RequestError::SnapshotCorrupt => "snapshot-corrupt",
+            RequestError::SnapshotMismatch => "snapshot-mismatch",
+            RequestError::SnapshotNotStored => "snapshot-not-stored",
+            RequestError::Busy => "busy",
+            RequestError::Timeout => "timeout",
+        }
+    }
+
+    pub fn status(&self) -> StatusCode {
+        match self {
+            RequestError::NotFound => StatusCode::NOT_FOUND,
+            RequestError::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
+            RequestError::Rejected(rejection) => rejection.status(),
+            RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            RequestError::Malformed(_)
+            | RequestError::Frame(
+                FrameError::TooShort(_)
+                | FrameError::TooManyEntries
+                | FrameError::Checksum
+                | FrameError::Undecodable
+                | FrameError::Truncated
+                | FrameError::WrongSender(_)
+                | FrameError::WrongReceiver(_)
+                | FrameError::OldBoot(_),
+            )
+            | RequestError::SnapshotCorrupt
+            | RequestError::SnapshotMismatch => StatusCode::BAD_REQUEST,
+            RequestError::SnapshotNotStored => StatusCode::INTERNAL_SERVER_ERROR,
+            RequestError::Busy => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Timeout => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn rejection_is_read_back_from_its_token() {
+        for &rejection in PeerRejection::VARIANTS {
+            let headers = HeaderMap::from_iter([(REJECTION, HeaderValue::from_static(rejection.token()))]);
+            assert_eq!(PeerRejection::from_headers(&headers), Some(rejection));
+        }
+    }
+}

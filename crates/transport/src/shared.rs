@@ -1,0 +1,133 @@
+//! The state that all connections share.
+//!
+//! Every task of the transport holds the same [`Shared`]: this member's identity, the channel to
+//! the node, and the limits that apply across peers. The state of a single peer is in [`Peer`].
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use prometheus_client::metrics::gauge::Gauge;
+use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_net::{Connection, Tls};
+use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::Settings;
+use crate::events::{Event, EventSender};
+use crate::frame::{Frame, FrameError};
+use crate::handshake::LocalIdentity;
+use crate::header::Packet;
+use crate::inbound_peers::InboundPeers;
+use crate::known_peers::KnownPeers;
+use crate::peer::Peer;
+use crate::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
+use crate::tasks::Tasks;
+
+/// The memory limit of all request bodies. The listener rejects further requests with 503.
+pub const BODY_BYTES_MAX: usize = 64 << 20;
+
+/// The state that all connections share.
+pub struct Shared {
+    pub identity: LocalIdentity,
+    pub metrics: Arc<Metrics>,
+    pub events: EventSender,
+    pub known_peers: KnownPeers,
+    pub tasks: Tasks,
+    pub snapshot_files: Arc<dyn SnapshotFiles>,
+    /// The number of inbound peer connections.
+    pub connections: Gauge,
+    /// Passes a reverse connection to the listener once the peer has sent a request on it. While
+    /// the channel is full, this member opens no replacement for that connection.
+    pub reversed_sender: mpsc::Sender<Connection>,
+    /// The listener's end of that channel.
+    pub reversed_receiver: Mutex<mpsc::Receiver<Connection>>,
+    /// One permit for each byte of a request body.
+    pub body_bytes: Semaphore,
+    /// One permit for each snapshot that this member sends.
+    pub snapshots_sending: Arc<Semaphore>,
+    /// One permit for each snapshot that this member receives.
+    pub snapshots_receiving: Arc<Semaphore>,
+    leader: AtomicU64,
+    pub inbound_peers: InboundPeers,
+    pub tls: Tls,
+}
+
+impl Shared {
+    pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
+        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, .. } = settings;
+        let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
+        if let Some(cluster_id) = cluster_id {
+            identity.set_cluster_id(cluster_id);
+        }
+        let (reversed_sender, reversed_receiver) = mpsc::channel(1);
+        Arc::new(Shared {
+            identity,
+            metrics: settings.metrics,
+            events: EventSender::new(events),
+            known_peers: KnownPeers::default(),
+            tasks: Tasks::new(stop),
+            snapshot_files: settings.snapshots,
+            connections: Gauge::default(),
+            reversed_sender,
+            reversed_receiver: Mutex::new(reversed_receiver),
+            body_bytes: Semaphore::new(BODY_BYTES_MAX),
+            snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
+            snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
+            leader: AtomicU64::new(0),
+            inbound_peers: settings.inbound_peers,
+            tls: settings.tls,
+        })
+    }
+
+    /// Returns the leader that this member reports to its peers, 0 for none.
+    pub fn leader(&self) -> u64 {
+        self.leader.load(Ordering::Relaxed)
+    }
+
+    pub fn set_leader(&self, leader: u64) {
+        self.leader.store(leader, Ordering::Relaxed);
+    }
+
+    /// Sends the message in a peer's frame to the node, unless it is a duplicate.
+    ///
+    /// Waits while the node's channel is full.
+    pub async fn deliver(&self, peer: &Peer, frame: Frame) -> Result<(), FrameError> {
+        if let Some(packet) = self.check_frame(peer, frame)? {
+            self.events.send(Event::Message(packet)).await;
+        }
+        Ok(())
+    }
+
+    /// Checks sender, receiver and sequence number of a peer's frame.
+    ///
+    /// Returns its message, or `None` for a duplicate.
+    pub fn check_frame(&self, peer: &Peer, frame: Frame) -> Result<Option<Packet>, FrameError> {
+        let Frame { boot, sequence, packet } = frame;
+        let message = &packet.message;
+        if message.from != peer.id {
+            return Err(FrameError::WrongSender(message.from));
+        }
+        if message.to != self.identity.id {
+            return Err(FrameError::WrongReceiver(message.to));
+        }
+        let is_new = peer.check_sequence(boot, sequence)?;
+        if !is_new {
+            self.metrics.transport_duplicates.inc();
+            return Ok(None);
+        }
+        Ok(Some(packet))
+    }
+
+    /// Counts dropped messages to a peer. If there are any, reports the peer as unreachable.
+    pub fn record_dropped(&self, peer: &Peer, messages: usize) {
+        if messages > 0 {
+            peer.dropped_messages.inc_by(messages as u64);
+            self.events.report_unreachable(peer.id);
+        }
+    }
+
+    /// Counts a rejected request, response or frame.
+    pub fn count_rejected(&self, reason: &'static str) {
+        self.metrics.transport_rejected.get_or_create(&Reason { reason }).inc();
+    }
+}

@@ -1,0 +1,110 @@
+//! Serves the peer port until raft starts.
+//!
+//! Startup can take long, and peers must not mistake this member for one that is down. So the port
+//! answers discovery requests with a [`Report`], such as "loading" or "empty", and all others with
+//! 503. It also records the callers in [`InboundPeers`], because they reveal an existing cluster.
+
+use std::convert::Infallible;
+use std::io;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use raftkv_cluster::discovery::Report;
+use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::IO_TIMEOUT;
+use crate::handshake::DISCOVERY;
+use crate::inbound_peers::InboundPeers;
+use crate::rejection::NEEDS_TLS_RESPONSE;
+use crate::versioned_report::VersionedReport;
+
+/// Bounds the memory of stalled TLS handshakes.
+const CONNECTIONS_MAX: usize = 256;
+
+/// The bound peer port of a member that is starting.
+pub struct StartupPort {
+    listeners: Vec<TcpListener>,
+    report: watch::Sender<Report>,
+    _stop: DropGuard,
+}
+
+impl StartupPort {
+    /// Serves `report` on the listeners.
+    pub fn serve(
+        listeners: Vec<TcpListener>,
+        tls: Tls,
+        report: Report,
+        inbound_peers: InboundPeers,
+    ) -> io::Result<Self> {
+        // The task uses duplicates, so that the port stays bound when the transport takes over.
+        let duplicates = raftkv_net::duplicate(&listeners)?;
+        let report = watch::Sender::new(report);
+        let stop = CancellationToken::new();
+        let reporter = Reporter { report: report.subscribe(), inbound_peers };
+        let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
+        tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, limits, Default::default(), stop.clone()));
+        Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
+    }
+
+    pub fn set_report(&self, report: Report) {
+        self.report.send_replace(report);
+    }
+
+    /// Stops serving, and returns the listeners for the transport.
+    pub fn into_listeners(self) -> Vec<TcpListener> {
+        self.listeners
+    }
+}
+
+/// Answers one connection as a member that is loading its data, and records the peer.
+pub async fn record_inbound_peer(connection: Connection, inbound_peers: InboundPeers) {
+    // No data directory is open. The ID 0 matches none.
+    let (_, report) = watch::channel(Report::Loading { directory_id: 0, boot: 0 });
+    Reporter { report, inbound_peers }.serve(connection, CancellationToken::new()).await;
+}
+
+#[derive(Clone)]
+struct Reporter {
+    report: watch::Receiver<Report>,
+    inbound_peers: InboundPeers,
+}
+
+impl Reporter {
+    fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        self.inbound_peers.record(request.headers());
+        if request.uri().path() == DISCOVERY {
+            let report = VersionedReport::from(self.report.borrow().clone());
+            return Response::new(serde_json::to_vec(&report).expect("a report is plain data").into());
+        }
+        let mut response = Response::new("this member is starting\n".into());
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        response
+    }
+}
+
+impl Protocol for Reporter {
+    const PORT: Port = Port::Peer;
+
+    async fn serve(self, connection: Connection, _: CancellationToken) {
+        let service = service_fn(|request| std::future::ready(Ok::<_, Infallible>(self.respond(&request))));
+        let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(connection), service);
+        if let Ok(Err(error)) = timeout(IO_TIMEOUT, served).await {
+            tracing::debug!(%error, "a connection from a peer ended");
+        }
+    }
+
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
+        if why == ConnectionRejection::NeedsTls {
+            connection.finish(NEEDS_TLS_RESPONSE).await;
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! The receiving end of a stream: a task that keeps it open and reads the peer's messages.
+//!
+//! A *stream* is an endless HTTP response with a peer's raft messages, one per frame. The
+//! supervisor runs [`keep_open`] for each peer.
+
+use std::fmt::Display;
+use std::future::{self, Future};
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::{Fuse, FutureExt};
+use http_body_util::BodyExt;
+use hyper::body::Body;
+use hyper::{Method, StatusCode};
+use raftkv_net::Connection;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::reconnect::Reconnect;
+use crate::dial::{describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure};
+use crate::events::Event;
+use crate::exchange::{trusted_rejection, verify_response};
+use crate::frame::{Decoder, FrameError};
+use crate::handshake::STREAM;
+use crate::peer::{Peer, Route, StreamState};
+use crate::rejection::{PeerRejection, needs_tls};
+use crate::shared::Shared;
+use crate::{IO_TIMEOUT, reverse};
+
+/// The backoff resets after a stream has been open for this long.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// While a frame is incomplete, the node is told at this interval that the peer is still sending.
+const PARTIAL_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
+/// A peer that the log does not list is dropped after this time without a stream.
+const UNLISTED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Keeps the stream of a peer's messages open.
+///
+/// Returns only to give up on a peer that the log does not list: its stream has been closed for
+/// [`UNLISTED_TIMEOUT`], and it does not read this member's stream either.
+pub async fn keep_open(shared: &Shared, peer: &Peer) {
+    let mut reconnect = Reconnect::new();
+    let mut last_open = Instant::now();
+    loop {
+        reconnect.limit_rate().await;
+        let start = Instant::now();
+        let ended = peer.connections().run_until_cancelled_owned(connect_and_read(shared, peer)).await;
+        if ended.is_none() && peer.is_stopping() {
+            // This task is being cancelled too, and there is no peer failure to report.
+            return future::pending().await;
+        }
+
+        let ended = ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned()));
+        let (state, error) = match ended {
+            Ended::NotOpened(error) => (StreamState::Unreachable, error),
+            Ended::TlsFailed(error) => (StreamState::TlsFailed, error),
+            Ended::ConnectionRefused(error) => {
+                shared.events.send(Event::ConnectionRefused { peer: peer.id }).await;
+                (StreamState::Unreachable, error)
+            }
+            Ended::Rejected(rejection) => {
+                shared.count_rejected(rejection.token());
+                shared.events.send(Event::Rejected { peer: peer.id, rejection }).await;
+                (StreamState::Rejected(rejection), rejection.to_string())
+            }
+            Ended::Broken(error) => {
+                last_open = Instant::now();
+                peer.set_route(None);
+                shared.events.report_unreachable(peer.id);
+                if start.elapsed() >= STABLE_AFTER {
+                    reconnect.reset();
+                }
+                (StreamState::Unreachable, error)
+            }
+        };
+        peer.set_stream_state(state, Some(error));
+
+        if !peer.is_listed() && last_open.elapsed() > UNLISTED_TIMEOUT && !peer.outbox.is_attached() {
+            return;
+        }
+        tokio::select! {
+            biased;
+            () = peer.connect_now.notified() => reconnect.reset(),
+            () = reconnect.wait() => {}
+        }
+    }
+}
+
+/// How an attempt to open and read a stream ended.
+enum Ended {
+    NotOpened(String),
+    TlsFailed(String),
+    ConnectionRefused(String),
+    Rejected(PeerRejection),
+    /// The stream was open, and then failed or was closed.
+    Broken(String),
+}
+
+/// Reads a stream from the peer's URLs, or else from its reverse connection.
+async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
+    let ended = match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
+        Ok((address, connection)) => open_and_read(shared, peer, connection, Route::Direct(address)).await,
+        Err(error) if is_connection_refused(&error) => Ended::ConnectionRefused(error.to_string()),
+        Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
+        Err(error) => Ended::NotOpened(error.to_string()),
+    };
+
+    let has_reached_peer = match &ended {
+        Ended::Broken(_) => true,
+        Ended::Rejected(rejection) => rejection.is_from_peer(),
+        Ended::NotOpened(_) | Ended::TlsFailed(_) | Ended::ConnectionRefused(_) => false,
+    };
+    if has_reached_peer {
+        return ended;
+    }
+    let Some(connection) = peer.reverse_slot.take() else { return ended };
+    open_and_read(shared, peer, connection, Route::Reverse).await
+}
+
+async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: Route) -> Ended {
+    let (mut sender, connection) = match handshake(connection).await {
+        Ok(connected) => connected,
+        Err(error) => return Ended::NotOpened(error.to_string()),
+    };
+    // This task drives the connection itself. With a task for the connection, each message would
+    // wake two tasks.
+    let mut connection = pin!(connection.fuse());
+    let request = shared.identity.request(Method::GET, STREAM, peer.id, Bytes::new());
+    let opening = drive(&mut connection, sender.send_request(request));
+    let response = match timeout(IO_TIMEOUT, opening).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {}", describe_error(&error))),
+        Err(_) => return Ended::NotOpened("open the stream: timed out".to_owned()),
+    };
+
+    if needs_tls(response.headers()) {
+        return Ended::TlsFailed(
+            "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
+        );
+    }
+    if response.status() != StatusCode::OK {
+        return match trusted_rejection(shared, peer, &response).await {
+            Some(rejection) => Ended::Rejected(rejection),
+            None => Ended::NotOpened(format!("open the stream: the peer returned {}", response.status())),
+        };
+    }
+    let leader = match verify_response(shared, peer, &response).await {
+        Ok(responder) => responder.leader,
+        Err(error) => return Ended::NotOpened(format!("open the stream: the response is not from the peer: {error}")),
+    };
+
+    peer.set_route(Some(route));
+    peer.set_stream_state(StreamState::Open, None);
+    shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
+
+    let reading = read_frames(shared, peer, response.into_body(), connection);
+    // The peer may be unable to dial this member, so offer it reverse connections meanwhile.
+    Ended::Broken(match route {
+        Route::Direct(address) => tokio::select! {
+            biased;
+            why = reading => why,
+            never = reverse::supply(shared, peer, address) => match never {},
+        },
+        Route::Reverse => {
+            tracing::warn!(peer = peer.id, "the peer cannot be dialed; using the connections that it opens");
+            reading.await
+        }
+    })
+}
+
+/// Delivers all frames of an open stream, and drives its connection. Returns why it ended.
+pub async fn read_frames(
+    shared: &Shared,
+    peer: &Peer,
+    body: impl Body<Data = Bytes, Error: Display> + Unpin,
+    mut connection: Pin<&mut Fuse<impl Future>>,
+) -> String {
+    let mut chunks = body.into_data_stream();
+    let mut decoder = Decoder::default();
+    let mut last_read = Instant::now();
+    let mut last_event = last_read;
+    let mut deadline = pin!(sleep_until(last_read + IO_TIMEOUT));
+    loop {
+        let part = tokio::select! {
+            biased;
+            part = chunks.next() => part,
+            // The body still contains what the connection read before it ended.
+            _ = &mut connection => continue,
+            () = &mut deadline => {
+                // Reads do not reset the timer, so it also fires on a busy stream.
+                if last_read.elapsed() >= IO_TIMEOUT {
+                    return format!("the stream was silent for {} s", IO_TIMEOUT.as_secs());
+                }
+                deadline.as_mut().reset(last_read + IO_TIMEOUT);
+                continue;
+            }
+        };
+        let chunk = match part {
+            Some(Ok(chunk)) => chunk,
+            Some(Err(error)) => return format!("the stream broke: {error}"),
+            None if decoder.is_empty() => return "the peer ended the stream".to_owned(),
+            None => return format!("the peer ended the stream: {}", FrameError::Truncated),
+        };
+
+        peer.received_bytes.inc_by(chunk.len() as u64);
+        decoder.push(chunk);
+        loop {
+            let delivered = match decoder.next() {
+                Ok(None) => break,
+                Ok(Some(frame)) => shared.deliver(peer, frame).await,
+                Err(error) => Err(error),
+            };
+            if let Err(error) = delivered {
+                shared.count_rejected(error.token());
+                return format!("closed the stream: {error}");
+            }
+            last_event = Instant::now();
+        }
+
+        if !decoder.is_empty() && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {
+            shared.events.send(Event::PartialMessage { peer: peer.id }).await;
+            last_event = Instant::now();
+        }
+        // Set after delivery, so that a slow node does not make the peer time out.
+        last_read = Instant::now();
+    }
+}

@@ -1,0 +1,110 @@
+//! The sending end of a stream: the response body from which a peer reads this member's messages.
+//!
+//! The response never ends. Whenever the connection can take more bytes, hyper polls the body,
+//! which takes the next messages from the peer's *outbox*, the queue that the node fills.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use hyper::body::{Body, Frame};
+use tokio::time::{Instant, Sleep, sleep};
+use tokio_util::sync::CancellationToken;
+
+use crate::frame::{KEEP_ALIVE, encode};
+use crate::outbox::Taken;
+use crate::peer::Peer;
+use crate::shared::Shared;
+
+/// An idle stream sends a keep-alive at this interval. The reader times out after 5 s, so it
+/// tolerates two late ones.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1500);
+/// Frames are sent in chunks of at most this size, so that the outbox can distinguish a slow
+/// connection from a stalled one.
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// The body of the response. It encodes messages on the connection's task, when they are sent.
+pub struct MessageStream {
+    shared: Arc<Shared>,
+    peer: Arc<Peer>,
+    /// The stream's number in the outbox, which serves only the newest.
+    generation: u64,
+    /// Encoded frames that are not sent yet.
+    buffer: BytesMut,
+    last_write: Instant,
+    keep_alive: Pin<Box<Sleep>>,
+}
+
+impl MessageStream {
+    /// Creates the stream for a peer's messages, and closes the peer's earlier stream.
+    ///
+    /// Cancelling `connection` closes the connection that carries the stream.
+    pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Self {
+        let generation = peer.outbox.attach(connection);
+        let buffer = BytesMut::with_capacity(BLOCK_BYTES);
+        let keep_alive = Box::pin(sleep(KEEP_ALIVE_INTERVAL));
+        MessageStream { shared, peer, generation, buffer, last_write: Instant::now(), keep_alive }
+    }
+
+    /// Returns the next bytes to send, or `None` if the outbox no longer serves this stream.
+    fn poll_chunk(&mut self, context: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        if self.buffer.is_empty() {
+            match self.peer.outbox.take(self.generation, context.waker()) {
+                Taken::Detached => return Poll::Ready(None),
+                Taken::Nothing => return self.poll_keep_alive(context).map(Some),
+                Taken::Messages { sequence, messages } => {
+                    for (sequence, message) in (sequence..).zip(&messages) {
+                        encode(&mut self.buffer, self.shared.identity.boot(), sequence, message);
+                    }
+                }
+            }
+        } else {
+            let is_attached = self.peer.outbox.record_progress(self.generation);
+            if !is_attached {
+                return Poll::Ready(None);
+            }
+        }
+        let len = self.buffer.len().min(BLOCK_BYTES);
+        Poll::Ready(Some(self.buffer.split_to(len).freeze()))
+    }
+
+    /// Returns a keep-alive once the stream has been idle for [`KEEP_ALIVE_INTERVAL`].
+    fn poll_keep_alive(&mut self, context: &mut Context<'_>) -> Poll<Bytes> {
+        // The timer is reset only when it fires. A reset with each message would cost more.
+        loop {
+            ready!(self.keep_alive.as_mut().poll(context));
+            let due = self.last_write + KEEP_ALIVE_INTERVAL;
+            if due <= Instant::now() {
+                return Poll::Ready(Bytes::from_static(&KEEP_ALIVE));
+            }
+            self.keep_alive.as_mut().reset(due);
+        }
+    }
+}
+
+impl Body for MessageStream {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let this = self.get_mut();
+        let Some(bytes) = ready!(this.poll_chunk(context)) else { return Poll::Ready(None) };
+        this.last_write = Instant::now();
+        this.peer.sent_bytes.inc_by(bytes.len() as u64);
+        Poll::Ready(Some(Ok(Frame::data(bytes))))
+    }
+}
+
+impl Drop for MessageStream {
+    fn drop(&mut self) {
+        if let Some(dropped) = self.peer.outbox.detach(self.generation) {
+            self.shared.record_dropped(&self.peer, dropped);
+            // Messages that left the outbox may be lost in the connection. Report that even if none
+            // was dropped here.
+            self.shared.events.report_unreachable(self.peer.id);
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! Starts and stops the tasks of each peer.
+//!
+//! Each peer has two tasks: one reads the stream of its raft messages, and one probes it. A peer is
+//! *listed* if this member's log has it as a member. An unlisted peer has connected on its own, for
+//! example because it joined while this member was down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{ClusterId, Member, PeerUrl, metrics};
+
+use crate::discover::{discover, find_duplicate, possible_urls};
+use crate::handshake::{Incarnation, Requester};
+use crate::peer::Peer;
+use crate::rejection::{PeerRejection, RequestError};
+use crate::shared::Shared;
+use crate::{probe, stream};
+
+/// The maximum number of connected peers that the log does not list yet.
+const UNLISTED_PEERS_MAX: usize = 64;
+
+/// Owns the peers. Adding a peer starts its tasks, and removing it stops them.
+pub struct Supervisor {
+    pub shared: Arc<Shared>,
+    peers: Mutex<BTreeMap<u64, Arc<Peer>>>,
+    /// The members at their URLs in the log, which may not be the dialed ones.
+    pub logged: Mutex<Vec<Member>>,
+}
+
+impl Supervisor {
+    pub fn new(shared: Arc<Shared>) -> Arc<Self> {
+        Arc::new(Supervisor { shared, peers: Mutex::default(), logged: Mutex::default() })
+    }
+
+    pub fn peer(&self, id: u64) -> Option<Arc<Peer>> {
+        self.peers.lock().get(&id).cloned()
+    }
+
+    /// Returns all peers, by ID.
+    pub fn peers(&self) -> Vec<Arc<Peer>> {
+        self.peers.lock().values().cloned().collect()
+    }
+
+    /// Makes `members` the listed peers.
+    ///
+    /// Adds new members, updates URLs and removes peers that are no longer listed. Peers that were
+    /// never listed stay.
+    pub fn set_members(self: &Arc<Self>, members: Vec<Member>) {
+        let mut peers = self.peers.lock();
+        let listed: BTreeSet<u64> = members.iter().map(|member| member.id).collect();
+        let removed = peers.values().filter(|peer| peer.is_listed() && !listed.contains(&peer.id));
+        let removed: Vec<u64> = removed.map(|peer| peer.id).collect();
+        for id in removed {
+            self.remove_from(&mut peers, id);
+        }
+
+        for Member { id, urls } in members {
+            if id == self.shared.identity.id {
+                continue;
+            }
+            match peers.get(&id) {
+                Some(peer) => peer.set_listed_urls(urls),
+                None => {
+                    let is_listed = true;
+                    let peer = self.start(id, urls, is_listed);
+                    peers.insert(id, peer);
+                }
+            }
+        }
+    }
+
+    /// Returns the peer that sent a request, if the node accepts it.
+    ///
+    /// Adds an unlisted peer with the URLs that it advertises. This member may have been offline
+    /// while the peer joined, and may need the peer's entries to learn of the change.
+    pub async fn accept_peer(self: &Arc<Self>, requester: Requester) -> Result<Arc<Peer>, RequestError> {
+        let Requester { id, cluster_id, sender, urls } = requester;
+        let incarnation = sender.incarnation;
+        let known_peers = &self.shared.known_peers;
+        if !known_peers.contains(id, incarnation) {
+            self.reject_copy(id, incarnation).await?;
+        }
+
+        known_peers.check(&self.shared.events, id, &sender).await?;
+        let mut peers = self.peers.lock();
+        if !known_peers.contains(id, incarnation) {
+            // The peer was removed after the check. The node decides again at its next attempt.
+            return Err(RequestError::Busy);
+        }
+        if let Some(peer) = peers.get(&id) {
+            peer.check_incarnation(incarnation)?;
+            peer.set_claimed_urls(urls);
+            peer.record_cluster_id(cluster_id);
+            return Ok(peer.clone());
+        }
+
+        if peers.values().filter(|peer| !peer.is_listed()).count() >= UNLISTED_PEERS_MAX {
+            return Err(RequestError::Busy);
+        }
+        tracing::info!(peer = id, "a member connected that this member's log does not list yet");
+        let is_listed = false;
+        let peer = self.start(id, urls, is_listed);
+        peer.check_incarnation(incarnation)?;
+        peer.record_cluster_id(cluster_id);
+        peers.insert(id, peer.clone());
+        Ok(peer)
+    }
+
+    /// Rejects a new process of a peer if another one with its data directory responds at the
+    /// peer's dialed or logged URLs.
+    async fn reject_copy(&self, id: u64, Incarnation { directory_id, boot }: Incarnation) -> Result<(), PeerRejection> {
+        let Some(peer) = self.peer(id) else { return Ok(()) };
+        let dialed = peer.urls().into_iter().map(|(_, url)| url).collect();
+        let urls = possible_urls(id, dialed, &self.logged.lock());
+        let discover = async |url| discover(&self.shared.tls, &url).await;
+        let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
+        if peer.log_throttles.superseded.is_due() {
+            tracing::warn!(peer = id, "rejected a copy of the member that runs at {url}");
+        }
+        Err(PeerRejection::Superseded)
+    }
+
+    /// Sets the cluster ID, and resets the peers that reported a different one.
+    pub fn set_cluster_id(self: &Arc<Self>, cluster_id: ClusterId) {
+        let identity = &self.shared.identity;
+        identity.set_cluster_id(cluster_id);
+        let mut peers = self.peers.lock();
+        let foreign: Vec<_> =
+            peers.values().filter(|peer| identity.is_another_cluster(peer.cluster_id())).cloned().collect();
+        for peer in foreign {
+            self.remove_from(&mut peers, peer.id);
+            if peer.is_listed() {
+                let urls = peer.urls().into_iter().map(|(_, url)| url).collect();
+                let is_listed = true;
+                peers.insert(peer.id, self.start(peer.id, urls, is_listed));
+            }
+        }
+    }
+
+    /// Creates a peer and starts its two tasks. The caller adds it to `peers`.
+    fn start(self: &Arc<Self>, id: u64, urls: Vec<PeerUrl>, is_listed: bool) -> Arc<Peer> {
+        let shared = &self.shared;
+        let tasks = &shared.tasks;
+        let peer = Arc::new(Peer::new(id, urls, is_listed, &shared.metrics, tasks.stop.child_token()));
+        tasks.spawn_until(&peer.stop, self.clone().keep_stream_open(peer.clone()));
+        tasks.spawn_until(&peer.stop, probe::run(shared.clone(), peer.clone()));
+        peer
+    }
+
+    /// Keeps the stream of the peer's messages open. Removes an unlisted peer that is unreachable.
+    async fn keep_stream_open(self: Arc<Self>, peer: Arc<Peer>) {
+        loop {
+            stream::receive::keep_open(&self.shared, &peer).await;
+            if self.remove_unlisted(&peer) {
+                return;
+            }
+        }
+    }
+
+    /// Removes a peer unless the log lists it by now. Returns whether it is removed.
+    fn remove_unlisted(&self, peer: &Peer) -> bool {
+        // `set_members` lists a peer under the same lock.
+        let mut peers = self.peers.lock();
+        if peer.is_listed() {
+            return false;
+        }
+        // If the peer was removed before, its ID may belong to a new one.
+        if !peer.stop.is_cancelled() {
+            self.remove_from(&mut peers, peer.id);
+        }
+        true
+    }
+
+    /// Removes a peer, and forgets that the node has accepted it.
+    ///
+    /// `id` need not be a current peer.
+    pub fn remove(&self, id: u64) {
+        self.remove_from(&mut self.peers.lock(), id);
+    }
+
+    fn remove_from(&self, peers: &mut BTreeMap<u64, Arc<Peer>>, id: u64) {
+        self.shared.known_peers.forget(id);
+        if let Some(peer) = peers.remove(&id) {
+            peer.stop.cancel();
+            peer.outbox.close();
+            remove_metrics(&self.shared.metrics, id);
+        }
+    }
+}
+
+fn remove_metrics(metrics: &Metrics, peer: u64) {
+    let label = metrics::Peer { peer };
+    metrics.peer_up.remove(&label);
+    metrics.peer_sent_bytes.remove(&label);
+    metrics.peer_received_bytes.remove(&label);
+    metrics.peer_snapshot_sent_bytes.remove(&label);
+    metrics.peer_snapshot_received_bytes.remove(&label);
+    metrics.peer_dropped_messages.remove(&label);
+    metrics.peer_round_trip_seconds.remove(&label);
+    metrics.peer_round_trips.lock().remove(&peer);
+    metrics.peer_clock_drift_seconds.remove(&label);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use raftkv_cluster::Process;
+    use tokio::sync::mpsc;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::Settings;
+    use crate::tests::NoSnapshots;
+
+    /// The log lists the peer just as it times out.
+    #[tokio::test]
+    async fn peer_listed_at_its_timeout_stays() {
+        let settings = Settings {
+            id: 1,
+            bootstrap_hash: 1,
+            process: Process::default(),
+            cluster_id: None,
+            replaces: Vec::new(),
+            inbound_peers: Default::default(),
+            tls: Default::default(),
+            urls: vec![],
+            metrics: Arc::default(),
+            snapshots: Arc::new(NoSnapshots),
+        };
+        let supervisor = Supervisor::new(Shared::new(settings, mpsc::channel(1).0, CancellationToken::new()));
+        let add_unlisted = |id| {
+            let peer = supervisor.start(id, vec![], false);
+            supervisor.peers.lock().insert(id, peer.clone());
+            peer
+        };
+        let two = add_unlisted(2);
+        let three = add_unlisted(3);
+        supervisor.set_members(vec![Member { id: 2, urls: vec![] }]);
+        assert!(!supervisor.remove_unlisted(&two) && supervisor.peer(2).is_some());
+        assert!(supervisor.remove_unlisted(&three) && supervisor.peer(3).is_none());
+
+        add_unlisted(3);
+        assert!(supervisor.remove_unlisted(&three) && supervisor.peer(3).is_some(), "the new peer 3 stays");
+        supervisor.shared.tasks.close().await;
+    }
+}

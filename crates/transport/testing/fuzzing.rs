@@ -1,0 +1,167 @@
+//! Properties of the decoders that must hold for any bytes that a peer sends.
+//!
+//! The fuzz targets in `fuzz/` call them. The module is absent from release builds.
+
+use bytes::{Bytes, BytesMut};
+use hyper::Method;
+use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use raft::eraftpb::Message;
+use raftkv_cluster::Process;
+
+use crate::frame;
+use crate::frame::testing::{FRAME_OVERHEAD_BYTES, decode_one};
+use crate::frame::{Decoder, Frame, FrameError, KEEP_ALIVE};
+use crate::handshake::{LocalIdentity, PROPOSE, Requester};
+use crate::propose::{decode_proposals, decode_results, encode_proposals, encode_results};
+use crate::rejection::{PeerRejection, REJECTION};
+
+fn process() -> Process {
+    Process { directory_id: 0xabc, boot: 7, ..Process::default() }
+}
+
+/// Decodes any bytes as a frame, as the message of a valid frame, and as a stream in chunks.
+pub fn frame(bytes: &[u8]) {
+    check_round_trip(bytes);
+    check_round_trip(&frame_with(bytes));
+    let (chunk_lengths, bytes) = bytes.split_at(bytes.len().min(4));
+    decode_stream(bytes, chunk_lengths);
+    // A stream of two frames and two keep-alives decodes to the two frames.
+    if let Ok(found) = decode_one(&frame_with(bytes)) {
+        let stream = [&KEEP_ALIVE[..], &frame_with(bytes), &KEEP_ALIVE[..], &frame_with(bytes)].concat();
+        assert_eq!(decode_stream(&stream, chunk_lengths), (vec![found.clone(), found], None));
+    }
+}
+
+/// If the bytes are a frame, encoding and decoding it again gives the same frame.
+fn check_round_trip(bytes: &[u8]) {
+    let Ok(found) = decode_one(bytes) else { return };
+    let mut again = BytesMut::new();
+    frame::encode(&mut again, found.boot, found.sequence, &found.packet);
+    // The debug output leaves out unknown fields. Protobuf can store those in two ways, and
+    // equality would compare them.
+    let debug = |frame: &Result<Frame, FrameError>| format!("{frame:?}");
+    assert_eq!(debug(&decode_one(&again)), debug(&Ok(found)), "a decoded frame is encoded again");
+}
+
+/// Decodes a stream in chunks, cycling through `chunk_lengths`.
+fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<Frame>, Option<FrameError>) {
+    let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
+    let chunk_lengths = if chunk_lengths.is_empty() { &[0] } else { chunk_lengths };
+    for length in chunk_lengths.iter().cycle() {
+        let (chunk, rest) = bytes.split_at(bytes.len().min(1 + usize::from(*length)));
+        decoder.push(Bytes::copy_from_slice(chunk));
+        loop {
+            match decoder.next() {
+                Ok(Some(frame)) => frames.push(frame),
+                Ok(None) => break,
+                Err(error) => return (frames, Some(error)),
+            }
+        }
+        bytes = rest;
+        if bytes.is_empty() {
+            break;
+        }
+    }
+    (frames, None)
+}
+
+/// Returns a frame with a valid checksum and any bytes as its message.
+fn frame_with(message: &[u8]) -> Vec<u8> {
+    let mut bytes = BytesMut::new();
+    frame::encode(&mut bytes, 7, 9, &Message::default().into());
+    let mut bytes = bytes.to_vec();
+    bytes.extend_from_slice(message);
+    let packet = bytes[FRAME_OVERHEAD_BYTES..].to_vec();
+    bytes[..8].copy_from_slice(&((FRAME_OVERHEAD_BYTES - 8 + packet.len()) as u64).to_be_bytes());
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes[8..24]), &packet);
+    bytes[24..28].copy_from_slice(&checksum.to_be_bytes());
+    bytes
+}
+
+/// Decodes any bytes as forwarded proposals, and as their results.
+pub fn proposals(bytes: &[u8]) {
+    if let Some(proposals) = decode_proposals(bytes) {
+        assert_eq!(encode_proposals(&proposals), bytes);
+    }
+    if let Some(results) = decode_results(bytes) {
+        assert_eq!(encode_results(&results), bytes);
+    }
+}
+
+/// Decodes any bytes as the headers of requests and responses.
+///
+/// Each line is `name: value`.
+pub fn handshake(bytes: &[u8]) {
+    let lines = bytes.split(|byte| *byte == b'\n');
+    let identity = LocalIdentity::new(1, 0xc1, &process(), &[]);
+    let mut headers = HeaderMap::new();
+    for line in lines.take(100) {
+        let mut parts = line.splitn(2, |byte| *byte == b':');
+        let (name, value) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default().trim_ascii());
+        if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
+            headers.insert(name, value);
+        }
+    }
+    if let Ok(requester) = identity.check_request(&headers) {
+        let Requester { id, cluster_id, sender, urls } = &requester;
+        if let Ok(process) = sender.process() {
+            let again = LocalIdentity::new(*id, 0xc1, &process, urls);
+            cluster_id.iter().for_each(|cluster_id| again.set_cluster_id(*cluster_id));
+            let again = again.request(Method::POST, PROPOSE, 1, Bytes::new());
+            let again = identity.check_request(again.headers()).expect("the headers of a member are valid");
+            assert_eq!((again.id, again.cluster_id, &again.urls), (*id, *cluster_id, urls));
+            assert_eq!(again.sender.process(), Ok(process));
+        }
+    }
+    if let Ok(responder) = identity.check_response(&headers, 2)
+        && let Ok(process) = responder.sender.process()
+    {
+        let mut response = HeaderMap::new();
+        let peer = LocalIdentity::new(2, 0xc1, &process, &[]);
+        responder.cluster_id.iter().for_each(|cluster_id| peer.set_cluster_id(*cluster_id));
+        peer.insert_response_headers(&mut response, responder.leader);
+        let again = identity.check_response(&response, 2).expect("the headers of a member are valid");
+        assert_eq!(
+            (again.cluster_id, again.leader, again.sender.process()),
+            (responder.cluster_id, responder.leader, Ok(process))
+        );
+    }
+    if let Some(rejection) = PeerRejection::from_headers(&headers) {
+        assert_eq!(rejection.token().as_bytes(), headers[REJECTION].as_bytes());
+    }
+}
+
+/// Returns seed inputs for [`frame`], [`proposals`] and [`handshake`].
+pub fn seeds() -> [Vec<Vec<u8>>; 3] {
+    use protobuf::Message as _;
+    use raft::eraftpb::{Entry, MessageType};
+    use raftkv_channels::{Rejection, RequestId};
+    use raftkv_cluster::PeerUrl;
+
+    let mut message = Message { from: 2, to: 1, term: 3, index: 4, log_term: 3, commit: 4, ..Message::default() };
+    message.set_msg_type(MessageType::MsgAppend);
+    message.entries = (5..8).map(|index| Entry { term: 3, index, data: "data".into(), ..Entry::default() }).collect();
+    let append = message.write_to_bytes().expect("plain data");
+    message.entries.clear();
+    message.set_msg_type(MessageType::MsgSnapshot);
+    message.mut_snapshot().mut_metadata().set_conf_state((vec![1, 2], vec![3]).into());
+    let snapshot = message.write_to_bytes().expect("plain data");
+    let frames = vec![[&[1, 2, 3, 4], &append[..]].concat(), frame_with(&append), snapshot];
+
+    let proposals = [1, 2].map(|counter| (RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"command")));
+    let results = [Ok(()), Err(Rejection::NoLeader), Err(Rejection::NotUnderstood { member: 3 })];
+    let bodies = vec![encode_proposals(&proposals).to_vec(), encode_results(&results).to_vec()];
+
+    let urls =
+        [PeerUrl::parse("http://a:1").expect("plain data"), PeerUrl::parse("http://[::1]:2").expect("plain data")];
+    let request = LocalIdentity::new(2, 0xc1, &process(), &urls).request(Method::POST, PROPOSE, 1, Bytes::new());
+    let mut response = HeaderMap::new();
+    LocalIdentity::new(2, 0xc1, &process(), &[]).insert_response_headers(&mut response, 1);
+    response.insert(REJECTION, HeaderValue::from_static("removed"));
+    let text = |headers: &HeaderMap| {
+        let lines = headers.iter().map(|(name, value)| format!("\n{name}: {}", value.to_str().expect("plain data")));
+        lines.collect::<String>().into_bytes()
+    };
+    let headers = vec![text(request.headers()), text(&response)];
+    [frames, bodies, headers]
+}
