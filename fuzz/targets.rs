@@ -5,7 +5,7 @@
 //! `regressions`, so a fixed bug stays fixed without a fuzzer.
 
 use raftkv_http::{etcd, rest};
-use raftkv_log::internal::node;
+use raftkv_node as node;
 use raftkv_store::store;
 use raftkv_transport as transport;
 use raftkv_wal as wal;

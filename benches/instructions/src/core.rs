@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};
 use raftkv_channels::{RequestId, Writes};
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
-use raftkv_log::internal::node::core::{Core, Effects, Start};
+use raftkv_node::core::{Core, Effects, Start};
 
 use super::{COMPACT_EVERY, Run, command, request};
 

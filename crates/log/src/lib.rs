@@ -119,7 +119,6 @@
 )]
 #![warn(clippy::disallowed_types)]
 
-mod node;
 mod replica;
 mod state_machine;
 
@@ -131,7 +130,6 @@ pub mod internal;
 #[path = "../testing/cluster.rs"]
 mod test_cluster;
 
-pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
 pub use raftkv_channels::clock::Stamp;
@@ -145,6 +143,7 @@ pub use raftkv_cluster::{
     URLS_MAX, discovery, metrics, settings, status,
 };
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
+pub use raftkv_node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_transport::{VersionedReport, discover};
 pub use raftkv_wal::disk::DiskError;
 #[doc(hidden)]

@@ -14,6 +14,7 @@ use raft::eraftpb::Message;
 use raftkv_channels::{Change, Directory, JoinRequest, Rejection, RequestId};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
+use raftkv_node::Policy;
 use raftkv_transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, Packet, Peers};
 use raftkv_wal::SEGMENT_BYTES_MIN;
 use raftkv_wal::disk_memory::MemoryDisk;
@@ -26,7 +27,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::checker::{Checker, Difference, difference};
-use crate::node::Policy;
 use crate::replica::Handle;
 use crate::replica::data_dir::{DataDir, Opened};
 use crate::replica::wiring::{WireOptions, Wired, wire};

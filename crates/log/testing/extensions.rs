@@ -26,7 +26,7 @@ impl<S: StateMachine> Handle<S> {
         own_urls: Vec<PeerUrl>,
     ) -> Self {
         let (_, settings) = watch::channel(SharedSettings::default());
-        let in_flight_bytes_max = crate::node::Policy::default().in_flight_bytes_max();
+        let in_flight_bytes_max = raftkv_node::Policy::default().in_flight_bytes_max();
         Handle {
             id: 1,
             requests,
@@ -38,6 +38,11 @@ impl<S: StateMachine> Handle<S> {
             has_watchers: Arc::default(),
             in_flight_bytes_max,
         }
+    }
+
+    /// Returns the sending end of the propose channel.
+    pub fn propose_channel(&self) -> mpsc::Sender<Request<S::Output>> {
+        self.requests.clone()
     }
 
     /// Returns the value of the last [`Handle::report_watchers`].

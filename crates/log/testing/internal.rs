@@ -2,10 +2,6 @@
 
 mod extensions;
 
-pub mod node {
-    pub use crate::node::*;
-}
-
 pub mod replica {
     pub use crate::replica::*;
 }

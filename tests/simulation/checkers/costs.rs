@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::internal::node::SMALL_STATE_BYTES;
 use raftkv_log::status::SnapshotStatus;
+use raftkv_node::SMALL_STATE_BYTES;
 use raftkv_store::Consistency;
 use raftkv_wal::disk::Disk as _;
 use tokio::task::JoinHandle;

@@ -5,7 +5,7 @@
 use std::io::ErrorKind;
 
 use raftkv_log::StartError;
-use raftkv_log::internal::node::Stopped;
+use raftkv_node::Stopped;
 use raftkv_wal as wal;
 use raftkv_wal::mark::Marked;
 

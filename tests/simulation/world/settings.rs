@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_log::Profile;
-use raftkv_log::internal::node;
-use raftkv_log::internal::node::Policy;
 use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
 use raftkv_log::internal::replica::wiring::WireOptions;
 use raftkv_log::settings::{MemberSettings, Setting};
+use raftkv_node as node;
+use raftkv_node::Policy;
 use raftkv_store::Store;
 use raftkv_store::settings::{HISTORY_BYTES, QUOTA_BYTES};
 

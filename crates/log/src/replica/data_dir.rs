@@ -14,6 +14,7 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
+use raftkv_node::{Policy, Replay, Stopped};
 use raftkv_wal as wal;
 use raftkv_wal::disk::Disk;
 use raftkv_wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
@@ -26,7 +27,6 @@ use tracing::{error, info, warn};
 
 use super::apply::Applier;
 use super::options::{MemoryProbe, StartError};
-use crate::node::{Policy, Replay, Stopped};
 use crate::state_machine::StateMachine;
 
 /// The interval between progress messages during startup.

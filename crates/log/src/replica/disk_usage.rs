@@ -4,10 +4,9 @@
 
 use std::path::{Path, PathBuf};
 
+use raftkv_node::Policy;
 use raftkv_wal::disk::{Disk, DiskError, RealDisk};
 use raftkv_wal::identity::{LOG_DIR, SNAPSHOT_DIR};
-
-use crate::node::Policy;
 
 /// A data directory and the limits on its size.
 ///

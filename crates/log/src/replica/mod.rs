@@ -23,6 +23,7 @@ use std::time::Instant;
 use raftkv_base::blocking;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{ClientUrl, PeerUrl, Profile};
+use raftkv_node as node;
 use raftkv_transport as transport;
 use raftkv_transport::Transport;
 use raftkv_wal as wal;
@@ -49,7 +50,6 @@ use self::snapshot_files::SnapshotDirectory;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use self::wiring::{WireOptions, Wired, wire};
-use crate::node;
 use crate::state_machine::StateMachine;
 
 /// Why a running member stopped on its own.

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
+use raftkv_node::Policy;
 use raftkv_transport::unix_micros;
 use raftkv_wal as wal;
 use raftkv_wal::disk::{Disk, DiskError, RealDisk};
@@ -39,7 +40,6 @@ use super::data_dir::DataDir;
 pub use super::data_dir::{SET_ASIDE, Salvaged};
 use super::options::StartError;
 use super::seen::SeenRequests;
-use crate::node::Policy;
 use crate::state_machine::StateMachine;
 
 /// The size of the first log segment of a new cluster.

@@ -10,6 +10,8 @@ use raftkv_channels::{ChangeFailure, Conflict};
 use raftkv_cluster::settings::{MemberSettings, TooSmall};
 use raftkv_cluster::{ClusterId, Member, PeerUrl};
 use raftkv_net::Tls;
+use raftkv_node as node;
+use raftkv_node::Policy;
 use raftkv_wal as wal;
 use raftkv_wal::disk::RealDisk;
 use raftkv_wal::identity::{Identity, LOG_DIR};
@@ -19,7 +21,6 @@ use raftkv_wal::{SEGMENT_BYTES_MIN, Wal};
 
 use super::apply::ApplyStopped;
 use super::disk_usage::DiskUsage;
-use crate::node::{self, Policy};
 
 /// How to start a member. [`Options::new`] provides defaults.
 #[derive(Debug, Clone)]

@@ -9,6 +9,7 @@ use raftkv_channels::{CommitReceiver, Leadership};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{PeerUrl, Process, Profile};
 use raftkv_net::Tls;
+use raftkv_node::{Node, NodeIo, Rules, Settings};
 use raftkv_transport as transport;
 use raftkv_transport::Peers;
 use raftkv_wal as wal;
@@ -19,7 +20,6 @@ use tokio::sync::{mpsc, watch};
 use super::apply::Applier;
 use super::data_dir::Opened;
 use super::handle::Handle;
-use crate::node::{Node, NodeIo, Rules, Settings};
 use crate::state_machine::StateMachine;
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.

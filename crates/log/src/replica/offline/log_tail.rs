@@ -7,12 +7,11 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_channels::Writes;
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_node::notice::Notice;
 use raftkv_wal as wal;
 use raftkv_wal::Recovered;
 use raftkv_wal::disk::RealDisk;
 use raftkv_wal::identity::LOG_DIR;
-
-use crate::node::notice::Notice;
 
 /// The end of a member's log, and its vote.
 pub struct LogTail {

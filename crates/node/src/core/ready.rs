@@ -1,0 +1,261 @@
+//! One iteration of the core: what it asks the caller to write, send and apply, and in which order.
+//!
+//! Raft hands out its work in numbered batches, each called a `Ready`. A disk write has the number
+//! of its `Ready`. The *hard state* is the term, the vote and the commit index.
+
+use protobuf::Message as _;
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType, HardState, Message, MessageType,
+    SnapshotMetadata,
+};
+use raft::{ReadState, Ready};
+use raftkv_cluster::LogPosition;
+use raftkv_wal::Append;
+
+use super::{Core, Restoring, Vote, WaitingMessages};
+
+/// What the caller must do after an iteration.
+#[derive(Debug, Default)]
+pub struct Effects {
+    /// Messages to send now.
+    pub messages: Vec<Message>,
+    /// Writes to make durable, in this order.
+    pub writes: Vec<Append>,
+    /// A received snapshot that is durable now. The committed entries follow it.
+    pub restored: Option<SnapshotMetadata>,
+    /// Entries that are committed, and durable on this node, in log order.
+    pub committed: Vec<Entry>,
+    /// The membership changes among `committed` that took effect, by index.
+    pub changes: Vec<(u64, ConfChangeV2)>,
+    /// Reads that may be served once the entry at their index is applied.
+    pub reads: Vec<ReadState>,
+}
+
+impl Core {
+    /// Returns the effects of the events since the last iteration.
+    pub fn handle_ready(&mut self) -> Effects {
+        let mut effects = Effects::default();
+        self.raft.mut_store().free_dropped();
+        self.release_messages(&mut effects);
+        self.send_entries();
+        if !self.early_reads.is_empty() {
+            self.retry_early_reads();
+        }
+        if let Some(restored) = self.restoring.take_if(|restoring| restoring.write <= self.durable_write) {
+            effects.restored = Some(restored.snapshot);
+        }
+
+        while self.raft.has_ready() {
+            let mut ready = self.raft.ready();
+            let number = ready.number();
+            self.issue_write(&mut ready, &mut effects);
+            let committed = ready.take_committed_entries();
+            effects.reads.append(&mut ready.take_read_states());
+
+            // A leader's messages (`take_messages`) rely on its term and vote only. Most others
+            // (`take_persisted_messages`) rely on everything written before.
+            let mut messages = ready.take_messages();
+            self.strip_duplicate_probes(&mut messages);
+            self.send_after(self.vote_write, messages, &mut effects);
+            self.send_after(self.last_write, ready.take_persisted_messages(), &mut effects);
+            self.raft.advance_append_async(ready);
+
+            let changes_before = effects.changes.len();
+            self.take_committed(committed, &mut effects);
+            if effects.changes.len() > changes_before {
+                self.write_commit_index(number, &mut effects);
+            }
+        }
+        effects
+    }
+
+    /// Copies the snapshot, the entries and the hard state of `ready` to the in-memory log, in this
+    /// order, and asks the caller to write them.
+    fn issue_write(&mut self, ready: &mut Ready, effects: &mut Effects) {
+        let number = ready.number();
+        let mut snapshot = None;
+        if !ready.snapshot().is_empty() {
+            let metadata = ready.snapshot().get_metadata().clone();
+            self.raft.mut_store().restore(&metadata);
+            self.last_written_index = metadata.index;
+            self.replacing_write = number;
+            snapshot = Some(LogPosition { term: metadata.term, index: metadata.index });
+            self.restoring = Some(Restoring { write: number, snapshot: metadata });
+        }
+
+        let entries = ready.take_entries();
+        if let (Some(first), Some(last)) = (entries.first(), entries.last()) {
+            if first.index <= self.last_written_index {
+                self.replacing_write = number;
+            }
+            self.last_written_index = last.index;
+            self.raft.mut_store().append(entries.clone());
+        }
+
+        if let Some(hard_state) = ready.hs() {
+            self.raft.mut_store().hard_state = hard_state.clone();
+            self.has_unwritten_hard_state = true;
+        }
+
+        // A new commit index alone needs no write.
+        if ready.must_sync() {
+            let hard_state = &self.raft.store().hard_state;
+            let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
+            if self.written_vote != vote {
+                self.written_vote = vote;
+                self.vote_write = number;
+            }
+            self.last_write = number;
+            let hard_state = self.unwritten_hard_state();
+            effects.writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
+        }
+    }
+
+    /// Asks the caller to write the commit index now, because a membership change is committed.
+    ///
+    /// Elections use the membership that is known to be committed. If a power cut made all members
+    /// forget that a removal was committed, they would request a vote from the removed member,
+    /// which may be gone.
+    fn write_commit_index(&mut self, number: u64, effects: &mut Effects) {
+        if let Some(hard_state) = self.unwritten_hard_state() {
+            self.last_write = number;
+            effects.writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
+        }
+    }
+
+    /// Reports that the write with this number, and all before it, are durable.
+    pub fn persisted(&mut self, number: u64) {
+        let is_known = self.durable_write <= number && number <= self.last_write;
+        assert!(is_known, "write {number} is durable after {}, of {} writes", self.durable_write, self.last_write);
+
+        // Raft identifies entries by index and term. Suppose that write 1 appends an entry, write 2
+        // replaces it for a new leader, and write 3 brings it back for a third leader. After write
+        // 1, raft would count the entry as durable, although write 2 is about to remove it.
+        if number < self.replacing_write {
+            return;
+        }
+        self.durable_write = number;
+        self.raft.on_persist_ready(number);
+        if let Some(restoring) = &self.restoring
+            && restoring.write <= number
+        {
+            self.raft.advance_apply_to(restoring.snapshot.index);
+        }
+    }
+
+    /// Returns the hard state if it has unwritten changes. The caller must then write it.
+    pub fn unwritten_hard_state(&mut self) -> Option<HardState> {
+        if !self.has_unwritten_hard_state {
+            return None;
+        }
+        self.has_unwritten_hard_state = false;
+        Some(self.raft.store().hard_state.clone())
+    }
+
+    /// Sends messages as soon as the write with this number is durable.
+    ///
+    /// Heartbeat responses depend only on the term and vote. If they waited for entries, the leader
+    /// would step down whenever all disks are slow. Read-index requests need no entries either.
+    fn send_after(&mut self, write: u64, mut messages: Vec<Message>, effects: &mut Effects) {
+        if write > self.vote_write {
+            let needs_no_entries = |message: &mut Message| {
+                matches!(message.get_msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)
+            };
+            let early = messages.extract_if(.., needs_no_entries).collect();
+            self.send_after(self.vote_write, early, effects);
+        }
+        if messages.is_empty() {
+            return;
+        }
+        if write <= self.durable_write {
+            extend(&mut effects.messages, messages);
+        } else {
+            self.waiting_messages.push_back(WaitingMessages { write, messages });
+        }
+    }
+
+    /// Sends the messages that waited for writes that are durable now.
+    fn release_messages(&mut self, effects: &mut Effects) {
+        // The waiting messages are not sorted by write: a leader's messages wait for its vote only.
+        self.waiting_messages.retain_mut(|WaitingMessages { write, messages }| {
+            let is_durable = *write <= self.durable_write;
+            if is_durable {
+                extend(&mut effects.messages, std::mem::take(messages));
+            }
+            !is_durable
+        });
+    }
+
+    /// Adds committed entries to the effects, and applies the membership changes among them.
+    fn take_committed(&mut self, committed: Vec<Entry>, effects: &mut Effects) {
+        let Some(last) = committed.last().map(|entry| entry.index) else {
+            return;
+        };
+        for entry in &committed {
+            if entry.get_entry_type() == EntryType::EntryConfChangeV2
+                && let Some(change) = self.apply_change(&entry.data)
+            {
+                effects.changes.push((entry.index, change));
+            }
+        }
+        extend(&mut effects.committed, committed);
+        self.raft.advance_apply_to(last);
+    }
+
+    /// Applies a membership change, and returns it.
+    ///
+    /// An invalid change has no effect. All members skip the same ones.
+    pub(crate) fn apply_change(&mut self, data: &[u8]) -> Option<ConfChangeV2> {
+        let mut change = ConfChangeV2::default();
+        if let Err(error) = change.merge_from_bytes(data) {
+            tracing::error!(%error, "skipped a malformed membership change");
+            return None;
+        }
+
+        let id = self.raft.id();
+        let takes_own_vote =
+            |single: &ConfChangeSingle| single.get_change_type() != ConfChangeType::AddNode && single.node_id == id;
+        if self.is_leader() && change.changes.iter().any(takes_own_vote) {
+            // An earlier leader has proposed this. Raft does not make a leader step down when it
+            // loses its vote.
+            self.raft.become_leaderless_follower();
+        }
+
+        match self.change_membership(&change) {
+            Ok(conf_state) => {
+                self.raft.mut_store().conf_state = conf_state;
+                Some(change)
+            }
+            Err(error) => {
+                tracing::error!(%error, "skipped an invalid membership change");
+                None
+            }
+        }
+    }
+
+    /// Passes a membership change to raft, and returns the new voters and learners.
+    fn change_membership(&mut self, change: &ConfChangeV2) -> raft::Result<ConfState> {
+        match change.get_changes() {
+            // A replacement changes only one voter, so it needs no joint consensus. Raft would
+            // enter joint consensus for any two changes, so it gets them one at a time.
+            [removal, addition] if addition.get_change_type() == ConfChangeType::AddLearnerNode => {
+                self.raft.apply_conf_change(&change_of(removal))?;
+                self.raft.apply_conf_change(&change_of(addition))
+            }
+            _ => self.raft.apply_conf_change(change),
+        }
+    }
+}
+
+fn change_of(single: &ConfChangeSingle) -> ConfChangeV2 {
+    ConfChangeV2 { changes: vec![single.clone()].into(), ..ConfChangeV2::default() }
+}
+
+/// Appends `more` to `all`. If `all` is empty, it takes over the allocation of `more`.
+fn extend<T>(all: &mut Vec<T>, more: Vec<T>) {
+    if all.is_empty() {
+        *all = more;
+    } else {
+        all.extend(more);
+    }
+}

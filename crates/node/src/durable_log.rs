@@ -1,0 +1,468 @@
+//! The node's side of the write-ahead log: in-flight appends, their waiters, and free space.
+//!
+//! The node numbers each append and queues it for the WAL thread, which reports the highest number
+//! that is durable. Before the node passes entries to raft, it reserves log space for them, because
+//! raft cannot take an entry back if the disk turns out to be full.
+//!
+//! Two reserves of `reserve_bytes` each stay free. The first is for terms and votes. The second is
+//! for the commands that free space once the disk is full.
+
+use std::collections::VecDeque;
+use std::path::Path;
+
+use raft::eraftpb::HardState;
+use raftkv_base::blocking;
+use raftkv_channels as channel;
+use raftkv_channels::Space;
+use raftkv_cluster::status::WalStatus;
+use raftkv_transport::{DiskLatency, PeerCheck};
+use raftkv_wal::writer::{Event, Writer};
+use raftkv_wal::{Append, FreeSpace};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+use tracing::{error, info};
+
+use crate::Stopped;
+use crate::core::Core;
+
+/// Log overhead per command, rounded up.
+const COMMAND_OVERHEAD_BYTES: usize = 128;
+
+/// The number of timed appends that make up the disk's latency.
+const LATENCY_SAMPLES: usize = 5;
+
+/// What happens once an append is durable.
+pub enum OnDurable {
+    /// Tell raft that the write with this number is durable.
+    Persisted(u64),
+    /// Resume a peer's handshake, now that its directory ID is persisted.
+    AcceptPeer(oneshot::Sender<PeerCheck>),
+    Nothing,
+}
+
+/// The node's handle to the log. It never blocks on the disk: events report durable appends.
+pub struct DurableLog {
+    writer: Writer,
+    events: mpsc::UnboundedReceiver<Event>,
+    /// Appends that are not durable yet, oldest first.
+    in_flight: VecDeque<InFlight>,
+    last_number: u64,
+    /// The number of the last append with directory IDs.
+    last_directory_ids: u64,
+    free_space: FreeSpace,
+    /// Whether this member leads, and every quorum includes a follower whose disk is full.
+    needs_full_followers: bool,
+    /// Space reserved for terms and votes.
+    reserve_bytes: u64,
+    /// Size of the entries passed to raft in this iteration but not appended yet.
+    staged_bytes: u64,
+    pub latency: LatencySampler,
+}
+
+struct InFlight {
+    number: u64,
+    then: OnDurable,
+}
+
+/// Measures the disk's latency. It times at most one append per tick.
+#[derive(Default)]
+pub struct LatencySampler {
+    /// Whether a tick has passed since the last measurement began.
+    is_due: bool,
+    timed: Option<TimedAppend>,
+    samples_millis: VecDeque<u32>,
+    /// `None` until there are enough samples.
+    pub current: Option<DiskLatency>,
+}
+
+struct TimedAppend {
+    number: u64,
+    queued_at: Instant,
+}
+
+impl LatencySampler {
+    pub fn tick(&mut self) {
+        self.is_due = true;
+    }
+
+    fn on_append(&mut self, number: u64) {
+        if self.timed.is_none() && self.is_due {
+            self.is_due = false;
+            self.timed = Some(TimedAppend { number, queued_at: Instant::now() });
+        }
+    }
+
+    fn on_persisted(&mut self, number: u64) {
+        let Some(timed) = self.timed.take_if(|timed| timed.number <= number) else { return };
+        self.samples_millis.push_back(timed.queued_at.elapsed().as_millis() as u32);
+        if self.samples_millis.len() == LATENCY_SAMPLES {
+            let mut sorted = Vec::from(self.samples_millis.clone());
+            sorted.sort_unstable();
+            let median_millis = sorted[LATENCY_SAMPLES / 2];
+            let slowest_millis = sorted[LATENCY_SAMPLES - 1];
+            self.current = Some(DiskLatency { median_millis, slowest_millis });
+            self.samples_millis.pop_front();
+        }
+    }
+}
+
+impl DurableLog {
+    pub fn new(writer: Writer, events: mpsc::UnboundedReceiver<Event>, reserve_bytes: u64) -> Self {
+        DurableLog {
+            writer,
+            events,
+            in_flight: VecDeque::new(),
+            last_number: 0,
+            last_directory_ids: 0,
+            free_space: FreeSpace::Ok,
+            needs_full_followers: false,
+            reserve_bytes,
+            staged_bytes: 0,
+            latency: LatencySampler::default(),
+        }
+    }
+
+    pub async fn next_event(&mut self) -> Option<Event> {
+        self.events.recv().await
+    }
+
+    pub fn try_next_event(&mut self) -> Option<Event> {
+        self.events.try_recv().ok()
+    }
+
+    pub fn on_event(&mut self, event: Event, core: &mut Core) -> Result<(), Stopped> {
+        match event {
+            Event::Persisted { number } => {
+                self.latency.on_persisted(number);
+                while let Some(append) = self.in_flight.pop_front_if(|append| append.number <= number) {
+                    match append.then {
+                        OnDurable::Persisted(write) => core.persisted(write),
+                        OnDurable::AcceptPeer(reply) => channel::respond(reply, Ok(())),
+                        OnDurable::Nothing => {}
+                    }
+                }
+            }
+            Event::FreeSpace(free_space) => self.on_free_space(free_space),
+            Event::Failed(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    fn on_free_space(&mut self, free_space: FreeSpace) {
+        if free_space == self.free_space {
+            return;
+        }
+        match free_space {
+            FreeSpace::Full => {
+                error!("the disk is full: only writes that free space are accepted")
+            }
+            FreeSpace::Ok => info!("disk space is available again: accepting writes"),
+        }
+        self.free_space = free_space;
+    }
+
+    /// Records which of the `voters` follow this member and have a full disk.
+    ///
+    /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
+    /// store. Such writes could not commit, and would block a later deletion behind them.
+    pub fn note_full_followers(&mut self, voters: &[u64], is_full_follower: impl Fn(u64) -> bool) {
+        let members = Vec::from_iter(voters.iter().filter(|id| is_full_follower(**id)));
+        // If at least half of the voters are full, the rest are not a majority.
+        let needs_full_followers = !members.is_empty() && 2 * members.len() >= voters.len();
+        if needs_full_followers && !self.needs_full_followers {
+            error!(?members, "the disks of these members are full: only writes that free space are accepted");
+        }
+        self.needs_full_followers = needs_full_followers;
+    }
+
+    /// Queues raft's writes in order.
+    pub fn write(&mut self, writes: Vec<Append>) {
+        for write in writes {
+            let number = write.number;
+            self.append(write, OnDurable::Persisted(number));
+        }
+        self.staged_bytes = 0;
+    }
+
+    /// Queues an append under a new number. Raft's write numbers cannot serve, because some appends
+    /// do not come from raft.
+    pub fn append(&mut self, append: Append, then: OnDurable) {
+        self.last_number += 1;
+        self.latency.on_append(self.last_number);
+        if !append.directory_ids.is_empty() {
+            self.last_directory_ids = self.last_number;
+        }
+        self.in_flight.push_back(InFlight { number: self.last_number, then });
+        self.writer.append(Append { number: self.last_number, ..append });
+    }
+
+    /// Whether the directory IDs that were appended so far are durable.
+    pub fn are_directory_ids_durable(&self) -> bool {
+        self.in_flight.front().is_none_or(|oldest| oldest.number > self.last_directory_ids)
+    }
+
+    /// Reserves log space for commands of these sizes. Returns false if they do not fit.
+    ///
+    /// Until the disk is full, extra space stays reserved for commands that free space.
+    pub fn reserve_commands(&mut self, sizes: impl Iterator<Item = usize>) -> bool {
+        let kept_bytes = if self.is_full() { self.reserve_bytes } else { 2 * self.reserve_bytes };
+        self.reserve_beside(kept_bytes, sizes.map(|size| size + COMMAND_OVERHEAD_BYTES).sum())
+    }
+
+    /// Reserves `bytes` of log space. Returns false if they do not fit.
+    ///
+    /// Some space is always held back for terms and votes, because a node that cannot persist them
+    /// has to stop.
+    pub fn reserve(&mut self, bytes: usize) -> bool {
+        self.reserve_beside(self.reserve_bytes, bytes)
+    }
+
+    /// Reserves `bytes` if `kept_bytes` remain free after that.
+    fn reserve_beside(&mut self, kept_bytes: u64, bytes: usize) -> bool {
+        let staged_bytes = self.staged_bytes + bytes as u64;
+        let fits = self.writer.has_space_for(staged_bytes + kept_bytes);
+        if fits {
+            self.staged_bytes = staged_bytes;
+        }
+        fits
+    }
+
+    /// Returns the size of the appends that wait for the disk.
+    pub fn queued_bytes(&self) -> u64 {
+        self.writer.queued_bytes()
+    }
+
+    /// Returns the number of the disk write in progress, or 0. Queued writes do not count. The WAL
+    /// thread counts these writes itself, so this is not the number of an append.
+    pub fn current_write(&self) -> u64 {
+        self.writer.current_write()
+    }
+
+    /// Returns the log directory.
+    pub fn directory(&self) -> &Path {
+        self.writer.directory()
+    }
+
+    /// Returns the free space on the disk, as of the last new log file.
+    pub fn free_bytes(&self) -> u64 {
+        self.writer.free_bytes()
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.free_space == FreeSpace::Full
+    }
+
+    /// Whether a command must be rejected for lack of space. Calls `space` only if a disk is full.
+    pub fn is_full_for(&self, space: impl FnOnce() -> Space) -> bool {
+        if !self.is_full() && !self.needs_full_followers {
+            return false;
+        }
+        match space() {
+            Space::Takes => true,
+            Space::Keeps => !self.writer.has_space_for(self.staged_bytes + 2 * self.reserve_bytes),
+            Space::Frees => false,
+        }
+    }
+
+    /// Drops the entries up to `index`, whose term is `term`.
+    pub fn compact(&self, index: u64, term: u64) {
+        self.writer.compact(index, term);
+    }
+
+    /// Makes the WAL continue in a new segment, so that a compaction can drop all current ones.
+    pub fn retire_segments(&self) {
+        self.writer.retire_segments();
+    }
+
+    pub fn status(&self) -> WalStatus {
+        self.writer.status()
+    }
+
+    /// Appends the final hard state at shutdown.
+    pub fn append_last(&mut self, hard_state: HardState) {
+        self.append(Append { hard_state: Some(hard_state), ..Append::default() }, OnDurable::Nothing);
+    }
+
+    /// Waits until everything is durable.
+    pub async fn close(mut self) -> Result<(), Stopped> {
+        let writer = self.writer;
+        blocking::run(move || writer.close()).await;
+        while let Ok(event) = self.events.try_recv() {
+            if let Event::Failed(error) = event {
+                return Err(error.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Panics if an append was skipped, or a reservation has outlived its iteration.
+    pub fn check_invariants(&self) {
+        assert_eq!(self.staged_bytes, 0, "reserved log space was neither used nor released");
+        let first = self.last_number + 1 - self.in_flight.len() as u64;
+        for (append, expected) in self.in_flight.iter().zip(first..) {
+            assert_eq!(append.number, expected, "appends become durable in order");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use raft::eraftpb::Entry;
+    use raftkv_wal::disk::DiskError;
+
+    use super::*;
+    use crate::fixtures::{new_core, new_log};
+
+    const RESERVE_BYTES: u64 = 100;
+    const SEGMENT_BYTES: u64 = 16 << 10;
+
+    fn entry(index: u64, bytes: usize) -> Entry {
+        Entry { index, term: 1, data: vec![7; bytes].into(), ..Entry::default() }
+    }
+
+    #[tokio::test]
+    async fn append_completes_only_when_durable() {
+        let (mut log, mut disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1, 2, 3], &[]);
+        let append = |log: &mut DurableLog, index| {
+            let (reply, response) = oneshot::channel();
+            let entries = vec![entry(index, 50)];
+            let hard_state = Some(HardState::default());
+            log.append(
+                Append { entries, hard_state, directory_ids: [(2, 7)].into(), ..Append::default() },
+                OnDurable::AcceptPeer(reply),
+            );
+            response
+        };
+        let mut first = append(&mut log, 2);
+        disk.work().await;
+        assert!(disk.iterate());
+        let mut second = append(&mut log, 3);
+        let mut third = append(&mut log, 4);
+        let event = log.next_event().await.unwrap();
+        log.on_event(event, &mut core).unwrap();
+        assert_eq!(first.try_recv(), Ok(Ok(())));
+        assert!(second.try_recv().is_err());
+        assert!(!log.are_directory_ids_durable());
+        disk.work().await;
+        assert!(disk.iterate());
+        let event = log.next_event().await.unwrap();
+        log.on_event(event, &mut core).unwrap();
+        assert_eq!((second.try_recv(), third.try_recv()), (Ok(Ok(())), Ok(Ok(()))));
+        assert_eq!(log.status().queued_bytes, 0);
+    }
+
+    /// The leader's own disk is not full.
+    #[tokio::test]
+    async fn full_majority_keeps_writes_out() {
+        let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        for (full, blocks) in [(&[2][..], false), (&[2, 3], true), (&[3], false)] {
+            log.note_full_followers(&[1, 2, 3], |id| full.contains(&id));
+            assert_eq!(log.is_full_for(|| Space::Takes), blocks, "{full:?}");
+            assert!(!log.is_full_for(|| Space::Frees));
+        }
+    }
+
+    /// A node that cannot write its vote has to stop, so entries never take the last bytes.
+    #[test]
+    fn reserved_space_is_free_again_after_write() {
+        let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let available = (log.status().available_bytes - RESERVE_BYTES) as usize;
+        assert!(!log.reserve(available + 1), "space is reserved for votes");
+        assert!(log.reserve(available - 10) && log.reserve(10) && !log.reserve(1));
+        log.write(Vec::new());
+        assert!(log.reserve(available) && !log.reserve(1));
+    }
+
+    /// Otherwise a full log could have no space left for the operator's deletion.
+    #[tokio::test]
+    async fn commands_leave_space_for_deletions() {
+        let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1], &[]);
+        let available = (log.status().available_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
+        assert!(!log.reserve_commands([available].into_iter()) && !log.is_full_for(|| Space::Takes));
+        assert!(!log.reserve_commands([available - RESERVE_BYTES as usize + 1].into_iter()));
+        assert!(log.reserve_commands([available - RESERVE_BYTES as usize].into_iter()));
+        log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+        let is_full_for = [Space::Takes, Space::Keeps, Space::Frees].map(|space| log.is_full_for(|| space));
+        assert_eq!(is_full_for, [true, false, false]);
+        assert!(log.reserve(1) && log.is_full_for(|| Space::Keeps));
+        assert!(log.reserve(RESERVE_BYTES as usize - 1));
+        log.write(Vec::new());
+        assert!(log.reserve_commands([available].into_iter()));
+    }
+
+    #[test]
+    fn disk_is_full_until_there_is_space() {
+        let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1, 2, 3], &[]);
+        for (free_space, full) in
+            [(FreeSpace::Ok, false), (FreeSpace::Full, true), (FreeSpace::Full, true), (FreeSpace::Ok, false)]
+        {
+            log.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
+            assert_eq!(log.is_full(), full);
+        }
+    }
+
+    #[tokio::test]
+    async fn directory_ids_wait_for_their_own_append_only() {
+        let (mut log, mut disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let mut core = new_core(&[1], &[]);
+        log.append(Append { directory_ids: [(2, 7)].into(), ..Append::default() }, OnDurable::Nothing);
+        assert!(!log.are_directory_ids_durable());
+        disk.work().await;
+        assert!(disk.iterate());
+        log.append_last(HardState { term: 2, ..HardState::default() });
+        assert!(log.queued_bytes() > Append::default().size_bytes(), "the hard state is queued");
+        while let Some(event) = log.try_next_event() {
+            log.on_event(event, &mut core).unwrap();
+        }
+        assert!(log.are_directory_ids_durable());
+    }
+
+    #[test]
+    fn full_followers_block_from_half_of_the_voters() {
+        for (count, tolerated) in [(0, 0), (2, 0), (3, 1), (4, 1), (5, 2), (7, 3)] {
+            let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+            let voters: Vec<u64> = (1..=count).collect();
+            log.note_full_followers(&voters, |id| id == 9);
+            assert!(!log.is_full_for(|| Space::Takes), "a learner does not count");
+            for full in 1..count {
+                log.note_full_followers(&voters, |id| id <= full);
+                assert_eq!(log.is_full_for(|| Space::Takes), full > tolerated, "{full} of {count}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn close_reports_failure_of_last_write() {
+        let (log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let (sender, events) = mpsc::unbounded_channel();
+        let error = DiskError { operation: "write", path: "/data/wal".into(), source: io::Error::other("bad sector") };
+        sender.send(Event::Persisted { number: 1 }).unwrap();
+        sender.send(Event::Failed(error.into())).unwrap();
+        let stopped = DurableLog { events, ..log }.close().await.unwrap_err();
+        assert!(format!("{stopped:?}").contains("bad sector"), "{stopped}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn latency_covers_the_last_five_timed_appends() {
+        let mut sampler = LatencySampler::default();
+        let mut found = Vec::new();
+        for (number, millis) in (1..).step_by(3).zip([900, 10, 40, 20, 30, 5]) {
+            sampler.tick();
+            sampler.on_append(number);
+            sampler.on_persisted(number - 1);
+            tokio::time::advance(std::time::Duration::from_millis(millis)).await;
+            // Later appends of the same tick are not timed.
+            for later in [number + 1, number + 2] {
+                sampler.on_append(later);
+                sampler.on_persisted(later);
+            }
+            found.push(sampler.current.map(|latency| (latency.median_millis, latency.slowest_millis)));
+        }
+        assert_eq!(found, [None, None, None, None, Some((30, 900)), Some((20, 40))]);
+    }
+}

@@ -1,0 +1,50 @@
+//! What the unit tests of the node's parts share. `tests/` has the tests of a whole node.
+
+use std::sync::Arc;
+
+use raft::eraftpb::HardState;
+use raftkv_cluster::BOOTSTRAP;
+use raftkv_wal as wal;
+use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::writer::ManualWriter;
+use tokio::sync::mpsc;
+
+use crate::core::{Core, Effects, Start, bootstrap};
+use crate::durable_log::DurableLog;
+pub use crate::fake_peers::{FakePeers, agree, member};
+
+/// Returns member 1 of a new cluster.
+pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {
+    Core::new(Start {
+        id: 1,
+        base: BOOTSTRAP,
+        applied: bootstrap(voters, learners),
+        hard_state: HardState::default(),
+        entries: Vec::new(),
+        election_ticks: 10,
+        seed: 7,
+        message_bytes_max: 1 << 20,
+    })
+}
+
+/// Runs iterations until nothing is left to do. These members agree to everything.
+pub fn settle(core: &mut Core, others: &[u64]) {
+    loop {
+        let Effects { writes, messages, .. } = core.handle_ready();
+        if writes.is_empty() && messages.is_empty() {
+            return;
+        }
+        writes.iter().for_each(|write| core.persisted(write.number));
+        let heard = messages.iter().filter(|message| others.contains(&message.to));
+        heard.filter_map(agree).for_each(|response| core.step(response));
+    }
+}
+
+/// Returns a new log on an in-memory disk, and its writer.
+pub fn new_log(segment_bytes: u64, reserve_bytes: u64) -> (DurableLog, ManualWriter) {
+    let options = wal::Options { dir: "/data/wal".into(), segment_bytes };
+    let (wal, _) = wal::Wal::create(Arc::new(MemoryDisk::new()), &options, &[], 1, Arc::default()).unwrap();
+    let (sender, events) = mpsc::unbounded_channel();
+    let (writer, disk) = ManualWriter::new(wal, move |event| sender.send(event).unwrap());
+    (DurableLog::new(writer, events, reserve_bytes), disk)
+}

@@ -1,0 +1,414 @@
+//! Finds a member whose log, state or files are wrong, and decides what it does about that.
+//!
+//! For example, members 1 and 2 are restored from old VM snapshots, and member 3 returns:
+//!
+//! 1. The first message from the leader has another log hash (`comparisons`). Member 3 ignores the
+//!    leader, and serves no reads.
+//! 2. It exchanges reports with all members (`reports`), and learns that 1 and 2 agree. They are a
+//!    quorum, so member 3 is *outvoted*. All three record that (`findings`).
+//! 3. It asks the others to verify their memory and their files (`verifier`). They pass, and member
+//!    3 stops.
+//!
+//! A *fault* is a check that fails on this member now. A *finding* is the record of a fault, which
+//! all members keep. The *verdict* is the decision that this member must stop.
+//!
+//! A bug can make a check fail everywhere. Then no member is outvoted, and all keep running.
+//! `docs/design/integrity.md` gives the reasons for these rules.
+
+mod comparisons;
+mod findings;
+mod reports;
+mod verifier;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use raft::eraftpb::MessageType;
+use raftkv_channels as channel;
+use raftkv_channels::state_checks::StateChecks;
+use raftkv_cluster::status::{FindingKind, Verification};
+use raftkv_transport::{Header, Packet, Peers};
+use tokio::sync::oneshot;
+
+use self::comparisons::{Comparisons, Difference};
+use self::findings::Findings;
+use self::reports::Reports;
+use self::verifier::Verifier;
+use crate::call::{Call, to_json};
+use crate::core::Core;
+use crate::integrity_report::{Faults, IntegrityReport};
+use crate::members::Members;
+use crate::{NodeIo, Settings, Stopped};
+
+/// Election timeouts to wait for the reports that show which of two differing members is wrong.
+/// Reads wait meanwhile, so this is less than the request timeout.
+const VERDICT_TIMEOUTS: u64 = 3;
+
+/// After a restart, stale reads wait for a leader to compare this member's log. They stop waiting
+/// after this many election timeouts.
+const UNCONFIRMED_TIMEOUTS: u64 = 2;
+
+/// Ticks for which a member that has lost entries waits for the leader to compare their logs.
+const COMPARISON_TICKS_MAX: u64 = 10;
+
+/// Failed repairs of the files after which a member counts as corrupt, and avoids leading.
+const FILE_REPAIRS_MAX: u32 = 2;
+
+/// The integrity checks of a member. Times are in ticks.
+pub struct Integrity {
+    id: u64,
+    boot: u64,
+    election_ticks: u64,
+    pub checks: Arc<StateChecks>,
+    pub comparisons: Comparisons,
+    pub verifier: Verifier,
+    pub findings: Findings,
+    reports: Reports,
+    /// The checks that fail on this member now.
+    faults: Faults,
+    /// Whether the members of a quorum agree with each other, and differ from this member.
+    is_outvoted: bool,
+    /// The number of this member's last request that all members verify themselves.
+    last_request: u64,
+    /// Set while this member has a fault that needs a restart. It is the number of the verification
+    /// request that a quorum must pass before this member stops.
+    fault_request: Option<u64>,
+    waiting: Vec<Waiting>,
+    loss: Option<Loss>,
+}
+
+/// A leader's claim that this member has acknowledged entries that its log lacks.
+#[derive(Clone, Copy)]
+pub struct Loss {
+    pub leader: u64,
+    /// The commit index in the leader's heartbeat.
+    pub commit: u64,
+    /// The last index in this member's log.
+    pub last: u64,
+    /// The tick at which the claim arrived.
+    pub since: u64,
+}
+
+/// A client that waits for the verification of all members.
+struct Waiting {
+    reply: oneshot::Sender<Verification>,
+    request: u64,
+    since: u64,
+}
+
+impl Integrity {
+    pub fn new<A>(settings: &Settings, io: &NodeIo<A>) -> Self {
+        Integrity {
+            id: settings.id,
+            boot: settings.process.boot,
+            election_ticks: settings.election_ticks as u64,
+            checks: io.checks.clone(),
+            comparisons: Comparisons::new(io.checks.clone()),
+            verifier: Verifier::new(io.scrubber.clone(), settings.verify_interval, settings.tick, settings.seed),
+            findings: Findings::new(io.clock.clone(), io.metrics.clone()),
+            reports: Reports::default(),
+            faults: Faults::new(),
+            is_outvoted: false,
+            last_request: 0,
+            fault_request: None,
+            waiting: Vec::new(),
+            loss: None,
+        }
+    }
+
+    /// Whether this member has a fault that it cannot repair while it runs.
+    pub fn is_corrupt(&self) -> bool {
+        self.fault_request.is_some() || self.verifier.file_failures > FILE_REPAIRS_MAX
+    }
+
+    /// Whether bad files were set aside, and the state is good enough to replace them.
+    pub fn needs_new_files(&self) -> bool {
+        let has_only_file_fault = self.verifier.faults.keys().eq([&FindingKind::File]);
+        self.verifier.may_repair && has_only_file_fault && self.fault_request.is_none()
+    }
+
+    /// Whether this member must not respond to clients from its state.
+    pub fn has_diverged(&self) -> bool {
+        self.checks.has_diverged.load(Relaxed)
+    }
+
+    /// Whether the log of a peer contradicts this member's.
+    pub fn contradicts(&self, peer: u64) -> bool {
+        self.comparisons.difference(peer).is_some_and(|difference| difference.kind == FindingKind::Log)
+    }
+
+    /// Records a loss. The node then drops all raft messages until the logs are compared.
+    ///
+    /// A member that was rolled back alone has a prefix of the leader's log, and may rejoin. A
+    /// majority that was rolled back may have acknowledged other writes since, and must keep them.
+    pub fn on_loss(&mut self, loss: Loss) {
+        self.loss.get_or_insert(loss);
+    }
+
+    /// Whether a leader has found that this member lacks entries, and the logs are not compared
+    /// yet.
+    pub fn has_loss(&self) -> bool {
+        self.loss.is_some()
+    }
+
+    /// Resolves a loss once the logs are compared, or the time for that is up.
+    fn check_loss(&mut self, now: u64) -> Result<(), Stopped> {
+        let Some(Loss { leader, since, .. }) = self.loss else { return Ok(()) };
+        let is_compared = self.contradicts(leader) || self.comparisons.agrees_at(leader, self.checks.applied());
+        if is_compared || now - since >= COMPARISON_TICKS_MAX { self.resolve_loss() } else { Ok(()) }
+    }
+
+    /// Fails if this member has lost entries, unless its log contradicts that leader's. A quorum
+    /// then decides between the two logs.
+    pub fn resolve_loss(&mut self) -> Result<(), Stopped> {
+        let Some(Loss { leader, commit, last, .. }) = self.loss else { return Ok(()) };
+        if self.contradicts(leader) {
+            self.loss = None;
+            return Ok(());
+        }
+        Err(Stopped::DataLost { leader, commit, last })
+    }
+
+    /// Compares the hashes in a packet. Returns whether raft may see its message.
+    pub fn admit(&mut self, packet: &Packet, core: &Core, now: u64) -> bool {
+        let Packet { header, message } = packet;
+        self.comparisons.compare(message.from, header, core, now);
+        if let Some(hash) = header.previous_log_hash {
+            self.comparisons.compare_append(message, hash, core, now);
+        }
+        let Some(Difference { kind, since, .. }) = self.comparisons.difference(message.from) else { return true };
+        self.update_diverged(core);
+
+        // Raft would count this member as having entries that it lacks, and overwrite its data.
+        if kind == FindingKind::Log {
+            return false;
+        }
+
+        // The logs agree, but the states differ.
+        match message.get_msg_type() {
+            MessageType::MsgAppend => !self.is_outvoted,
+            // Reads wait for a verdict, but not forever: if all states differ, there will be none.
+            MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
+                !self.is_outvoted && now - since >= VERDICT_TIMEOUTS * self.election_ticks
+            }
+            _ => true,
+        }
+    }
+
+    /// Forgets what an earlier process of a peer has reported or requested.
+    pub fn on_restart(&mut self, peer: u64) {
+        self.comparisons.forget(|id| id == peer);
+        self.verifier.forget_request(peer);
+    }
+
+    /// Makes all members verify themselves.
+    pub fn verify_all(&mut self, reply: oneshot::Sender<Verification>, now: u64) {
+        self.last_request += 1;
+        self.verifier.request(self.id, self.last_request);
+        self.waiting.push(Waiting { reply, request: self.last_request, since: now });
+    }
+
+    /// Returns this member's report for its peers.
+    pub fn report(&self, header: Header, core: &Core, now: u64) -> IntegrityReport {
+        let client_request = self.waiting.last().map(|waiting| waiting.request);
+        IntegrityReport {
+            member: self.id,
+            sent_at: (self.boot, now),
+            header,
+            voters: core.conf_state().voters.clone(),
+            faults: self.faults.clone(),
+            comparisons: self.comparisons.results(),
+            // The newer request also serves the older one.
+            request: client_request.max(self.fault_request),
+            served: self.verifier.served(),
+            cannot_verify: self.verifier.is_blocked(),
+        }
+    }
+
+    /// Handles a peer's report, which arrived as a call or as a response.
+    pub fn on_report(&mut self, report: &IntegrityReport, core: &Core, now: u64) {
+        let peer = report.member;
+        if peer == self.id {
+            return;
+        }
+        let is_current = self.reports.insert(report, now);
+        if !is_current {
+            return;
+        }
+
+        if let Some(theirs) = report.comparisons.get(&self.id) {
+            self.comparisons.adopt(peer, *theirs, now);
+        }
+        self.comparisons.compare(peer, &report.header, core, now);
+        self.findings.update(peer, &report.faults, now);
+        if let Some(request) = report.request {
+            self.verifier.request(peer, request);
+        }
+    }
+
+    /// Updates the findings, and exchanges reports while any is open. Fails if this member must
+    /// stop.
+    pub fn tick(
+        &mut self,
+        header: Header,
+        core: &Core,
+        members: &Members,
+        peers: &dyn Peers,
+        now: u64,
+    ) -> Result<(), Stopped> {
+        self.verify_if_suspect();
+        if now == UNCONFIRMED_TIMEOUTS * self.election_ticks {
+            self.checks.is_unconfirmed.store(false, Relaxed);
+        }
+
+        for response in self.reports.take_responses() {
+            self.on_report(&response, core, now);
+        }
+        self.check_loss(now)?;
+        self.comparisons.forget(|peer| members.is_removed(peer));
+        self.update_faults(core, now);
+        self.update_diverged(core);
+
+        let open = self.findings.open_after(now);
+        let is_comparing = self.has_loss() || self.comparisons.differences().next().is_some();
+        if open.is_empty() && self.waiting.is_empty() && !is_comparing {
+            return Ok(());
+        }
+        for finding in open.iter().filter(|finding| members.is_removed(finding.member)) {
+            self.findings.update(finding.member, &Faults::new(), now);
+        }
+
+        let own = self.report(header, core, now);
+        let verdict = self.verdict(core, now);
+        self.respond(&own, members, verdict.is_some(), now);
+        let call = to_json(&Call::Integrity(own));
+        for member in members.iter().filter(|member| member.id != self.id) {
+            self.reports.call(member.id, &call, peers);
+        }
+        match verdict {
+            Some(stopped) => Err(stopped),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes a verification due if the state has failed its check during a snapshot or a backup.
+    fn verify_if_suspect(&mut self) {
+        if !self.verifier.is_idle() {
+            return;
+        }
+        let is_suspect = self.checks.needs_verification.swap(false, Relaxed);
+        // A failed verification also sets the flag, and must not trigger another verification.
+        if is_suspect && !self.verifier.faults.contains_key(&FindingKind::Memory) {
+            self.verifier.expedite();
+        }
+    }
+
+    /// Collects this member's faults from its last verification and from the comparisons.
+    ///
+    /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed
+    /// with it within an election timeout.
+    fn update_faults(&mut self, core: &Core, now: u64) {
+        let recent_reports = self.reports.since(now.saturating_sub(self.election_ticks));
+        let outvoted = self.outvoted(&recent_reports, core);
+        self.comparisons.find_peers_at_fault(core);
+        let lacks_quorum =
+            |difference: &Difference| !difference.is_peer_at_fault && now - difference.since >= self.election_ticks;
+        let difference = outvoted.or_else(|| self.comparisons.differences().find(lacks_quorum));
+        self.is_outvoted = outvoted.is_some();
+
+        self.faults = self.verifier.faults.clone();
+        if let Some(Difference { peer, kind, index, .. }) = difference {
+            let detail = format!("its {} differs from that of member {peer} at entry {index}", kind.name());
+            self.faults.insert(kind, detail);
+        }
+        self.findings.update(self.id, &self.faults, now);
+
+        // The member replaces bad files while it runs. Every other fault needs a restart.
+        if self.faults.keys().all(|kind| *kind == FindingKind::File) {
+            self.fault_request = None;
+        } else if self.fault_request.is_none() {
+            self.last_request += 1;
+            self.fault_request = Some(self.last_request);
+        }
+    }
+
+    /// Tells the handles whether clients may see this member's state.
+    fn update_diverged(&self, core: &Core) {
+        let is_undecided = |difference: Difference| difference.kind == FindingKind::Log && !difference.is_peer_at_fault;
+        let has_other_log = match core.status().leader {
+            // No leader is known.
+            0 => self.comparisons.differences().any(is_undecided),
+            leader => self.contradicts(leader) || self.faults.contains_key(&FindingKind::Log),
+        };
+        self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
+    }
+
+    /// Looks for a peer that differs from this member, and with which a sound quorum agrees
+    /// according to `reports`. Returns the difference from that peer. A member is *sound* if it has
+    /// no fault, and its disk is neither full nor hung.
+    fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<Difference> {
+        for report in reports {
+            if let Some(difference) = self.comparisons.difference(report.member)
+                && report.has_quorum(difference.index, reports, &core.conf_state().voters)
+            {
+                return Some(difference);
+            }
+        }
+        None
+    }
+
+    /// Returns why this member must stop, once a quorum of others has passed its verification.
+    fn verdict(&self, core: &Core, now: u64) -> Option<Stopped> {
+        let request = self.fault_request?;
+        let mut verified = self.reports.since(now.saturating_sub(self.election_ticks));
+        verified.retain(|report| report.has_served(self.id, request));
+        let kind = match self.outvoted(&verified, core) {
+            Some(Difference { peer, kind: FindingKind::Log, .. }) => return Some(Stopped::Diverged { peer }),
+            Some(difference) => difference.kind,
+            // A member that is not outvoted stops only if it has a memory fault.
+            None => FindingKind::Memory,
+        };
+        let detail = self.faults.get(&kind)?.clone();
+
+        // The cluster must be able to continue without this member. With index 0, an agreement at
+        // any entry counts.
+        let has_quorum = verified.iter().any(|report| report.has_quorum(0, &verified, &core.conf_state().voters));
+        if has_quorum { Some(Stopped::CorruptState { detail }) } else { None }
+    }
+
+    /// Responds to the clients for which every member has verified itself or is unreachable.
+    fn respond(&mut self, own: &IntegrityReport, members: &Members, is_stopping: bool, now: u64) {
+        let silence_ticks_max = VERDICT_TIMEOUTS * self.election_ticks;
+        let mut reports = self.reports.since(now.saturating_sub(silence_ticks_max));
+        reports.push(own);
+        for waiting in std::mem::take(&mut self.waiting) {
+            let report_of = |id: &u64| reports.iter().find(|report| report.member == *id);
+            let is_verified =
+                |id: &u64| report_of(id).is_some_and(|report| report.has_served(self.id, waiting.request));
+            let (verified, unreachable): (Vec<_>, Vec<_>) =
+                members.iter().map(|member| member.id).partition(is_verified);
+
+            // A member may still finish if it has had little time to respond, or reports no
+            // obstacle.
+            let may_finish = |id| {
+                let is_working = |report: &&IntegrityReport| !report.header.health.is_hung && !report.cannot_verify;
+                now - waiting.since < silence_ticks_max || report_of(id).is_some_and(is_working)
+            };
+            if is_stopping || !unreachable.iter().any(may_finish) {
+                let findings = self.findings.open_after(waiting.since);
+                channel::respond(waiting.reply, Verification { verified, unreachable, findings });
+            } else if !waiting.reply.is_closed() {
+                self.waiting.push(waiting);
+            }
+        }
+    }
+
+    /// Panics if this member knows that its state is wrong, and does not act on that.
+    pub fn check_invariants(&self) {
+        if self.is_outvoted {
+            assert!(self.has_diverged(), "an outvoted member serves clients");
+        }
+        let needs_restart = self.faults.keys().any(|kind| *kind != FindingKind::File);
+        assert_eq!(self.fault_request.is_some(), needs_restart, "a verification request for {:?}", self.faults);
+    }
+}

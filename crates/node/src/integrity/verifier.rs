@@ -1,0 +1,195 @@
+//! Verifies this member's memory and files, regularly and on request.
+//!
+//! The state machine checks its state whenever it writes a snapshot. So verifying the memory means
+//! writing a snapshot and discarding its bytes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use raftkv_base::{Backoff, blocking};
+use raftkv_cluster::LogPosition;
+use raftkv_cluster::status::FindingKind;
+use raftkv_wal::{ScrubError, Scrubber};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tracing::warn;
+
+use crate::commits::Commits;
+use crate::integrity_report::Faults;
+use crate::timer::ticks;
+
+/// Backoff before files that were bad or unreadable are verified again. The regular verification
+/// takes place even if the backoff is longer.
+const RETRY_TICKS_MIN: u32 = 10;
+const RETRY_TICKS_MAX: u32 = RETRY_TICKS_MIN << 16;
+
+/// A member that has restarted because of a corrupt state must run for this many verification
+/// intervals before that restart is forgotten. Until then, a corrupt state counts as a recurrence.
+const RELOADED_INTERVALS: u64 = 2;
+
+/// Runs one verification at a time. They are numbered from 1.
+pub struct Verifier {
+    /// Reads and checks the log and snapshot files.
+    scrubber: Scrubber,
+    tick: Duration,
+    interval_ticks: u64,
+    due_at: u64,
+    running: JoinSet<Outcome>,
+    /// The number of the last complete verification.
+    completed: u64,
+    /// The last request of each member.
+    requests: BTreeMap<u64, Request>,
+    /// The result of the last verification.
+    pub faults: Faults,
+    /// Consecutive verifications that have found a bad file.
+    pub file_failures: u32,
+    /// Whether the last verification has set bad files aside, so that new ones may replace them.
+    pub may_repair: bool,
+    /// Why the last attempt could not read the files. Such an attempt is not a verification.
+    pub error: Option<String>,
+    bad_file_backoff: Backoff,
+    unreadable_backoff: Backoff,
+}
+
+/// A member's request that this member verifies itself.
+struct Request {
+    /// The number that the requesting member has given it.
+    number: u64,
+    /// The number of the first verification that begins after the request.
+    served_by: u64,
+}
+
+/// The results for the memory and for the files.
+struct Outcome {
+    memory: io::Result<()>,
+    files: Result<(), ScrubError>,
+}
+
+impl Verifier {
+    /// `seed` spreads the members' first verifications over the second half of the interval.
+    pub fn new(scrubber: Scrubber, interval: Duration, tick: Duration, seed: u64) -> Self {
+        let interval_ticks = ticks(interval, tick);
+        let backoff = Backoff::new(RETRY_TICKS_MIN * tick, RETRY_TICKS_MAX * tick);
+        Verifier {
+            scrubber,
+            tick,
+            interval_ticks,
+            due_at: interval_ticks - seed % interval_ticks.div_ceil(2),
+            running: JoinSet::new(),
+            completed: 0,
+            requests: BTreeMap::new(),
+            faults: Faults::new(),
+            file_failures: 0,
+            may_repair: false,
+            error: None,
+            bad_file_backoff: backoff.clone(),
+            unreadable_backoff: backoff,
+        }
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    /// Whether the member waits to retry a verification that could not read its files.
+    pub fn is_blocked(&self) -> bool {
+        self.error.is_some() && self.is_idle()
+    }
+
+    /// Makes the next verification due now.
+    pub fn expedite(&mut self) {
+        self.due_at = 0;
+    }
+
+    /// Accepts the request with this number from a member, unless it is a repetition.
+    pub fn request(&mut self, member: u64, number: u64) {
+        if self.requests.get(&member).is_none_or(|known| known.number < number) {
+            // A running verification began before the request, so it does not count.
+            let served_by = self.completed + self.running.len() as u64 + 1;
+            self.requests.insert(member, Request { number, served_by });
+            self.expedite();
+        }
+    }
+
+    /// Forgets the request of a member that has restarted, because its numbers start over.
+    pub fn forget_request(&mut self, member: u64) {
+        self.requests.remove(&member);
+    }
+
+    /// Returns the number of each member's last request, if a verification has served it.
+    pub fn served(&self) -> BTreeMap<u64, u64> {
+        let served = self.requests.iter().filter(|(_, request)| request.served_by <= self.completed);
+        served.map(|(member, request)| (*member, request.number)).collect()
+    }
+
+    /// Starts a verification if one is due. `snapshot` is the one that a restart would load.
+    pub fn start_if_due<A>(&mut self, commits: &mut Commits<A>, snapshot: LogPosition, now: u64) {
+        if now < self.due_at || !self.is_idle() {
+            return;
+        }
+        self.due_at = now + self.interval_ticks;
+        let (reply, copy) = oneshot::channel();
+        commits.request_snapshot(reply);
+
+        let scrubber = self.scrubber.clone();
+        let has_run_long = now >= RELOADED_INTERVALS * self.interval_ticks;
+        self.running.spawn(async move {
+            // The service only drops the request when the process exits.
+            let Ok(write_state) = copy.await else { return std::future::pending().await };
+            let verify = move || {
+                let memory = write_state(&mut blocking::Throttle::default());
+                if has_run_long
+                    && memory.is_ok()
+                    && let Err(error) = scrubber.clear_reloaded()
+                {
+                    warn!(%error, "cannot record that the reloaded state is sound; the next verification retries");
+                }
+                Outcome { memory, files: scrubber.verify(snapshot) }
+            };
+            blocking::run(verify).await
+        });
+    }
+
+    /// Collects the result of a verification. Returns whether one is complete.
+    pub fn collect(&mut self, now: u64) -> bool {
+        let Some(Outcome { memory, files }) = self.running.try_join_next().and_then(blocking::outcome) else {
+            return false;
+        };
+        match memory {
+            Ok(()) => self.faults.remove(&FindingKind::Memory),
+            Err(error) => self.faults.insert(FindingKind::Memory, error.to_string()),
+        };
+
+        self.may_repair = matches!(files, Err(ScrubError::Repairable(_)));
+        match files {
+            Ok(()) => {
+                self.faults.remove(&FindingKind::File);
+                self.file_failures = 0;
+                self.bad_file_backoff.reset();
+            }
+            Err(error @ (ScrubError::Repairable(_) | ScrubError::NotSetAside { .. })) => {
+                self.faults.insert(FindingKind::File, error.to_string());
+                let delay = self.bad_file_backoff.next_delay();
+                self.retry_after(delay, now);
+                self.file_failures += 1;
+            }
+            Err(ScrubError::Inconclusive(error)) => {
+                warn!(%error, "cannot verify the files; retrying, and changing nothing");
+                let delay = self.unreadable_backoff.next_delay();
+                self.retry_after(delay, now);
+                self.error = Some(error.to_string());
+                return false;
+            }
+        }
+
+        self.unreadable_backoff.reset();
+        self.error = None;
+        self.completed += 1;
+        true
+    }
+
+    fn retry_after(&mut self, delay: Duration, now: u64) {
+        self.due_at = self.due_at.min(now + ticks(delay, self.tick));
+    }
+}

@@ -1,0 +1,217 @@
+//! One iteration of the node: it feeds the waiting requests to raft, and carries out the effects.
+//!
+//! The event loop in `mod.rs` runs an iteration after each batch of events. The *effects* are what
+//! raft asks for: disk writes, messages, and committed entries for the service, which applies them.
+//! To *publish* an entry is to pass it to the service.
+
+use std::sync::atomic::Ordering;
+
+use raft::ReadState;
+use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
+use raftkv_channels::{Change, JoinRequest};
+use raftkv_cluster::ClusterId;
+use raftkv_wal::Append;
+use tracing::{info, warn};
+
+use crate::core::Effects;
+use crate::logged_change::LoggedChange;
+use crate::memory_log::entry_writes;
+use crate::{Node, Stopped};
+
+impl<A: Send + 'static> Node<A> {
+    /// Runs the steps of one iteration. Their order matters: reads come after the writes that they
+    /// must see, and a snapshot after all that it covers.
+    ///
+    /// Returns whether to iterate again, because the effects have unblocked a request. It would
+    /// otherwise wait for the next event, which may be a tick.
+    pub(crate) fn iterate(&mut self) -> Result<bool, Stopped> {
+        self.propose();
+        let Effects { writes, messages, restored, committed, changes, reads } = self.core.handle_ready();
+        let snapshot_messages = self.dispatch(writes, messages);
+        let has_cluster_changed = self.add_commits(restored, committed, changes)?;
+        let has_waiting_reads = self.release_reads(reads);
+        self.maintain(snapshot_messages);
+        self.publish()?;
+        Ok(has_cluster_changed || has_waiting_reads)
+    }
+
+    /// Passes the waiting writes, membership changes and reads to raft, or to the leader.
+    fn propose(&mut self) {
+        let now = self.now;
+        // A single voter has no peers whose events could start its election.
+        let at_tick = false;
+        self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, at_tick);
+        // The next steps forward requests to the leader.
+        self.note_leadership();
+        self.note_full_followers();
+        self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
+        self.changes.propose(&mut self.core, &self.members, &self.peer_table, &self.succession, &*self.peers, now);
+        // Reads wait for the cluster ID, because a reader may need it.
+        if self.members.cluster_id().is_some() {
+            self.reads.request_index(&mut self.core, now);
+        }
+        self.commits.notify_followers(&mut self.core, &self.peer_table, now);
+    }
+
+    /// Queues the writes for the disk and the messages for the peers, which then work in parallel.
+    /// The core has held back any message that depends on a write.
+    ///
+    /// Returns the snapshot messages, which cannot leave without a copy of the state.
+    fn dispatch(&mut self, writes: Vec<Append>, mut messages: Vec<Message>) -> Vec<Message> {
+        self.wal.write(writes);
+        let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
+        let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
+        self.send(messages);
+        snapshot_messages
+    }
+
+    /// Adds a received snapshot and the committed entries to the batch for the service.
+    ///
+    /// Returns whether they have changed the membership or established the cluster ID.
+    fn add_commits(
+        &mut self,
+        restored: Option<SnapshotMetadata>,
+        committed: Vec<Entry>,
+        changes: Vec<(u64, ConfChangeV2)>,
+    ) -> Result<bool, Stopped> {
+        let had_cluster_id = self.members.cluster_id().is_some();
+        let old_format = self.members.command_format();
+        let has_changes = !changes.is_empty();
+        // A received snapshot replaces the state before any later entry is applied.
+        if let Some(metadata) = restored {
+            self.add_snapshot(&metadata);
+        }
+        self.snapshotter.drop_unused(&self.core);
+        self.add_entries(committed, changes)?;
+        self.check_command_format(old_format)?;
+        self.proposals.note_committed();
+        if !had_cluster_id && let Some(cluster_id) = self.members.cluster_id() {
+            self.on_cluster_id(cluster_id);
+            return Ok(true);
+        }
+        Ok(has_changes)
+    }
+
+    fn add_snapshot(&mut self, metadata: &SnapshotMetadata) {
+        let was_joining = self.members.is_joining();
+        self.snapshotter.restore(metadata, &mut self.core, &mut self.members, &mut self.commits);
+        if was_joining && !self.members.is_joining() {
+            self.commits.note_joined();
+        }
+        self.connect_members();
+    }
+
+    /// Updates the membership entry by entry, because a snapshot records it at an exact index.
+    fn add_entries(&mut self, committed: Vec<Entry>, changes: Vec<(u64, ConfChangeV2)>) -> Result<(), Stopped> {
+        let mut changes = changes.into_iter().peekable();
+        for entry in committed {
+            if let Some((_, change)) = changes.next_if(|(index, _)| *index == entry.index) {
+                self.on_change_applied(&change);
+            } else if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
+                self.changes.on_change_ignored();
+            }
+            self.snapshotter.taker.count_published(entry_writes(&entry));
+            if self.wal.is_full() && self.rules.may_free_space(&entry) {
+                self.snapshotter.taker.note_free_space();
+            }
+            // A diverged state would give wrong results. Dropping the reply channel instead tells
+            // the client that the outcome is unknown.
+            let has_diverged = self.integrity.has_diverged();
+            let reply_to = |request| {
+                let reply = self.proposals.pending.committed(request);
+                if has_diverged { None } else { reply }
+            };
+            self.commits.add(entry, &mut self.members, reply_to)?;
+        }
+        Ok(())
+    }
+
+    /// Handles a committed membership change that raft has applied.
+    fn on_change_applied(&mut self, change: &ConfChangeV2) {
+        let Some(logged) = LoggedChange::of(change) else {
+            return;
+        };
+        let change = &logged.change;
+        let was_joining = self.members.is_joining();
+        self.members.apply(change, self.core.conf_state());
+        if was_joining && !self.members.is_joining() {
+            self.commits.note_joined();
+        }
+        info!(id = change.member(), "members changed: {change}");
+        // A joining member also applies old replacements, which deserve no new warning.
+        if let Change::Join(JoinRequest { id, replaces: Some(old), .. }) = change
+            && !was_joining
+        {
+            warn!("member {old} has lost its data, and its machine has rejoined as member {id}; check its disk");
+            self.metrics.member_replacements.inc();
+        }
+        self.connect_members();
+        self.changes.on_applied(&logged);
+    }
+
+    /// Fails if the members use commands that this version does not know. Logs an upgrade.
+    fn check_command_format(&self, old_format: u32) -> Result<(), Stopped> {
+        let format = self.members.command_format();
+        // The removal of this member may allow the others to use newer commands.
+        if format > self.settings.process.profile.command_format && !self.is_removed() {
+            return Err(Stopped::TooOld { format });
+        }
+        // The format is 0 until the cluster is bootstrapped.
+        if old_format != 0 && old_format < format {
+            info!(format, "all members are upgraded: the previous version can no longer run in this cluster");
+        }
+        Ok(())
+    }
+
+    fn on_cluster_id(&mut self, cluster_id: ClusterId) {
+        info!(%cluster_id, "cluster ID established");
+        self.peers.set_cluster_id(cluster_id);
+        self.members.forget_older_cluster();
+        self.write_directory_ids();
+        self.proposals.retry_now();
+    }
+
+    /// Releases the reads whose index is among the commits so far. `reads` are the new responses
+    /// to read-index requests.
+    ///
+    /// Returns whether other reads have waited for these responses to make their own request.
+    fn release_reads(&mut self, reads: Vec<ReadState>) -> bool {
+        let has_responses = !reads.is_empty();
+        let released = self.reads.release(reads, self.commits.published());
+        if !released.is_empty() {
+            // A leader has responded, so it has compared this member's log. Stale reads wait for
+            // that after a restart.
+            self.integrity.checks.is_unconfirmed.store(false, Ordering::Relaxed);
+        }
+        self.commits.release_reads(released);
+        has_responses && self.reads.need_request(self.now)
+    }
+
+    /// Requests the snapshots that are due or that followers need, and frees old entries.
+    fn maintain(&mut self, snapshot_messages: Vec<Message>) {
+        let now = self.now;
+        self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.wal, now);
+        for message in snapshot_messages {
+            self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
+        }
+        let published = self.commits.published();
+        // The entries found at startup may have listed other members, and are now committed or
+        // replaced.
+        if self.last_index_at_start.is_some_and(|last| published >= last.min(self.core.last_index())) {
+            self.last_index_at_start = None;
+            self.connect_members();
+        }
+        self.snapshotter.shrink_memory(&mut self.core, &self.members, &self.peer_table, published, now);
+    }
+
+    /// Sends the batch of this iteration into the commit channel.
+    fn publish(&mut self) -> Result<(), Stopped> {
+        let has_published = self.commits.publish()?;
+        if !has_published {
+            return Ok(());
+        }
+        self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
+        // A removed member stops here, after publishing everything up to its removal.
+        if self.is_removed() { Err(self.removal()) } else { Ok(()) }
+    }
+}

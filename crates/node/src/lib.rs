@@ -1,0 +1,650 @@
+//! The node: a single task that owns raft and orders its side effects.
+//!
+//! It receives client requests and peer messages, persists entries, sends messages, and publishes
+//! commits. It only waits for events, and never blocks on the disk, a peer or the service. The
+//! *service* is the replicated application, such as the key-value store. A `now` is a count of
+//! *ticks*, the heartbeat intervals since startup. As a leader ID, 0 means that no leader is known.
+//!
+//! `Node::serve` is the event loop. Each concern has its own file:
+//!
+//! | file | owns |
+//! |---|---|
+//! | `iteration` | the steps that follow each event, and their order |
+//! | `invariants` | what holds between two iterations, which the simulation checks |
+//! | `core` | raft and its `Ready`, and which message must wait for which write |
+//! | `election`, `failure_detector` | the current leader, early elections |
+//! | `peer_table` | which members are up, their health, and for how long they have been silent |
+//! | `durable_log` | in-flight appends, free disk space |
+//! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
+//! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
+//! | `log_comparison`, `integrity_report` | when two logs contradict each other, and what peers report |
+//! | `messages`, `call` | requests and messages from peers |
+//! | `memory_log` | the recent entries, for raft |
+//! | `proposals`, `pending`, `group_commit` | pending writes, group commit, forwarding to the leader |
+//! | `attempts` | whether a failed write or change is rejected, or has an unknown outcome |
+//! | `commits` | the commit channel, commit notifications |
+//! | `reads` | linearizable reads |
+//! | `members` | the membership, directory IDs and profiles |
+//! | `replaced` | whether a replaced member may rejoin |
+//! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
+//! | `catch_up` | when a learner may be promoted |
+//! | `logged_change`, `notice` | the log entries other than writes |
+//! | `report`, `stopped` | status requests, and the errors that stop the node |
+//! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
+//!
+//! Every peer message passes `admit` first. `replay` reads the log at startup. `rules` asks the
+//! service about its commands. `ARCHITECTURE.md` follows a write through these files.
+
+#![warn(clippy::disallowed_types)]
+
+mod admit;
+mod attempts;
+pub mod call;
+mod catch_up;
+mod changes;
+mod commit_notifier;
+mod commits;
+pub mod core;
+mod decision;
+mod durable_log;
+mod election;
+mod failure_detector;
+#[cfg(any(debug_assertions, feature = "testing"))]
+#[path = "../testing/fake_peers.rs"]
+pub mod fake_peers;
+#[cfg(test)]
+mod fixtures;
+#[cfg(any(debug_assertions, feature = "testing"))]
+#[path = "../testing/fuzzing.rs"]
+pub mod fuzzing;
+mod group_commit;
+mod hung_disk;
+mod integrity;
+pub mod integrity_report;
+mod invariants;
+mod iteration;
+mod liveness_check;
+mod log_comparison;
+pub mod logged_change;
+mod logger;
+mod members;
+pub mod memory_log;
+mod messages;
+pub mod notice;
+mod peer_table;
+mod pending;
+mod proposals;
+mod reads;
+mod replaced;
+mod replay;
+mod report;
+mod retention;
+mod rules;
+pub mod snapshotter;
+mod stopped;
+mod succession;
+mod timer;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::Threshold;
+use raftkv_channels as channel;
+use raftkv_channels::clock::{Clock, ClockRole};
+use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::{ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, Space, StateCopy};
+use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_cluster::{ClusterId, Process};
+use raftkv_transport as transport;
+use raftkv_transport::Peers;
+use raftkv_wal as wal;
+use raftkv_wal::snapshot::Snapshots;
+use raftkv_wal::writer;
+use raftkv_wal::writer::Writer;
+use tokio::runtime;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinError;
+use tokio::time::{MissedTickBehavior, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use self::changes::Changes;
+use self::commits::Commits;
+use self::core::Core;
+use self::durable_log::DurableLog;
+use self::election::Election;
+use self::hung_disk::HungDisk;
+use self::integrity::Integrity;
+use self::members::Members;
+use self::notice::Notice;
+use self::peer_table::PeerTable;
+use self::proposals::Proposals;
+use self::reads::Reads;
+pub use self::replay::Replay;
+use self::replay::Replayed;
+pub use self::retention::{Policy, SMALL_STATE_BYTES};
+pub use self::rules::Rules;
+use self::snapshotter::{Finished, Snapshotter};
+pub use self::stopped::Stopped;
+use self::succession::Succession;
+
+/// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
+const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };
+
+/// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote
+/// needs a round trip and a sync, so a higher rate would start the next election too early.
+const FAST_TICKS_PER_TICK: u32 = 10;
+
+/// This member's identity, timing and limits.
+#[derive(Debug)]
+pub struct Settings {
+    pub id: u64,
+    pub bootstrap_hash: u64,
+    /// The process description that this member announces to its peers.
+    pub process: Process,
+    pub tick: Duration,
+    /// Ticks without a heartbeat before a follower starts an election.
+    pub election_ticks: usize,
+    /// Seeds the randomized election timeouts, which makes simulation runs reproducible.
+    pub seed: u64,
+    pub request_timeout: Duration,
+    /// Log space reserved for terms and votes on a full disk.
+    pub reserve_bytes: u64,
+    /// Maximum size of the entries in one message, unless a single entry is larger.
+    pub message_bytes_max: u64,
+    /// Whether this member leads only if no other voter is fit to. It also campaigns late.
+    pub is_last_resort: bool,
+    /// How often the member verifies its memory and its files.
+    pub verify_interval: Duration,
+    /// Whether the member loses its data when it stops.
+    pub is_temporary: bool,
+}
+
+/// The node's connections to the service, the disk and its peers.
+pub struct NodeIo<A> {
+    pub requests: mpsc::Receiver<Request<A>>,
+    /// Whether clients wait for changes of this member's state. The handles set it.
+    pub has_watchers: Arc<AtomicBool>,
+    pub commits: CommitSender<A>,
+    pub rules: Rules,
+    pub leadership: watch::Sender<Leadership>,
+    pub clock: Arc<Clock>,
+    pub wal: Writer,
+    pub wal_events: mpsc::UnboundedReceiver<writer::Event>,
+    pub peers: Box<dyn Peers>,
+    pub peer_events: mpsc::Receiver<transport::Event>,
+    pub snapshots: Arc<Snapshots>,
+    pub checks: Arc<StateChecks>,
+    pub scrubber: wal::Scrubber,
+    pub metrics: Arc<Metrics>,
+}
+
+/// The node's task. `A` is the result of a write, which the service defines.
+pub struct Node<A> {
+    settings: Settings,
+    /// Ticks since startup.
+    now: u64,
+    /// The request timeout in ticks.
+    request_ticks: u64,
+    /// The tick at which shutdown completes, even if the leadership transfer has not.
+    stop_by: Option<u64>,
+    /// The last log index at startup, until that entry is applied or overwritten. The transport is
+    /// then reset to the applied membership, because overwritten entries may have listed others.
+    last_index_at_start: Option<u64>,
+
+    requests: mpsc::Receiver<Request<A>>,
+    /// A follower passes this flag on to the leader, which then announces each commit at once.
+    has_watchers: Arc<AtomicBool>,
+    core: Core,
+    peer_table: PeerTable,
+    election: Election,
+    succession: Succession,
+    members: Members,
+    wal: DurableLog,
+    hung_disk: HungDisk,
+    proposals: Proposals<A>,
+    reads: Reads,
+    changes: Changes,
+    commits: Commits<A>,
+    snapshotter: Snapshotter,
+    integrity: Integrity,
+
+    rules: Rules,
+    clock: Arc<Clock>,
+    peers: Box<dyn Peers>,
+    peer_events: mpsc::Receiver<transport::Event>,
+    metrics: Arc<Metrics>,
+}
+
+impl<A: Send + 'static> Node<A> {
+    /// Creates a node that continues where `replay` left off.
+    pub fn new(settings: Settings, replay: Replay, io: NodeIo<A>) -> Self {
+        let integrity = Integrity::new(&settings, &io);
+        // After a restart, stale reads first wait for a leader to compare this member's log.
+        io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
+        let metrics = io.metrics;
+        let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
+        members.set_own(settings.process.clone());
+        members.state_bytes = io.checks.state_bytes.clone();
+        if settings.is_last_resort {
+            core.delay_campaigns();
+        }
+
+        let Settings { id, election_ticks, reserve_bytes, request_timeout, .. } = settings;
+        let boot = settings.process.boot;
+        metrics.raft_commit_index.set(core.status().commit.cast_signed());
+        let request_ticks = timer::ticks(request_timeout, settings.tick);
+        // Only unapplied entries make it necessary to reset the transport's members later. A
+        // needless reset would harm a joining member: it has the current URLs from a peer, while
+        // its own log only has the initial members' original URLs.
+        let last_index_at_start = if core.last_index() > applied { Some(core.last_index()) } else { None };
+
+        Node {
+            last_index_at_start,
+            now: 0,
+            request_ticks,
+            stop_by: None,
+            core,
+            peer_table: PeerTable::new(id, election_ticks as u64),
+            election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
+            succession: Succession::default(),
+            members,
+            changes: Changes::new(id, boot, applied_changes),
+            wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
+            hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
+            proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
+            reads: Reads::new(id, boot),
+            commits: Commits::new(io.commits, applied),
+            snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick),
+            integrity,
+            requests: io.requests,
+            has_watchers: io.has_watchers,
+            rules: io.rules,
+            clock: io.clock,
+            peers: io.peers,
+            peer_events: io.peer_events,
+            metrics,
+            settings,
+        }
+    }
+
+    /// Runs until `stop` is cancelled and leadership is transferred.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason if the node had to stop by itself.
+    pub async fn run(mut self, stop: CancellationToken) -> Result<(), Stopped> {
+        let outcome = self.serve(&stop, |_| false).await;
+        self.close(outcome).await
+    }
+
+    /// Like [`Node::run`], but moves to `runtime` once the cluster has another member.
+    ///
+    /// A single member stays on the current runtime, which saves two thread wake-ups per request.
+    /// It sends no heartbeats that a busy thread could delay.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::run`].
+    pub async fn run_and_migrate(mut self, runtime: runtime::Handle, stop: CancellationToken) -> Result<(), Stopped> {
+        match self.serve(&stop, Self::has_peers).await {
+            Ok(()) if !self.has_stopped() => blocking::finished(runtime.spawn(self.run(stop))).await,
+            outcome => self.close(outcome).await,
+        }
+    }
+
+    fn has_peers(&self) -> bool {
+        self.members.iter().any(|member| member.id != self.settings.id)
+    }
+
+    fn is_removed(&self) -> bool {
+        self.members.is_removed(self.settings.id)
+    }
+
+    /// Handles events until the node has stopped, or `until` holds after an iteration.
+    async fn serve(&mut self, stop: &CancellationToken, until: fn(&Self) -> bool) -> Result<(), Stopped> {
+        if self.is_removed() {
+            return Err(self.removal());
+        }
+        // This member may lead before its first tick, and must know its own health by then.
+        self.peer_table.note_health(self.settings.id, self.health());
+
+        let mut ticks = tokio::time::interval(self.settings.tick);
+        // Skip missed ticks after a pause. Otherwise the node would start an election before it
+        // reads the queued heartbeats.
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        // An interval's first tick completes at once.
+        ticks.tick().await;
+        let mut fast_ticks = tokio::time::interval(self.settings.tick / FAST_TICKS_PER_TICK);
+        fast_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stopped = std::pin::pin!(stop.cancelled());
+
+        loop {
+            while self.iterate()? {}
+            self.check_invariants();
+            if self.has_stopped() || until(self) {
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                () = &mut stopped, if self.stop_by.is_none() => self.begin_stop(),
+                _ = ticks.tick() => self.tick()?,
+                _ = fast_ticks.tick(), if self.election.has_fast_ticks() && !self.hung_disk.is_late() => {
+                    self.election.fast_tick(&mut self.core);
+                }
+                Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core)?,
+                Some(event) = self.peer_events.recv() => self.on_peer(event)?,
+                Some(done) = self.proposals.forwards.join_next() => self.proposals.on_forwarded(done, self.now),
+                Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
+                Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
+                // These timers only wake the loop. The next iteration does the work.
+                () = self.proposals.group_commit.due() => {}
+                () = self.commits.notifier.due() => {}
+                () = self.reads.due() => {}
+                Some(request) = self.requests.recv() => self.on_request(request),
+            }
+            self.drain()?;
+        }
+    }
+
+    /// Handles the other queued events, so that one iteration serves them all.
+    fn drain(&mut self) -> Result<(), Stopped> {
+        while let Some(event) = self.wal.try_next_event() {
+            self.wal.on_event(event, &mut self.core)?;
+        }
+        self.proposals.drain_forwards(self.now);
+        for _ in 0..EVENTS_PER_ITERATION.get() {
+            let Ok(event) = self.peer_events.try_recv() else { break };
+            self.on_peer(event)?;
+        }
+        for _ in 0..EVENTS_PER_ITERATION.get() {
+            let Ok(request) = self.requests.try_recv() else { break };
+            self.on_request(request);
+        }
+        Ok(())
+    }
+
+    /// Runs the steps of one tick. Their order matters:
+    ///
+    /// - `observe` comes first, because all other steps read its results.
+    /// - The election clock is next. A leader without a quorum then steps down before it proposes.
+    /// - Membership changes come before a leadership transfer, which would block them.
+    fn tick(&mut self) -> Result<(), Stopped> {
+        self.now += 1;
+        self.observe();
+        self.advance_election_clock();
+        self.maintain_members();
+        self.succession.tick(&mut self.core, &self.peer_table, self.now);
+        self.expire_requests();
+        self.check_integrity()
+    }
+
+    /// Updates what this member knows about the time, its memory, its disk and its peers.
+    fn observe(&mut self) {
+        if self.core.is_leader() {
+            self.clock.synchronize(self.peers.system_clocks());
+        }
+        self.integrity.checks.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
+        self.wal.latency.tick();
+        self.hung_disk.tick(&self.wal, &mut self.core, self.now);
+        self.peer_table.note_health(self.settings.id, self.health());
+        self.peer_table.tick(&self.core, &self.members, self.commits.published(), self.now);
+    }
+
+    fn advance_election_clock(&mut self) {
+        // A candidate must be able to persist its vote.
+        if self.core.is_leader() || !self.hung_disk.is_late() {
+            self.election.tick(&mut self.core, &self.members, &self.peer_table, self.now);
+        }
+    }
+
+    /// Proposes the membership changes that are due, and sends snapshots to members that need one.
+    fn maintain_members(&mut self) {
+        self.changes.tick(&mut self.core, &self.members, self.now);
+        self.snapshotter.sender.tick(&mut self.core, &self.members, &mut self.peer_table, self.now);
+
+        let conf_state = self.core.conf_state();
+        let is_learner = !conf_state.voters.contains(&self.settings.id);
+        self.metrics.raft_voters.set(conf_state.voters.len() as i64);
+        self.metrics.raft_learners.set(conf_state.learners.len() as i64);
+        self.metrics.raft_is_learner.set(is_learner.into());
+    }
+
+    /// Fails the writes and reads that have reached their deadline.
+    fn expire_requests(&mut self) {
+        let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
+        self.proposals.expire(self.now, why);
+        let reads = self.reads.expire(self.now);
+        if reads > 0 {
+            self.metrics.proposals_timed_out.get_or_create(&Reason { reason: "read" }).inc_by(reads);
+        }
+    }
+
+    /// Verifies this member's data, and compares it with that of its peers. This may stop the node.
+    fn check_integrity(&mut self) -> Result<(), Stopped> {
+        self.peers.set_log_summary(self.log_summary());
+        let header = self.header();
+        self.verify();
+        self.integrity.tick(header, &self.core, &self.members, &*self.peers, self.now)
+    }
+
+    /// Begins a repair if a verification has just found a bad file, or starts the next
+    /// verification.
+    fn verify(&mut self) {
+        let is_complete = self.integrity.verifier.collect(self.now);
+        if is_complete {
+            self.metrics.integrity_verifications.inc();
+            if self.integrity.needs_new_files() {
+                return self.snapshotter.taker.repair.begin(&self.core, &self.wal);
+            }
+        }
+        if let Some(snapshot) = self.snapshotter.taker.snapshot_to_verify() {
+            self.integrity.verifier.start_if_due(&mut self.commits, snapshot, self.now);
+        }
+    }
+
+    fn note_full_followers(&mut self) {
+        // Only the leader hears from all members. What a follower knows about a disk may be stale.
+        let is_follower = |id| self.core.is_leader() && id != self.settings.id;
+        let is_full = |id| self.peer_table.get(id).health.is_full;
+        self.wal.note_full_followers(&self.core.conf_state().voters, |id| is_follower(id) && is_full(id));
+    }
+
+    /// Tells the parts of the node if the term or the leader has changed.
+    fn note_leadership(&mut self) {
+        let Some(Leadership { term, leader, is_transferred }) = self.election.publish_change(&self.core) else {
+            return;
+        };
+        if self.core.is_leader() {
+            self.clock.set_role(ClockRole::Leader { term, is_transferred });
+            self.clock.synchronize(self.peers.system_clocks());
+        } else {
+            self.clock.set_role(if leader == 0 { ClockRole::NoLeader } else { ClockRole::Follower });
+        }
+        if self.core.is_leader() && self.members.cluster_id().is_none() {
+            self.propose_cluster_id(term);
+        }
+
+        self.peers.set_leader(leader);
+        self.succession.leader_changed(leader, &self.core, &self.peer_table, self.now);
+        self.peer_table.leader_changed();
+        self.changes.leader_changed();
+        self.proposals.leader_changed(leader);
+        if leader != 0 {
+            self.reads.leader_changed();
+        }
+    }
+
+    /// Proposes the notice that bootstraps the cluster.
+    fn propose_cluster_id(&mut self, term: u64) {
+        let process = &self.settings.process;
+        // Each leader proposes a different ID. The first one to commit wins.
+        let random = xxh3_64_with_seed(&process.directory_id.to_le_bytes(), self.settings.seed ^ term);
+        let id = ClusterId::new(random.max(1)).expect("the number is not 0");
+        let command_format = process.profile.command_format;
+        self.core.propose_notice(&Notice::Bootstrap { id, command_format }).expect("a new leader accepts an entry");
+    }
+
+    fn on_request(&mut self, request: Request<A>) {
+        // The current tick has partly passed. Without the 1, a request could time out too early.
+        let deadline = self.now + self.request_ticks + 1;
+        match request {
+            Request::Write { command, reply } => match self.write_rejection(|| (self.rules.space)(&command)) {
+                Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
+                None => self.proposals.pending.accept(command, reply, deadline),
+            },
+            Request::Read { reply } if self.stop_by.is_some() => channel::respond(reply, Err(Rejection::Stopping)),
+            Request::Read { reply } if self.integrity.has_diverged() => {
+                channel::respond(reply, Err(Rejection::Diverged))
+            }
+            Request::Read { reply } => self.reads.accept(reply, deadline),
+            // Allowed on a full disk, because it may add members with free space.
+            Request::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
+                Some(rejection) => channel::respond(reply, Err(ChangeFailure::Rejected(rejection))),
+                None => self.changes.accept(change, reply, deadline),
+            },
+            Request::Status { reply } => channel::respond(reply, self.status()),
+            Request::Describe { reply } => channel::respond(reply, self.view()),
+            Request::Lags { reply } => self.find_lags(reply),
+            Request::Positions { reply } => self.find_positions(reply),
+            Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
+            Request::Copy { reply } => channel::respond(reply, self.copy_state()),
+        }
+    }
+
+    /// Asks the service for its state after everything that was published.
+    fn copy_state(&mut self) -> Result<StateCopy, Rejection> {
+        let index = self.commits.published();
+        // A snapshot from the leader may be about to replace the state.
+        if self.core.is_restoring() {
+            return Err(Rejection::Busy);
+        }
+        let term = self.core.term_at(index).ok_or(Rejection::Busy)?;
+        let (reply, data) = oneshot::channel();
+        self.commits.request_snapshot(reply);
+        let cluster_id = self.members.cluster_id();
+        let command_format = self.members.command_format();
+        Ok(StateCopy { index, term, cluster_id, command_format, members: self.members.list(), data })
+    }
+
+    /// Returns why local and forwarded writes are currently rejected, if they are.
+    ///
+    /// `space` tells whether the write grows the state. It is called only if a disk is full.
+    fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
+        if self.stop_by.is_some() {
+            Some(Rejection::Stopping)
+        } else if self.integrity.has_diverged() {
+            Some(Rejection::Diverged)
+        } else if self.wal.is_full_for(space) {
+            Some(Rejection::DiskFull)
+        } else if self.hung_disk.hangs() {
+            Some(Rejection::DiskHung)
+        } else if self.in_flight_bytes() > self.snapshotter.policy().in_flight_bytes_max() {
+            Some(Rejection::Busy)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the size of the writes that this member has not yet stored and applied.
+    fn in_flight_bytes(&self) -> u64 {
+        let unapplied = self.commits.backlog_bytes() as u64;
+        // A write can be pending, in the log and queued for the disk at the same time. Taking the
+        // maximum counts it only once.
+        let in_log = self.core.log_memory_bytes_after(self.commits.published());
+        let unpublished = in_log.max(self.proposals.pending.bytes() as u64);
+        (unpublished + unapplied).max(self.wal.queued_bytes())
+    }
+
+    fn on_snapshot(&mut self, done: Result<Finished, JoinError>) -> Result<(), Stopped> {
+        let Some(done) = blocking::outcome(done) else { return Ok(()) };
+        match done {
+            Finished::Taken(taken) => {
+                if taken.is_err() {
+                    self.metrics.snapshot_failures.inc();
+                }
+                self.snapshotter.on_taken(taken, &self.core, &self.wal, self.now);
+            }
+            Finished::Copied(message, snapshot) => self.peers.send_snapshot(*message, snapshot),
+            Finished::Removed(removed) => {
+                self.snapshotter.receiver.on_removed();
+                if let Err(error) = removed {
+                    warn!(%error, "cannot remove unused snapshots; retrying after the next snapshot");
+                }
+            }
+            Finished::Purged(Ok(())) => {}
+            Finished::Purged(Err(error)) => {
+                warn!(%error, "cannot purge old snapshots; retrying after the next snapshot")
+            }
+            Finished::Opened(message, Ok(received)) => return self.on_received(*message, received),
+            Finished::Opened(message, Err(error)) => {
+                warn!(from = message.from, %error, "cannot open the snapshot from the leader; waiting for another one")
+            }
+        }
+        Ok(())
+    }
+
+    /// Connects the transport to all members and disconnects removed ones.
+    fn connect_members(&mut self) {
+        // A peer that connected before the log listed it must repeat its handshake.
+        for id in self.members.take_newly_listed() {
+            self.peers.drop_peer(id);
+        }
+        self.peers.set_peers(self.members.addresses(), self.members.list());
+        for id in self.members.removed() {
+            self.peers.drop_peer(id);
+        }
+    }
+
+    /// Begins a graceful shutdown. A leader first transfers leadership.
+    fn begin_stop(&mut self) {
+        let has_successor = self.succession.transfer_to_best(&mut self.core, &self.peer_table, self.now);
+        let wait_ticks = if has_successor { self.settings.election_ticks as u64 } else { 0 };
+        self.stop_by = Some(self.now + wait_ticks);
+    }
+
+    /// Whether a graceful shutdown is complete.
+    ///
+    /// A former leader stays until its successor is elected, because that may need its vote.
+    fn has_stopped(&self) -> bool {
+        let Some(stop_by) = self.stop_by else { return false };
+        let leader = self.core.status().leader;
+        let has_successor = leader != 0 && leader != self.settings.id;
+        has_successor || stop_by <= self.now
+    }
+
+    /// Disconnects from the peers, then waits until all appends are durable.
+    ///
+    /// Gives up on a hung disk. That is safe, because only durable writes were acknowledged.
+    async fn close(mut self, outcome: Result<(), Stopped>) -> Result<(), Stopped> {
+        // A leader may just have found that this member lost entries. That must become the outcome,
+        // or the member would forget the loss in the restart, and vote.
+        let outcome = outcome.and_then(|()| self.integrity.resolve_loss());
+        if let Err(Stopped::Removed) = &outcome {
+            self.changes.on_own_removal();
+        }
+        if outcome.is_ok()
+            && let Some(hard_state) = self.core.unwritten_hard_state()
+        {
+            self.wal.append_last(hard_state);
+        }
+
+        let peers = self.peers;
+        let wal = self.wal;
+        let closed = async move {
+            peers.close().await;
+            wal.close().await
+        };
+        let election_timeout = self.settings.tick * self.settings.election_ticks as u32;
+        match timeout(election_timeout, closed).await {
+            Ok(closed) => outcome.and(closed),
+            Err(_) => {
+                warn!("the disk is not responding: exiting without the last writes, none of which was acknowledged");
+                outcome
+            }
+        }
+    }
+}

@@ -1,0 +1,405 @@
+//! Linearizable reads that wait until this node has applied everything committed before them.
+//!
+//! The node asks the leader for its commit index. One read-index request serves all reads that
+//! arrived before it. Each request has a unique context, or a delayed response could release newer
+//! reads too early.
+//!
+//! Reads that arrive while a request is open share the next one. It is sent when the response
+//! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
+//! not wait for the round trip of another.
+//!
+//! While requests follow each other within those 2 ms, a leader is *thrifty*: it asks only a quorum
+//! to confirm its leadership. It asks all followers again if that takes 2 ms, and on each tick.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raft::ReadState;
+use raftkv_base::rare_paths::Threshold;
+use raftkv_channels as channel;
+use raftkv_channels::{ReadReply, Rejection, RequestId};
+use tokio::time::Instant;
+
+use crate::core::Core;
+use crate::timer::Timer;
+
+/// Maximum number of reads waiting for the leader. Further reads are rejected as busy.
+const READS_MAX: usize = 65_536;
+
+/// How long new reads wait for the response to an open request.
+/// A simulated round trip takes at least 2 ms, so only a longer wait leads to thrifty requests
+/// there.
+const WAIT_MILLIS_MAX: Threshold<u64> = Threshold { normal: 2, tiny: 5 };
+
+/// The pending reads, in arrival order. Deadlines and `now` are in ticks.
+#[derive(Default)]
+pub struct Reads {
+    node: u64,
+    boot: u64,
+    /// Reads that have no read index yet.
+    waiting: VecDeque<Waiting>,
+    /// The number of the last read-index request.
+    last_request: u64,
+    /// The last request, unless the leader has changed since.
+    sent: Option<SentRequest>,
+    timer: Timer,
+    confirmed: VecDeque<Confirmed>,
+}
+
+/// Reads that wait for the node to reach their read index.
+struct Confirmed {
+    index: u64,
+    reads: Vec<Waiting>,
+}
+
+struct SentRequest {
+    tick: u64,
+    /// When the next request may be sent, even if this one has no response yet.
+    due: Instant,
+    /// Whether the next request waits for this one, at most until the next tick. A late response
+    /// still serves its reads.
+    blocks_next: bool,
+    is_thrifty: bool,
+}
+
+struct Waiting {
+    reply: ReadReply,
+    deadline: u64,
+    /// The first read-index request that may serve this read: the next one after its arrival.
+    request: u64,
+}
+
+impl Reads {
+    pub fn new(node: u64, boot: u64) -> Self {
+        Reads { node, boot, ..Reads::default() }
+    }
+
+    pub fn len(&self) -> usize {
+        self.waiting.len() + self.confirmed.iter().map(|confirmed| confirmed.reads.len()).sum::<usize>()
+    }
+
+    /// Accepts a read, or rejects it if too many wait.
+    ///
+    /// Deadlines must not decrease.
+    pub fn accept(&mut self, reply: ReadReply, deadline: u64) {
+        if self.waiting.len() >= READS_MAX {
+            channel::respond(reply, Err(Rejection::Busy));
+            return;
+        }
+        self.waiting.push_back(Waiting { reply, deadline, request: self.last_request + 1 });
+    }
+
+    /// Asks the leader for its commit index if reads wait for it.
+    pub fn request_index(&mut self, core: &mut Core, now: u64) {
+        let Some(newest) = self.waiting.back() else { return };
+        let has_new_reads = newest.request > self.last_request;
+        // Stop waiting for the open request at its due time if another request would help: one that
+        // asks all followers, or one that covers the new reads.
+        if let Some(sent) = &mut self.sent
+            && sent.blocks_next
+            && (sent.is_thrifty || has_new_reads)
+        {
+            if sent.due <= Instant::now() {
+                sent.blocks_next = false;
+            } else {
+                self.timer.set(sent.due);
+            }
+        }
+
+        let Some(context) = self.next_request(now) else { return };
+        // The last request no longer blocks. Before its due time, only its response can cause that.
+        let was_answered_quickly = |sent: &SentRequest| sent.tick == now && Instant::now() < sent.due;
+        let is_thrifty = core.is_leader() && self.sent.as_ref().is_some_and(was_answered_quickly);
+        let is_sent = core.read_index(context, is_thrifty);
+        if is_sent {
+            self.requested(now, is_thrifty);
+        }
+    }
+
+    /// Whether reads wait for a request that can be sent now.
+    pub fn need_request(&self, now: u64) -> bool {
+        self.next_request(now).is_some()
+    }
+
+    /// Waits until new reads may have waited long enough.
+    pub async fn due(&mut self) {
+        self.timer.expired().await;
+    }
+
+    /// Handles the leader's responses, and returns the reads that may be served now.
+    ///
+    /// `published` is the index of the last entry published to the service.
+    pub fn release(&mut self, responses: Vec<ReadState>, published: u64) -> Vec<ReadReply> {
+        for response in responses {
+            self.on_response(&response.request_ctx, response.index);
+        }
+        self.ready(published)
+    }
+
+    /// Returns the context of the read-index request to send now, if one is needed.
+    ///
+    /// A request may get lost, so the node retries on the next tick.
+    fn next_request(&self, now: u64) -> Option<RequestId> {
+        let is_blocked = self.sent.as_ref().is_some_and(|sent| sent.blocks_next && sent.tick == now);
+        if self.waiting.is_empty() || is_blocked {
+            return None;
+        }
+        Some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
+    }
+
+    /// Records that the next request was sent.
+    fn requested(&mut self, now: u64, is_thrifty: bool) {
+        self.last_request += 1;
+        let due = Instant::now() + Duration::from_millis(WAIT_MILLIS_MAX.get());
+        self.sent = Some(SentRequest { tick: now, due, blocks_next: true, is_thrifty });
+        if is_thrifty {
+            self.timer.set(due);
+        }
+    }
+
+    /// Handles a read-index response.
+    ///
+    /// All reads that arrived before the request may be served at `index`.
+    fn on_response(&mut self, context: &[u8], index: u64) {
+        let Some(RequestId { node, boot, counter }) = RequestId::from_bytes(context) else { return };
+        let is_own_request = node == self.node && boot == self.boot && counter <= self.last_request;
+        if !is_own_request {
+            return;
+        }
+
+        if counter == self.last_request
+            && let Some(sent) = &mut self.sent
+        {
+            sent.blocks_next = false;
+        }
+        let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
+        if served > 0 {
+            let reads = self.waiting.drain(..served).collect();
+            self.confirmed.push_back(Confirmed { index, reads });
+        }
+    }
+
+    /// Stops waiting for the response of the previous leader.
+    pub fn leader_changed(&mut self) {
+        self.sent = None;
+    }
+
+    /// Removes and returns the reads whose index is at most `published`.
+    fn ready(&mut self, published: u64) -> Vec<ReadReply> {
+        let mut ready = Vec::new();
+        while let Some(confirmed) = self.confirmed.pop_front_if(|confirmed| confirmed.index <= published) {
+            ready.extend(confirmed.reads.into_iter().map(|waiting| waiting.reply));
+        }
+        ready
+    }
+
+    /// Rejects the reads whose deadline has passed, and returns how many.
+    ///
+    /// Either no leader has responded, or this node has not caught up with the read index.
+    pub fn expire(&mut self, now: u64) -> u64 {
+        let mut expired = 0;
+        let mut reject = |waiting: Waiting, rejection| {
+            expired += 1;
+            channel::respond(waiting.reply, Err(rejection));
+        };
+        while let Some(waiting) = self.waiting.pop_front_if(|waiting| waiting.deadline <= now) {
+            reject(waiting, Rejection::NoLeader);
+        }
+        for Confirmed { reads, .. } in &mut self.confirmed {
+            let overdue = reads.partition_point(|waiting| waiting.deadline <= now);
+            for waiting in reads.drain(..overdue) {
+                reject(waiting, Rejection::Behind);
+            }
+        }
+        self.confirmed.retain(|confirmed| !confirmed.reads.is_empty());
+        expired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use tokio::sync::oneshot;
+    use tokio::sync::oneshot::error::TryRecvError;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::fixtures::{new_core, settle};
+
+    type ReadReceiver = oneshot::Receiver<Result<(), Rejection>>;
+
+    fn read(reads: &mut Reads, deadline: u64) -> ReadReceiver {
+        let (reply, response) = oneshot::channel();
+        reads.accept(reply, deadline);
+        response
+    }
+
+    fn request(reads: &mut Reads, now: u64) -> [u8; RequestId::BYTES] {
+        let context = reads.next_request(now).expect("a request is needed");
+        reads.requested(now, false);
+        context.to_bytes()
+    }
+
+    /// A read that arrived after the request may have to see entries after the index in the
+    /// response.
+    #[test]
+    fn response_serves_only_reads_before_its_request() {
+        let mut reads = Reads::new(1, 7);
+        let _before = (read(&mut reads, 9), read(&mut reads, 9));
+        let first = request(&mut reads, 0);
+        let _after = read(&mut reads, 9);
+        assert_eq!(reads.next_request(0), None, "one request is open");
+        reads.on_response(&first, 5);
+        assert_eq!(reads.ready(4).len(), 0, "entry 5 is not published yet");
+        assert_eq!(reads.ready(5).len(), 2);
+        let second = request(&mut reads, 0);
+        reads.on_response(&second, 5);
+        assert_eq!(reads.ready(5).len(), 1);
+        assert_eq!(reads.next_request(1), None);
+    }
+
+    #[test]
+    fn late_response_counts_after_retry() {
+        let mut reads = Reads::new(1, 7);
+        let _read = read(&mut reads, 9);
+        let first = request(&mut reads, 0);
+        let second = request(&mut reads, 1);
+        assert_ne!(first, second, "each request has a context of its own");
+        reads.on_response(&first, 5);
+        assert_eq!(reads.ready(5).len(), 1);
+        reads.on_response(&second, 6);
+        reads.on_response(&second, 6);
+        assert_eq!(reads.ready(9).len(), 0);
+    }
+
+    #[test]
+    fn response_to_unknown_request_is_ignored() {
+        let mut reads = Reads::new(1, 7);
+        let _read = read(&mut reads, 9);
+        let sent = RequestId::from_bytes(&request(&mut reads, 0)).unwrap();
+        reads.on_response(&RequestId { boot: 6, ..sent }.to_bytes(), 5);
+        reads.on_response(&RequestId { counter: 2, ..sent }.to_bytes(), 5);
+        reads.on_response(b"", 5);
+        assert_eq!((reads.ready(9).len(), reads.len()), (0, 1));
+    }
+
+    #[test]
+    fn expired_read_is_rejected_with_reason() {
+        let mut reads = Reads::new(1, 7);
+        let mut confirmed = read(&mut reads, 3);
+        let context = request(&mut reads, 0);
+        reads.on_response(&context, 5);
+        let mut waiting = read(&mut reads, 4);
+        assert_eq!(reads.expire(3), 1);
+        assert_eq!(confirmed.try_recv().unwrap(), Err(Rejection::Behind));
+        assert_eq!(waiting.try_recv(), Err(TryRecvError::Empty));
+        assert_eq!(reads.expire(4), 1);
+        assert_eq!(waiting.try_recv().unwrap(), Err(Rejection::NoLeader));
+        assert_eq!(reads.len(), 0);
+    }
+
+    #[test]
+    fn new_leader_is_asked_immediately() {
+        let mut reads = Reads::new(1, 7);
+        let _read = read(&mut reads, 9);
+        request(&mut reads, 0);
+        assert_eq!(reads.next_request(0), None);
+        reads.leader_changed();
+        let new = request(&mut reads, 0);
+        reads.on_response(&new, 5);
+        assert_eq!(reads.ready(9).len(), 1);
+    }
+
+    #[test]
+    fn each_open_request_serves_its_reads() {
+        let mut reads = Reads::new(1, 7);
+        let _first = read(&mut reads, 9);
+        let first = request(&mut reads, 0);
+        let _second = read(&mut reads, 9);
+        let second = request(&mut reads, 1);
+        reads.on_response(&first, 5);
+        assert_eq!(reads.ready(5).len(), 1);
+        reads.on_response(&second, 5);
+        assert_eq!(reads.ready(5).len(), 1);
+    }
+
+    #[test]
+    fn reads_beyond_limit_are_rejected() {
+        let mut reads = Reads::new(1, 7);
+        let mut responses: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, 3)).collect();
+        assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Rejection::Busy));
+        assert_eq!((reads.len(), reads.expire(3), reads.len()), (READS_MAX, READS_MAX as u64, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_read_waits_2_ms_for_open_request() {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        let mut reads = Reads::new(1, 7);
+        let _first = read(&mut reads, 9);
+        reads.request_index(&mut core, 0);
+        assert!(reads.need_request(0), "no leader is known");
+        core.campaign();
+        settle(&mut core, &[2]);
+        reads.request_index(&mut core, 0);
+        assert!(!reads.need_request(0));
+
+        let _second = read(&mut reads, 9);
+        reads.request_index(&mut core, 0);
+        assert_eq!(reads.last_request, 1);
+        timeout(Duration::from_millis(2 * WAIT_MILLIS_MAX.get()), reads.due()).await.unwrap();
+        reads.request_index(&mut core, 0);
+        assert_eq!(reads.last_request, 2);
+
+        timeout(Duration::from_millis(2 * WAIT_MILLIS_MAX.get()), reads.due()).await.unwrap_err();
+        reads.request_index(&mut core, 0);
+        assert_eq!(reads.last_request, 2, "no read has arrived since");
+    }
+
+    proptest! {
+        /// A read is served only when this node has published all that was committed before the
+        /// read arrived. Each read gets one response.
+        #[test]
+        fn read_sees_every_commit_before_it(steps in prop::collection::vec((0..9u8, any::<usize>()), 1..100)) {
+            let mut reads = Reads::new(1, 7);
+            let mut committed = 1;
+            let mut published = 1;
+            let mut now = 0;
+            // The clients that wait, with the commit index at their arrival.
+            let mut clients: Vec<(ReadReceiver, u64)> = Vec::new();
+            // Requests to the leader, which may arrive late or twice, and its responses.
+            let mut requests = Vec::new();
+            let mut responses = Vec::new();
+            for (step, choice) in steps {
+                match step {
+                    0 | 1 => clients.push((read(&mut reads, now + 4), committed)),
+                    2 if reads.next_request(now).is_some() => requests.push(request(&mut reads, now)),
+                    3 => committed += 1,
+                    4 if !requests.is_empty() => responses.push((requests[choice % requests.len()], committed)),
+                    5 if !responses.is_empty() => {
+                        let (context, index) = responses.swap_remove(choice % responses.len());
+                        reads.on_response(&context, index);
+                    }
+                    6 => published = committed.min(published + choice as u64 % 3),
+                    7 => reads.leader_changed(),
+                    8 => {
+                        now += 1;
+                        reads.expire(now);
+                    }
+                    _ => {}
+                }
+                reads.ready(published).into_iter().for_each(|reply| reply.send(Ok(())).unwrap());
+                for (mut client, arrived) in std::mem::take(&mut clients) {
+                    match client.try_recv() {
+                        Err(TryRecvError::Empty) => clients.push((client, arrived)),
+                        Err(TryRecvError::Closed) => return Err(TestCaseError::fail("a read got no response")),
+                        Ok(Ok(())) => prop_assert!(arrived <= published, "read misses entry {arrived}"),
+                        Ok(Err(_)) => {}
+                    }
+                }
+                prop_assert_eq!(reads.len(), clients.len());
+            }
+            prop_assert_eq!(reads.expire(now + 4), clients.len() as u64);
+            prop_assert_eq!((reads.len(), reads.waiting.len(), reads.confirmed.len()), (0, 0, 0));
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Builds the responses to status requests.
+//!
+//! Two of them need calls to peers. Only the leader knows each member's *lag*: the number of
+//! entries that it lacks. Only each member itself knows its *position*: how far it has stored and
+//! applied.
+
+use std::time::Duration;
+
+use raftkv_channels as channel;
+use raftkv_cluster::discovery::ClusterView;
+use raftkv_cluster::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
+use raftkv_cluster::{ClusterId, LogPosition};
+use tokio::sync::oneshot;
+
+use crate::Node;
+use crate::call::{Call, call_all, to_json};
+use crate::timer::ticks;
+
+/// How long to wait for the positions. A member that does not respond is left out.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the status lists a finding after it was resolved.
+const FINDING_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The number of recent terms whose first index a position lists.
+const LOG_TERMS_MAX: usize = 16;
+
+impl<A: Send + 'static> Node<A> {
+    pub(crate) fn status(&self) -> NodeStatus {
+        let core = self.core.status();
+        let connections = self.peers.status();
+        let members = self.members.iter().map(|member| MemberStatus {
+            id: member.id,
+            urls: member.urls.clone(),
+            profile: self.members.profile(member.id),
+            secrets: Vec::new(),
+            votes: self.core.conf_state().voters.contains(&member.id),
+            stays_learner: self.members.awaits_operator(member.id),
+            is_too_small: self.core.conf_state().learners.contains(&member.id)
+                && self.members.check_memory(member.id).is_err(),
+            progress: self.core.progress(member.id),
+            connection: connections.iter().find(|peer| peer.id == member.id).cloned(),
+        });
+        let oldest_finding = self.now.saturating_sub(ticks(FINDING_AGE_MAX, self.settings.tick));
+        NodeStatus {
+            id: core.id,
+            bootstrap_hash: format!("{:016x}", self.settings.bootstrap_hash),
+            cluster_id: self.members.cluster_id().as_ref().map(ClusterId::to_string),
+            role: self.core.role(),
+            term: core.term,
+            leader: core.leader,
+            commit: core.commit,
+            position: self.position(),
+            members: members.collect(),
+            upgrade_waits_for: self.outdated_members(),
+            snapshot: self.snapshotter.taker.status(),
+            wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
+            queues: Queues {
+                proposals: self.proposals.pending.len(),
+                proposed_bytes: self.proposals.pending.bytes(),
+                reads: self.reads.len(),
+                unapplied_bytes: self.commits.backlog_bytes(),
+            },
+            findings: self.integrity.findings.open_after(oldest_finding),
+            verify_error: self.integrity.verifier.error.clone(),
+            set_aside: self.integrity.checks.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
+        }
+    }
+
+    /// Returns the members that keep the cluster from using this version's command format.
+    fn outdated_members(&self) -> Vec<u64> {
+        let newest = self.settings.process.profile.command_format;
+        // The format in use is 0 until the cluster is bootstrapped.
+        let is_upgrading = (1..newest).contains(&self.members.command_format());
+        if is_upgrading { self.members.too_old_for(newest).collect() } else { Vec::new() }
+    }
+
+    /// Returns this member's view of the cluster, for discovery.
+    pub(crate) fn view(&self) -> ClusterView {
+        let view = self.members.view(self.election.leader(), self.core.status().commit);
+        ClusterView { is_temporary: self.settings.is_temporary, ..view }
+    }
+
+    /// Returns the first in-memory entry of each recent term, newest first.
+    fn log_terms(&self) -> Vec<LogPosition> {
+        let mut starts = Vec::new();
+        let mut last = self.core.last_index();
+        while starts.len() < LOG_TERMS_MAX
+            && let Some(start) = self.start_of_term(last)
+        {
+            starts.push(start);
+            let Some(previous) = start.index.checked_sub(1) else { break };
+            last = previous;
+        }
+        starts
+    }
+
+    /// Returns the first in-memory entry that has the same term as the entry at `index`.
+    fn start_of_term(&self, index: u64) -> Option<LogPosition> {
+        let term = self.core.term_at(index)?;
+        // Terms never decrease in a log, which allows a binary search.
+        let mut low = 0;
+        let mut high = index;
+        while low < high {
+            let middle = low.midpoint(high);
+            if self.core.term_at(middle) == Some(term) {
+                high = middle;
+            } else {
+                low = middle + 1;
+            }
+        }
+        Some(LogPosition { term, index: high })
+    }
+
+    /// Serves a lag request from a local client.
+    pub(crate) fn find_lags(&self, reply: oneshot::Sender<Option<Lags>>) {
+        let leader = self.election.leader();
+        if leader == 0 || self.core.is_leader() {
+            return channel::respond(reply, self.lags());
+        }
+        let asked = self.peers.call(leader, to_json(&Call::Lags));
+        // The task ends when the leader responds or the connection closes.
+        tokio::spawn(async move {
+            let lags: Option<Lags> = match asked.await {
+                Ok(body) => serde_json::from_slice(&body).unwrap_or(None),
+                Err(_) => None,
+            };
+            channel::respond(reply, lags);
+        });
+    }
+
+    /// Asks all connected members for their positions.
+    pub(crate) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
+        let mut positions = Positions::from([(self.settings.id, self.position())]);
+        let connected = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| peer.id));
+        let responses = call_all::<Position>(&*self.peers, &connected, to_json(&Call::Position), POSITION_TIMEOUT);
+        tokio::spawn(async move {
+            positions.extend(responses.await);
+            channel::respond(reply, positions);
+        });
+    }
+
+    pub(crate) fn position(&self) -> Position {
+        let core = self.core.status();
+        let to_leader = self.peers.status().into_iter().find(|peer| peer.id == core.leader);
+        let lags = self.lags().unwrap_or_default();
+        let followers = lags.into_iter().filter(|(id, lag)| lag.is_up && *id != core.id);
+        Position {
+            role: self.core.role(),
+            term: core.term,
+            leader: core.leader,
+            stored: self.core.durable_index(),
+            committed: core.commit,
+            applied: self.commits.applied(),
+            log_terms: self.log_terms(),
+            round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
+            followers: followers.map(|(id, _)| id).collect(),
+            capacity_bytes: *self.integrity.checks.capacity_bytes.lock(),
+        }
+    }
+
+    /// Returns the lag of each member, or `None` unless this member is the leader.
+    pub(crate) fn lags(&self) -> Option<Lags> {
+        let last = self.core.last_index();
+        let mut lags = Lags::new();
+        for id in self.members.iter().map(|member| member.id) {
+            let progress = self.core.progress(id)?;
+            let is_up = self.peer_table.is_up(id, self.now);
+            lags.insert(id, Lag { entries: last.saturating_sub(progress.matched), is_up });
+        }
+        Some(lags)
+    }
+}

@@ -1,0 +1,237 @@
+//! Members that the node's tests control, in the place of a transport.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+use raftkv_channels::{Rejection, RequestId};
+use raftkv_cluster::status::PeerStatus;
+use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
+use raftkv_transport::{Event, ForwardError, ForwardFuture, Header, OutgoingSnapshot, Packet, Peers};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
+
+use crate::core::raft_rs::tag_watchers;
+
+/// The connections to the other members.
+#[derive(Clone)]
+pub struct FakePeers {
+    state: Arc<Mutex<FakePeersState>>,
+    events: mpsc::Sender<Event>,
+    forwarded: mpsc::UnboundedSender<Forwarded>,
+}
+
+#[derive(Default)]
+pub struct FakePeersState {
+    /// Members that acknowledge every message.
+    pub up: BTreeSet<u64>,
+    /// Members without a log, which need a snapshot, and how many transfers to them fail.
+    pub without_log: BTreeMap<u64, u32>,
+    /// Members that report watchers.
+    pub watched: BTreeSet<u64>,
+    /// Members that always lack the newest entries.
+    pub behind: BTreeSet<u64>,
+    /// Members behind slow links, with the last index received, or 0 if the next message is still
+    /// in flight.
+    pub slow: BTreeMap<u64, u64>,
+    /// Members that have no space for entries, and where their logs end.
+    pub full: BTreeMap<u64, u64>,
+    /// The time that a failed transfer takes.
+    pub transfer_time: Duration,
+    /// The time and the index of each snapshot that the node has sent.
+    pub snapshots: Vec<(Instant, u64)>,
+    /// The peer list that the node last set.
+    pub listed: Vec<Member>,
+    pub dropped: BTreeSet<u64>,
+    pub log: Option<LogSummary>,
+    /// The last message that the node has sent.
+    pub last_sent: Option<Message>,
+}
+
+/// A request that the node forwards to the leader, and its response channel.
+pub enum Forwarded {
+    Writes(Vec<(RequestId, Bytes)>, oneshot::Sender<Result<Vec<Result<(), Rejection>>, ForwardError>>),
+    Change(Bytes, oneshot::Sender<Result<Bytes, ForwardError>>),
+}
+
+impl FakePeers {
+    /// Returns connections to members that are all up.
+    pub fn new() -> (Self, mpsc::Receiver<Event>, mpsc::UnboundedReceiver<Forwarded>) {
+        let (events_in, events) = mpsc::channel(10_000);
+        let (peers, forwarded) = FakePeers::sending_to(events_in);
+        (peers, events, forwarded)
+    }
+
+    pub fn sending_to(events: mpsc::Sender<Event>) -> (Self, mpsc::UnboundedReceiver<Forwarded>) {
+        let (forwarded_in, forwarded) = mpsc::unbounded_channel();
+        let state = FakePeersState { up: (2..=9).collect(), ..FakePeersState::default() };
+        (FakePeers { state: Arc::new(Mutex::new(state)), events, forwarded: forwarded_in }, forwarded)
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, FakePeersState> {
+        self.state.lock().unwrap()
+    }
+
+    /// Sends an event to the node, unless it has stopped.
+    pub fn emit(&self, event: Event) {
+        self.events.try_send(event).ok();
+    }
+
+    /// Sends a message from a healthy member.
+    pub fn deliver(&self, message: Message) {
+        let header = Header { term: message.term, ..Header::default() };
+        self.emit(Event::Message(Packet { header, message }));
+    }
+
+    fn forward<T: Send + 'static>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<Result<T, ForwardError>>) -> Forwarded,
+    ) -> ForwardFuture<T> {
+        let (reply, response) = oneshot::channel();
+        // The test may have ended.
+        self.forwarded.send(request(reply)).ok();
+        Box::pin(async { response.await.unwrap_or(Err(ForwardError::Unknown("no response".to_owned()))) })
+    }
+}
+
+impl Peers for FakePeers {
+    fn send(&self, packets: Vec<Packet>) {
+        let messages: Vec<Message> = packets.into_iter().map(|packet| packet.message).collect();
+        self.state().last_sent = messages.last().cloned();
+        for message in messages.into_iter().filter(|message| self.state().up.contains(&message.to)) {
+            let mut response = agree(&message);
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
+                && self.state().without_log.contains_key(&message.to)
+            {
+                (response.reject, response.index, response.reject_hint, response.log_term) =
+                    (true, message.index, 1, 1);
+            }
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
+                && self.state().behind.contains(&message.to)
+            {
+                response.index = message.index - 1;
+            }
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
+                && let Some(end) = self.state().slow.get(&message.to)
+            {
+                if *end == 0 {
+                    continue;
+                }
+                response.index = response.index.min(*end);
+            }
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
+                && let Some(end) = self.state().full.get(&message.to)
+            {
+                if !message.entries.is_empty() {
+                    continue;
+                }
+                (response.reject, response.reject_hint) = (message.index > *end, *end);
+            }
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
+                && self.state().watched.contains(&message.to)
+            {
+                tag_watchers(response);
+            }
+            response.into_iter().for_each(|response| self.deliver(response));
+        }
+    }
+
+    fn send_snapshot(&self, message: Message, _: OutgoingSnapshot) {
+        let (peer, index) = (message.to, message.get_snapshot().get_metadata().index);
+        let mut state = self.state();
+        state.snapshots.push((Instant::now(), index));
+        let delivered = match state.without_log.get_mut(&peer) {
+            Some(failures @ 1..) => {
+                *failures -= 1;
+                false
+            }
+            _ => true,
+        };
+        if delivered {
+            self.emit(Event::SnapshotSent { peer, delivered });
+            state.without_log.remove(&peer);
+            state.full.remove(&peer);
+            self.deliver(response_to(&message, MessageType::MsgAppendResponse, index));
+        } else {
+            let (others, transfer_time) = (self.clone(), state.transfer_time);
+            tokio::spawn(async move {
+                sleep(transfer_time).await;
+                others.emit(Event::SnapshotSent { peer, delivered });
+            });
+        }
+    }
+
+    fn propose(&self, _: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
+        self.forward(|reply| Forwarded::Writes(proposals, reply))
+    }
+
+    fn call(&self, _: u64, body: Bytes) -> ForwardFuture<Bytes> {
+        self.forward(|reply| Forwarded::Change(body, reply))
+    }
+
+    fn set_leader(&self, _: u64) {}
+
+    fn set_log_summary(&self, log: Option<LogSummary>) {
+        self.state().log = log;
+    }
+
+    fn set_cluster_id(&self, _: ClusterId) {}
+
+    fn set_peers(&self, peers: Vec<Member>, _: Vec<Member>) {
+        self.state().listed = peers;
+    }
+
+    fn drop_peer(&self, id: u64) {
+        self.state().dropped.insert(id);
+    }
+
+    fn status(&self) -> Vec<PeerStatus> {
+        Vec::new()
+    }
+
+    fn system_clocks(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+        Box::pin(async {})
+    }
+}
+
+/// Returns the response of a member that accepts everything.
+pub fn agree(message: &Message) -> Option<Message> {
+    use MessageType::*;
+    let kind = match message.get_msg_type() {
+        MsgRequestPreVote => MsgRequestPreVoteResponse,
+        MsgRequestVote => MsgRequestVoteResponse,
+        MsgAppend => MsgAppendResponse,
+        MsgHeartbeat => MsgHeartbeatResponse,
+        // It is told to take over, and wins its election immediately.
+        MsgTimeoutNow => MsgHeartbeat,
+        _ => return None,
+    };
+    let mut response = response_to(message, kind, message.index + message.entries.len() as u64);
+    response.term += u64::from(kind == MsgHeartbeat);
+    Some(response)
+}
+
+pub fn response_to(message: &Message, kind: MessageType, index: u64) -> Message {
+    let (term, context) = (message.term, message.context.clone());
+    let mut response = Message { from: message.to, to: message.from, term, index, context, ..Message::default() };
+    response.set_msg_type(kind);
+    response
+}
+
+pub fn member(id: u64) -> Member {
+    Member { id, urls: vec![PeerUrl::parse(&format!("http://a:{id}")).unwrap()] }
+}

@@ -1,0 +1,202 @@
+//! Tests of a running node with an in-memory disk, a simulated clock and fake peers. They connect it
+//! to a state machine as the replicated log does.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod changes;
+mod first_start;
+mod integrity;
+mod leader;
+mod peer_events;
+mod replacement;
+mod requests;
+mod slow_link;
+mod snapshots;
+mod watchers;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::eraftpb::{Message, MessageType};
+use raftkv_base::blocking;
+use raftkv_channels::{Change, ChangeFailure, Failure, Rejection, Request, RequestId, Space, WriteSnapshot, Writes};
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::NodeStatus;
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, PeerUrl, Profile};
+use raftkv_log::internal::replica::data_dir::DataDir;
+use raftkv_log::internal::replica::wiring::{WireOptions, Wired, wire};
+use raftkv_log::{Error, Handle, StateMachine};
+use raftkv_node::fake_peers::{FakePeers, Forwarded, member, response_to};
+use raftkv_node::notice::Notice;
+use raftkv_node::{Policy, Stopped};
+use raftkv_transport::{Event, ForwardError, Header, Packet};
+use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::snapshot::{Meta, Snapshots};
+use raftkv_wal::writer::ManualWriter;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use self::leader::Leader;
+
+const TICK: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const VERIFY_INTERVAL: Duration = Duration::from_secs(120);
+
+/// While [`Counter`] retains this write, its state fails each check.
+const CORRUPTION: Bytes = Bytes::from_static(b"keep a flipped bit");
+
+/// The test service. It counts writes, and retains those that begin with `keep` until a `free`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Counter {
+    count: u64,
+    kept: Vec<Bytes>,
+}
+
+impl StateMachine for Counter {
+    type Command<'a> = &'a [u8];
+    type Output = u64;
+
+    fn initial(_: u64) -> Self {
+        Counter::default()
+    }
+
+    fn format(command: &[u8]) -> Option<u32> {
+        (command != b"invalid").then_some(Self::FORMAT)
+    }
+
+    fn space(command: &[u8]) -> Space {
+        if command == b"free" { Space::Frees } else { Space::Takes }
+    }
+
+    fn decode(bytes: &[u8]) -> Result<&[u8], Error> {
+        if bytes == b"malformed" { Err("malformed command".into()) } else { Ok(bytes) }
+    }
+
+    fn apply(&mut self, _: LogPosition, command: &[u8]) -> u64 {
+        match command {
+            b"free" => self.kept.clear(),
+            [b'k', b'e', b'e', b'p', ..] => self.kept.push(Bytes::copy_from_slice(command)),
+            _ => {}
+        }
+        self.count += 1;
+        self.count
+    }
+
+    fn snapshot(&self) -> WriteSnapshot {
+        if self.kept.contains(&CORRUPTION) {
+            return Box::new(|_| Err(io::Error::new(io::ErrorKind::InvalidData, "a bit has flipped")));
+        }
+        let state = serde_json::to_vec(self).unwrap();
+        Box::new(move |out| out.write_all(&state))
+    }
+
+    fn restore(_: u64, data: &mut dyn Read) -> Result<Self, Error> {
+        Ok(serde_json::from_reader(data)?)
+    }
+}
+
+/// Returns the data directory of member 1.
+fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDir {
+    let metrics = metrics.clone();
+    DataDir {
+        disk: Arc::new(disk.clone()),
+        path: "/data".into(),
+        segment_bytes: 64 << 10,
+        policy,
+        memory_probe: None,
+        metrics,
+    }
+}
+
+/// A running member 1.
+struct TestNode {
+    disk: MemoryDisk,
+    requests: mpsc::Sender<Request<u64>>,
+    handle: Handle<Counter>,
+    metrics: Arc<Metrics>,
+    others: FakePeers,
+    forwarded: mpsc::UnboundedReceiver<Forwarded>,
+    stop: CancellationToken,
+    node: JoinHandle<Result<(), Stopped>>,
+    log: JoinHandle<()>,
+}
+
+impl TestNode {
+    /// Bootstraps a cluster of `initial_members`, or restarts from the disk. All peers are up.
+    fn start(disk: &MemoryDisk, initial_members: u64, policy: Policy) -> TestNode {
+        blocking::in_place();
+        let metrics = Arc::<Metrics>::default();
+        let data_dir = data_dir(disk, policy, &metrics);
+        let opened = match data_dir.identity().unwrap() {
+            Some(identity) => data_dir.recover::<Counter>(identity, 1),
+            None => data_dir.create(7, 1, None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
+        };
+        let opened = opened.unwrap();
+        let profile = Profile { command_format: 1, ..Profile::default() };
+        let mut options = WireOptions::new(&opened, profile, 7, metrics);
+        (options.node.reserve_bytes, options.requests_max, options.peer_events_max) = (1 << 10, 1000, 10_000);
+        options.node.verify_interval = VERIFY_INTERVAL;
+        let (mut log, mut peers) = (None, None);
+        let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, events| {
+            Box::new(peers.insert(FakePeers::sending_to(events)).0.clone())
+        });
+        let (Wired { handle, node, commits, applier }, (others, forwarded)) = (wired.unwrap(), peers.unwrap());
+        for peer in 2..=initial_members {
+            others.emit(Event::Accepted { peer, leader: 0 });
+            others.emit(Event::StreamOpened { peer });
+        }
+        let stop = CancellationToken::new();
+        tokio::spawn(applier.run(commits));
+        TestNode {
+            disk: disk.clone(),
+            requests: handle.propose_channel(),
+            handle,
+            metrics: data_dir.metrics,
+            others,
+            forwarded,
+            stop: stop.clone(),
+            node: tokio::spawn(node.run(stop)),
+            log: tokio::spawn(log.unwrap().run()),
+        }
+    }
+
+    /// Waits until the node is the leader and has replicated all directory IDs.
+    async fn lead(&self) {
+        self.leadership(|leader| leader == 1).await;
+        sleep(5 * TICK).await;
+    }
+
+    /// Waits until the leader ID satisfies `is_expected`.
+    async fn leadership(&self, is_expected: impl Fn(u64) -> bool) {
+        let mut leadership = self.handle.watch_leadership();
+        let changed = leadership.wait_for(|leadership| is_expected(leadership.leader));
+        timeout(Duration::from_secs(60), changed).await.expect("a change of leader in a minute").unwrap();
+    }
+
+    async fn status(&self) -> NodeStatus {
+        self.handle.status().await.unwrap()
+    }
+
+    /// Writes until the log is committed up to this index.
+    async fn write_up_to(&self, index: u64) {
+        while self.status().await.commit < index {
+            self.handle.write(Bytes::from_static(b"x")).await.unwrap();
+        }
+        // Time for a snapshot, if one is due.
+        sleep(TICK).await;
+    }
+
+    /// Restarts the node with a new policy.
+    async fn restart(self, policy: Policy) -> TestNode {
+        self.stop.cancel();
+        self.node.await.unwrap().unwrap();
+        self.log.await.unwrap();
+        TestNode::start(&self.disk, 0, policy)
+    }
+}

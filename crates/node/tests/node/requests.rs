@@ -1,0 +1,360 @@
+//! Tests of client reads and writes across leader failures.
+
+use proptest::prelude::*;
+use raftkv_cluster::status::ProgressState;
+use tokio::runtime;
+
+use super::*;
+
+type Outcomes = Result<Vec<Result<(), Rejection>>, ForwardError>;
+
+fn lost() -> Outcomes {
+    Err(ForwardError::Unknown("no response".to_owned()))
+}
+
+fn not_sent() -> Outcomes {
+    Err(ForwardError::NotSent("no connection".to_owned()))
+}
+
+/// Checks the result that a follower returns for each leader response.
+#[tokio::test(start_paused = true)]
+async fn forwarded_write_gets_correct_response() {
+    let rejected = |rejection| -> Outcomes { Ok(vec![Err(rejection)]) };
+    let taken = || -> Outcomes { Ok(vec![Ok(())]) };
+    let failed = |rejection| Err(Failure::Rejected(rejection));
+    for (responses, expected) in [
+        (vec![rejected(Rejection::DiskFull)], failed(Rejection::DiskFull)),
+        (vec![rejected(Rejection::NoLeader), not_sent(), rejected(Rejection::Behind)], failed(Rejection::Behind)),
+        // The leader prepares its next log file.
+        (vec![rejected(Rejection::Busy), rejected(Rejection::Busy), taken()], Err(Failure::Unknown)),
+        // The leader is up, but the request times out.
+        (vec![rejected(Rejection::Stopping)], failed(Rejection::Busy)),
+        // The first attempt may have reached a log.
+        (vec![lost(), rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
+        (vec![Ok(Vec::new()), rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
+        (vec![taken()], Err(Failure::Unknown)),
+    ] {
+        let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let leader = Leader::of(&node);
+        let handle = node.handle.clone();
+        let mut asked = tokio::spawn(async move { handle.write(Bytes::from_static(b"x")).await });
+        let mut responses = responses.into_iter();
+        let outcome = loop {
+            tokio::select! {
+                biased;
+                outcome = &mut asked => break outcome.unwrap(),
+                Some(Forwarded::Writes(_, reply)) = node.forwarded.recv() => {
+                    reply.send(responses.next().unwrap_or(not_sent())).unwrap();
+                }
+                () = sleep(TICK / 2) => leader.send_heartbeat(),
+            }
+        };
+        assert_eq!((outcome, responses.next()), (expected, None));
+    }
+}
+
+/// All pending writes are retried immediately with the next leader, even if it is the same member.
+#[tokio::test(start_paused = true)]
+async fn next_leader_gets_pending_writes() {
+    for (has_rejected, is_same) in [(false, false), (true, false), (false, true)] {
+        let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+        let mut leader = Leader::of(&node);
+        let mut batches = Vec::new();
+        for _ in 0..5 {
+            let (reply, _) = oneshot::channel();
+            node.requests.try_send(Request::Write { command: Bytes::from_static(b"x"), reply }).unwrap();
+            sleep(TICK / 10).await;
+            batches.extend(node.forwarded.try_recv());
+        }
+        assert_eq!(batches.len(), 4, "the fifth write waits for a response to the first four");
+        if has_rejected && let Some(Forwarded::Writes(_, reply)) = batches.pop() {
+            reply.send(Ok(vec![Err(Rejection::NoLeader)])).unwrap();
+            sleep(TICK / 100).await;
+            assert!(node.forwarded.try_recv().is_err(), "the same leader is asked again at the next tick");
+        }
+        if is_same {
+            node.leadership(|leader| leader == 0).await;
+            leader.send_heartbeat();
+        } else {
+            leader.replace(false);
+        }
+        sleep(TICK / 10).await;
+        let Ok(Forwarded::Writes(writes, _)) = node.forwarded.try_recv() else { panic!("forwarded writes") };
+        assert_eq!(writes.iter().map(|(request, _)| request.counter).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
+    }
+}
+
+impl Leader {
+    /// Responds to writes that the node has forwarded.
+    fn respond(&mut self, choice: u8, writes: &[(RequestId, Bytes)]) -> Outcomes {
+        use Rejection::*;
+        match choice {
+            0..=4 => Ok(vec![
+                Err([NoLeader, Stopping, Busy, DiskFull, NotUnderstood { member: 3 }][usize::from(choice)]);
+                writes.len()
+            ]),
+            5 => not_sent(),
+            6 => lost(),
+            7 => {
+                self.write(writes);
+                lost()
+            }
+            _ => {
+                self.write(writes);
+                Ok(vec![Ok(()); writes.len()])
+            }
+        }
+    }
+}
+
+async fn run(steps: Vec<(u8, u8)>) {
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let mut leader = Leader::of(&node);
+    let (mut writes, mut reads) = (BTreeMap::new(), Vec::new());
+    // Writes with an attempt that may have succeeded.
+    let mut doubtful = BTreeSet::new();
+    for (step, choice) in steps {
+        leader.send_heartbeat();
+        match step {
+            0..=2 => {
+                let ((reply, response), command) = (oneshot::channel(), Bytes::from(writes.len().to_string()));
+                writes.insert(command.clone(), response);
+                node.requests.try_send(Request::Write { command, reply }).unwrap();
+            }
+            3 => {
+                let (reply, response) = oneshot::channel();
+                reads.push(response);
+                node.requests.try_send(Request::Read { reply }).unwrap();
+            }
+            4..=6 => {
+                if let Ok(Forwarded::Writes(writes, reply)) = node.forwarded.try_recv() {
+                    // After a leader change, the node no longer waits for the response.
+                    let is_heard = reply.send(leader.respond(choice, &writes)).is_ok();
+                    if !is_heard || choice > 5 {
+                        doubtful.extend(writes.into_iter().map(|(_, command)| command));
+                    }
+                }
+            }
+            7 => leader.commit(),
+            _ => leader.replace(choice % 2 == 0),
+        }
+        // Time for a group commit, and sometimes for a tick.
+        sleep(TICK / 8 + TICK * u32::from(choice / 9)).await;
+    }
+    sleep(REQUEST_TIMEOUT + 3 * TICK).await;
+    while let Ok(Forwarded::Writes(writes, _)) = node.forwarded.try_recv() {
+        doubtful.extend(writes.into_iter().map(|(_, command)| command));
+    }
+    for (command, mut response) in writes {
+        let is_logged = leader.logged.contains(&command);
+        match response.try_recv().expect("each write has a response") {
+            Ok(_) => assert!(is_logged, "{command:?} was applied, but is in no log"),
+            Err(Failure::Rejected(_)) => assert!(!is_logged, "{command:?} was rejected, but is in a log"),
+            Err(Failure::Unknown) => assert!(doubtful.contains(&command), "{command:?} is certainly in no log"),
+        }
+    }
+    assert!(reads.iter_mut().all(|response| response.try_recv().is_ok()), "each read has a response");
+    let queues = node.status().await.queues;
+    let counts = (queues.proposals, queues.proposed_bytes, queues.reads, queues.unapplied_bytes);
+    assert_eq!(counts, (0, 0, 0, 0), "nothing waits any more");
+}
+
+/// Leaders reject writes, lose responses and lose their logs. Each request gets one correct
+/// response, and all queues end up empty.
+fn check_random_requests(cases: u32) {
+    let config = ProptestConfig::with_cases(cases);
+    proptest!(config, |(steps in prop::collection::vec((0..9u8, 0..10u8), 1..60))| {
+        let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(run(steps));
+    });
+}
+
+#[test]
+fn each_request_gets_one_correct_response() {
+    check_random_requests(64);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_each_request_gets_one_correct_response() {
+    check_random_requests(256);
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_command_is_rejected() {
+    let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
+    node.lead().await;
+    let (rejected, accepted) =
+        tokio::join!(node.handle.write(Bytes::from_static(b"invalid")), node.handle.write(Bytes::from_static(b"x")));
+    assert_eq!((rejected, accepted.is_ok()), (Err(Failure::Rejected(Rejection::NotUnderstood { member: 1 })), true));
+}
+
+impl TestNode {
+    /// Returns the responses to writes that member 2 forwards.
+    async fn forwarded_writes(&self, proposals: Vec<(RequestId, Bytes)>) -> Vec<Result<(), Rejection>> {
+        let (reply, response) = oneshot::channel();
+        self.others.emit(Event::Propose { from: 2, proposals, reply });
+        response.await.unwrap()
+    }
+}
+
+/// Results are in request order, whichever writes the leader rejects.
+#[tokio::test(start_paused = true)]
+async fn leader_responds_to_each_forwarded_write() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    node.lead().await;
+    let commit = node.status().await.commit;
+    let request = |node, counter| RequestId { node, boot: 1, counter };
+    let command = Bytes::from_static(b"x");
+    let outcomes = node.forwarded_writes(vec![
+        (request(2, 1), command.clone()),
+        (request(2, 2), Bytes::from_static(b"invalid")),
+        (request(2, 3), vec![7; 5000].into()),
+        (request(2, 4), command.clone()),
+    ]);
+    let not_understood = Err(Rejection::NotUnderstood { member: 1 });
+    assert_eq!(outcomes.await, [Ok(()), not_understood, Ok(()), Ok(())]);
+    let in_other_name = node.forwarded_writes(vec![(request(2, 5), command.clone()), (request(3, 1), command)]);
+    assert_eq!(in_other_name.await, [not_understood; 2]);
+    sleep(TICK).await;
+    assert_eq!((node.status().await.commit, node.handle.read_stale(|state| state.count)), (commit + 3, 3));
+    let too_large = node.forwarded_writes(vec![(request(2, 5), vec![7; 64 << 10].into())]);
+    assert_eq!(too_large.await, [Err(Rejection::Busy)], "the log has no space for it now");
+}
+
+/// Another member may have free space. Clients are told why their writes fail.
+#[tokio::test(start_paused = true)]
+async fn full_disk_transfers_leadership() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    node.lead().await;
+    node.disk.set_capacity(Some(node.disk.used_bytes()));
+    let write = || node.handle.write(Bytes::from(vec![7; 4 << 10]));
+    for _ in 0..40 {
+        drop(write().await);
+    }
+    node.leadership(|leader| leader != 1).await;
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull)));
+    node.disk.set_capacity(None);
+    sleep(Duration::from_secs(3)).await;
+    node.lead().await;
+    assert!(write().await.is_ok(), "there is space again");
+}
+
+/// No other member can take over. Writes accepted before the disk filled up wait for space, and are
+/// then rejected.
+#[tokio::test(start_paused = true)]
+async fn waiting_writes_are_rejected_on_full_disk() {
+    let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
+    node.lead().await;
+    node.disk.set_capacity(Some(node.disk.used_bytes()));
+    // The log has space for one of them, and for another one in the spare segment.
+    let write = || node.handle.write(Bytes::from(vec![7; 40 << 10]));
+    let start = Instant::now();
+    assert!(write().await.is_ok() && write().await.is_ok());
+    assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull)));
+    assert!(start.elapsed() < 10 * TICK, "{:?}", start.elapsed());
+    let request = RequestId { node: 2, boot: 1, counter: 1 };
+    let forwarded = node.forwarded_writes(vec![(request, Bytes::from_static(b"x"))]);
+    assert_eq!(forwarded.await, [Err(Rejection::DiskFull)]);
+}
+
+/// Another follower's exit says nothing about the leader.
+#[tokio::test(start_paused = true)]
+async fn leader_stays_while_other_follower_restarts() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let leader = Leader::of(&node);
+    node.leadership(|leader| leader != 0).await;
+    let (leads, other) = (node.status().await.leader, 2 + leader.term % 2);
+    assert_eq!(leads, other);
+    node.others.emit(Event::ConnectionRefused { peer: 5 - leads });
+    for _ in 0..5 {
+        sleep(TICK).await;
+        assert_eq!(node.status().await.leader, leads);
+    }
+}
+
+/// Raft would continue to send entries that do not arrive.
+#[tokio::test(start_paused = true)]
+async fn unreachable_follower_is_probed() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    node.lead().await;
+    for expected in [ProgressState::Replicate, ProgressState::Probe] {
+        let members = node.status().await.members;
+        assert_eq!(members[2].progress.as_ref().unwrap().state, expected);
+        node.others.emit(Event::Unreachable { peer: 3 });
+        sleep(TICK / 10).await;
+    }
+}
+
+/// A leader is deposed under load and reelected. No state from its first term may remain.
+#[tokio::test(start_paused = true)]
+async fn leader_that_returns_behaves_like_a_new_one() {
+    fn start_write(node: &TestNode) -> JoinHandle<Result<(), Failure>> {
+        let handle = node.handle.clone();
+        tokio::spawn(async move { handle.write(Bytes::from_static(b"x")).await.map(drop) })
+    }
+    /// Waits for the in-flight writes, then measures the latency of new ones.
+    async fn measure(node: &TestNode, in_flight: Vec<JoinHandle<Result<(), Failure>>>) -> Vec<Duration> {
+        for write in in_flight {
+            write.await.unwrap().unwrap();
+        }
+        let mut times = Vec::new();
+        for count in [1, 1, 1, 8, 8, 1] {
+            let start = Instant::now();
+            for write in (0..count).map(|_| start_write(node)).collect::<Vec<_>>() {
+                write.await.unwrap().unwrap();
+            }
+            node.handle.barrier().await.unwrap();
+            times.push(start.elapsed());
+        }
+        times
+    }
+    let node = TestNode::leader().await;
+    // Many writes are in flight when it loses its leadership.
+    node.others.state().up.clear();
+    let in_flight = (0..300).map(|_| start_write(&node)).collect();
+    sleep(TICK).await;
+    Leader::of(&node).replace_log_of(&node, 500).await;
+    assert_ne!(node.handle.leadership().leader, 1);
+    node.others.state().up.extend(2..=9);
+    let returned = measure(&node, in_flight).await;
+    let node = node.restart(Policy::default()).await;
+    node.lead().await;
+    let in_flight = (0..300).map(|_| start_write(&node)).collect();
+    assert_eq!(returned, measure(&node, in_flight).await);
+}
+
+/// The third member may be unreachable for the successor, for example just after a restart.
+#[tokio::test(start_paused = true)]
+async fn stopping_leader_votes_for_its_successor() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    node.lead().await;
+    node.others.state().up.clear();
+    node.stop.cancel();
+    sleep(TICK / 10).await;
+
+    let transfer = node.others.state().last_sent.clone().unwrap();
+    let NodeStatus { term, commit, .. } = node.status().await;
+    let mut request = response_to(&transfer, MessageType::MsgRequestVote, commit);
+    (request.term, request.log_term, request.context) = (term + 1, term, raft::CAMPAIGN_TRANSFER.into());
+    node.others.deliver(request);
+    node.node.await.unwrap().unwrap();
+    let vote = node.others.state().last_sent.clone().unwrap();
+    assert_eq!((vote.get_msg_type(), vote.reject), (MessageType::MsgRequestVoteResponse, false));
+}
+
+/// Without a leader, all writes stay in flight until they time out.
+#[tokio::test(start_paused = true)]
+async fn limit_on_writes_in_flight_follows_the_memory() {
+    let command = Bytes::from(vec![7; 1 << 20]);
+    for (memory_mib, limit_mib) in [(8, 8), (32, 32), (1024, 64)] {
+        let policy = Policy { memory_bytes_max: memory_mib << 20, ..Policy::default() };
+        let node = TestNode::start(&MemoryDisk::new(), 3, policy);
+        assert_eq!(node.handle.in_flight_bytes_max(), limit_mib << 20);
+        let write = || timeout(Duration::from_millis(1), node.handle.write(command.clone()));
+        for _ in 0..=limit_mib {
+            write().await.expect_err("the write waits for a leader");
+        }
+        assert_eq!(write().await, Ok(Err(Failure::Rejected(Rejection::Busy))));
+    }
+}
