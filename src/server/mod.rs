@@ -74,7 +74,7 @@ impl Server {
         let start = Supervisor::start(config, |setup| async move {
             // The log: a raft node with its WAL and its peers. It reads writes from the propose
             // channel, and sends each committed one into the commit channel, to the store. `wire`
-            // in crates/log/src/replica/wiring.rs creates both channels.
+            // in crates/log/src/wiring.rs creates both channels.
             let (log, ports, advertised) = setup.open().await?;
             let log = log.start()?;
             let proposals = log.handle();

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftkv_channels::Writes;
 use raftkv_cluster::BOOTSTRAP;
-use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
+use raftkv_log::testing::apply_entry;
+use raftkv_log::{Entry, StateMachine};
 use raftkv_store::{Store, store};
 use raftkv_wal::snapshot::{Meta, Snapshots};
 

@@ -112,23 +112,34 @@
 //! The feature also exposes the internal modules to raftkv's simulation. Those are not part of the
 //! supported interface.
 
-// Test builds export the internal modules, so these lints run only in the production build.
+// A debug build exports private parts to the tests, so these lints run only in a release build.
 #![cfg_attr(
     not(any(debug_assertions, feature = "testing")),
     warn(missing_docs, unnameable_types, clippy::missing_errors_doc)
 )]
 #![warn(clippy::disallowed_types)]
 
+mod apply;
+mod backup;
+mod data_dir;
+mod disk_usage;
+mod handle;
+pub mod offline;
+mod options;
 mod replica;
+mod seen;
+mod snapshot_files;
+mod startup;
 mod state_machine;
+mod wiring;
 
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[doc(hidden)]
-#[path = "../testing/internal.rs"]
-pub mod internal;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/cluster.rs"]
 mod test_cluster;
+#[cfg(any(debug_assertions, feature = "testing"))]
+#[doc(hidden)]
+#[path = "../testing/exports.rs"]
+pub mod testing;
 
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[doc(hidden)]
@@ -152,11 +163,14 @@ pub use raftkv_wal::locked_disk::Durability;
 pub use raftkv_wal::mark::{Mark, Marked, Operation, Remedy};
 pub use raftkv_wal::snapshot::MAGIC as SNAPSHOT_MAGIC;
 pub use raftkv_wal::{Error as WalError, SEGMENT_BYTES_MIN};
-pub use replica::startup::{ListenError, listen_for_peers};
-pub use replica::{
-    ApplyStopped, Backup, DiskUsage, Handle, MemoryProbe, Options, Owner, Prepared, Replica, StartError, Startup,
-    Stopped, offline, owner,
-};
-pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
+
+pub use self::apply::ApplyStopped;
+pub use self::backup::Backup;
+pub use self::disk_usage::DiskUsage;
+pub use self::handle::Handle;
+pub use self::options::{MemoryProbe, Options, Owner, StartError, Startup, owner};
+pub use self::replica::{Prepared, Replica, Stopped};
+pub use self::startup::{ListenError, listen_for_peers};
+pub use self::state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(debug_assertions, feature = "testing"))]
-pub use test_cluster::TestCluster;
+pub use self::test_cluster::TestCluster;

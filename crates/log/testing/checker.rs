@@ -11,7 +11,7 @@ use raftkv_channels::{Commit, CommitReceiver, WriteSnapshot};
 use raftkv_cluster::BOOTSTRAP;
 use tokio::sync::oneshot;
 
-use crate::replica::apply::Applier;
+use crate::apply::Applier;
 use crate::state_machine::StateMachine;
 
 const SNAPSHOT_FAILS: &str = "the snapshot cannot be written. The function that `snapshot` returns must succeed for \

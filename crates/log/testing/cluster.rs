@@ -27,10 +27,10 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use self::checker::{Checker, Difference, difference};
-use crate::replica::Handle;
-use crate::replica::data_dir::{DataDir, Opened};
-use crate::replica::wiring::{WireOptions, Wired, wire};
+use crate::Handle;
+use crate::data_dir::{DataDir, Opened};
 use crate::state_machine::StateMachine;
+use crate::wiring::{WireOptions, Wired, wire};
 
 /// How long a new member may take to become a voter.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);

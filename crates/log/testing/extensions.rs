@@ -7,7 +7,7 @@ use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_net::Tls;
 use tokio::sync::{mpsc, watch};
 
-use crate::replica::apply::{SharedState, View};
+use crate::apply::{SharedState, View};
 use crate::{Entry, Handle, PeerUrl, StateMachine};
 
 impl<'a> Entry<'a> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use raftkv_base::rare_paths::count_reached;
 use raftkv_cluster::BOOTSTRAP;
-use raftkv_log::internal::replica::data_dir::{DataDir, SET_ASIDE};
+use raftkv_log::testing::{DataDir, SET_ASIDE};
 use raftkv_store::Store;
 use raftkv_wal::disk_memory::MemoryDisk;
 

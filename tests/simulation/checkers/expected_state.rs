@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raftkv_channels::{RequestId, Writes};
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
-use raftkv_log::internal::replica::WINDOW_SIZE;
+use raftkv_log::testing::WINDOW_SIZE;
 use raftkv_log::{Entry, StateMachine};
 use raftkv_store::command::{Command, Envelope};
 use raftkv_store::store::{CommandResult, HISTORY_BYTES_MIN, State, read_snapshot};

@@ -4,7 +4,7 @@
 //! fault leads to it.
 
 use raftkv_base::rare_paths::count_reached;
-use raftkv_log::internal::replica::startup::decision::WaitsFor;
+use raftkv_log::testing::startup::decision::WaitsFor;
 
 use crate::reached::Counts;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
-use raftkv_log::internal::replica::data_dir::{DataDir, Opened, SET_ASIDE};
-use raftkv_log::internal::replica::startup::address::Machine;
-use raftkv_log::internal::replica::startup::decision::WaitsFor;
-use raftkv_log::internal::replica::startup::environment::Environment;
-use raftkv_log::internal::replica::startup::{self, Started};
+use raftkv_log::testing::startup::Started;
+use raftkv_log::testing::startup::address::Machine;
+use raftkv_log::testing::startup::decision::WaitsFor;
+use raftkv_log::testing::startup::environment::Environment;
+use raftkv_log::testing::{DataDir, Opened, SET_ASIDE, startup};
 use raftkv_log::{Change, ChangeFailure, JoinRequest, Member, PeerUrl, StartError};
 use raftkv_node::Stopped;
 use raftkv_store::Store;

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_cluster::BOOTSTRAP;
-use raftkv_log::internal::replica::Applier;
-use raftkv_log::internal::replica::data_dir::DataDir;
-use raftkv_log::internal::replica::startup::decision::WaitsFor;
 use raftkv_log::offline::new_cluster::NewCluster;
+use raftkv_log::testing::startup::decision::WaitsFor;
+use raftkv_log::testing::{Applier, DataDir};
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
 use raftkv_store::Store;
 use raftkv_store::store::State;

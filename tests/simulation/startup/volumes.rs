@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use raftkv_log::internal::replica::startup::decision::WaitsFor;
+use raftkv_log::testing::startup::decision::WaitsFor;
 use raftkv_wal::disk_memory::MemoryDisk;
 use tokio::time::sleep;
 

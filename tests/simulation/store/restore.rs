@@ -10,8 +10,8 @@ use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use raftkv_channels::{RequestId, Writes};
-use raftkv_log::internal::state_machine::{Entry, StateMachine, apply_entry};
-use raftkv_log::{Stamp, Timestamp};
+use raftkv_log::testing::apply_entry;
+use raftkv_log::{Entry, Stamp, StateMachine, Timestamp};
 use raftkv_store::Store;
 use raftkv_store::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, PasswordHash, Proof,

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_log::Profile;
-use raftkv_log::internal::replica::data_dir::{DataDir, Opened};
-use raftkv_log::internal::replica::wiring::WireOptions;
 use raftkv_log::settings::{MemberSettings, Setting};
+use raftkv_log::testing::{DataDir, Opened, WireOptions};
 use raftkv_node as node;
 use raftkv_node::Policy;
 use raftkv_store::Store;

@@ -26,8 +26,9 @@ use raftkv_channels::{
 use raftkv_cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits};
-use raftkv_log::internal::replica::{Applier, Handle};
+use raftkv_log::Handle;
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
+use raftkv_log::testing::Applier;
 use raftkv_memory_budget::Budget;
 use raftkv_store::store::{Results, State};
 use raftkv_store::testing::caller;

@@ -26,8 +26,7 @@ use raftkv_channels::{Change, ChangeFailure, Failure, Rejection, Request, Reques
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::NodeStatus;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, PeerUrl, Profile};
-use raftkv_log::internal::replica::data_dir::DataDir;
-use raftkv_log::internal::replica::wiring::{WireOptions, Wired, wire};
+use raftkv_log::testing::{DataDir, WireOptions, Wired, wire};
 use raftkv_log::{Error, Handle, StateMachine};
 use raftkv_node::fake_peers::{FakePeers, Forwarded, member, response_to};
 use raftkv_node::notice::Notice;

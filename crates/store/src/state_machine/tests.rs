@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use raftkv_channels::{Applied, Commit, RequestId, Writes, commits};
-use raftkv_log::internal::replica::Applier;
+use raftkv_log::testing::Applier;
 use tokio::sync::oneshot;
 
 use super::*;

@@ -1,7 +1,7 @@
 use std::borrow::Cow;
 
 use raftkv_channels::{Commit, Leadership, RequestId, Writes};
-use raftkv_log::internal::replica::Applier;
+use raftkv_log::testing::Applier;
 use tokio::sync::{mpsc, watch};
 use tokio::task::yield_now;
 use tokio::time::timeout;

@@ -25,8 +25,8 @@ use raftkv_wal::{Options, Recovered, Wal, set_aside};
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
-use super::apply::Applier;
-use super::options::{MemoryProbe, StartError};
+use crate::apply::Applier;
+use crate::options::{MemoryProbe, StartError};
 use crate::state_machine::StateMachine;
 
 /// The interval between progress messages during startup.

@@ -40,8 +40,8 @@ use self::decision::{Blocked, Step, UnsafeDirectory, WaitsFor};
 use self::environment::Environment;
 use self::monitor::{Monitor, Origin};
 use self::survey::Survey;
-use super::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
-use super::options::{StartError, Startup};
+use crate::data_dir::{DataDir, FormerMember, Opened, SET_ASIDE};
+use crate::options::{StartError, Startup};
 use crate::state_machine::StateMachine;
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.

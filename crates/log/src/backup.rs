@@ -12,7 +12,7 @@ use raftkv_wal as wal;
 use raftkv_wal::snapshot;
 use raftkv_wal::snapshot::Meta;
 
-use super::seen::SeenRequests;
+use crate::seen::SeenRequests;
 
 /// The state at one log position. It holds on to memory until it is written or dropped.
 pub struct Backup {

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::info;
 
-use crate::replica::options::StartError;
+use crate::options::StartError;
 
 /// Timeout for resolving a host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

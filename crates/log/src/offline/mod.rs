@@ -35,11 +35,11 @@ use raftkv_wal::{Recovered, set_aside};
 
 pub use self::log_tail::{EntryContent, LogTail};
 use self::new_cluster::NewCluster;
-use super::apply::Applier;
-use super::data_dir::DataDir;
-pub use super::data_dir::{SET_ASIDE, Salvaged};
-use super::options::StartError;
-use super::seen::SeenRequests;
+use crate::apply::Applier;
+use crate::data_dir::DataDir;
+pub use crate::data_dir::{SET_ASIDE, Salvaged};
+use crate::options::StartError;
+use crate::seen::SeenRequests;
 use crate::state_machine::StateMachine;
 
 /// The size of the first log segment of a new cluster.

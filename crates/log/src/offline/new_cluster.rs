@@ -17,9 +17,9 @@ use raftkv_wal::set_aside::SET_ASIDE;
 use raftkv_wal::snapshot::{Meta, Snapshots};
 use raftkv_wal::{Append, Wal, set_aside};
 
-use crate::replica::data_dir::Salvaged;
-use crate::replica::options::StartError;
-use crate::replica::seen::SeenRequests;
+use crate::data_dir::Salvaged;
+use crate::options::StartError;
+use crate::seen::SeenRequests;
 use crate::state_machine::StateMachine;
 
 /// Where and when a new cluster is created.

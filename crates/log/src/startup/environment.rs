@@ -20,7 +20,7 @@ use tracing::info;
 use super::address::Machine;
 use super::decision::WaitsFor;
 use super::listen::{adopt, listen, local_urls, routed_url};
-use crate::replica::options::{StartError, Startup};
+use crate::options::{StartError, Startup};
 
 /// What startup needs besides the disk. The simulation has its own implementation.
 pub trait Environment: Clone + Send + Sync + 'static {

@@ -19,8 +19,8 @@ use raftkv_wal::locked_disk::Durability;
 use raftkv_wal::mark::Mark;
 use raftkv_wal::{SEGMENT_BYTES_MIN, Wal};
 
-use super::apply::ApplyStopped;
-use super::disk_usage::DiskUsage;
+use crate::apply::ApplyStopped;
+use crate::disk_usage::DiskUsage;
 
 /// How to start a member. [`Options::new`] provides defaults.
 #[derive(Debug, Clone)]

@@ -19,7 +19,7 @@ use raftkv_channels::{Applied, Commit, CommitReceiver, ReadReply, Responder, Wri
 use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
 
-use super::seen::SeenRequests;
+use crate::seen::SeenRequests;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
 
 /// A slice ends with the entry at which it reaches this many writes.

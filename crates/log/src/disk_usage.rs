@@ -10,7 +10,7 @@ use raftkv_wal::identity::{LOG_DIR, SNAPSHOT_DIR};
 
 /// A data directory and the limits on its size.
 ///
-/// [`Options::disk_usage`](super::Options::disk_usage) returns it.
+/// [`Options::disk_usage`](crate::Options::disk_usage) returns it.
 #[derive(Debug, Clone)]
 pub struct DiskUsage {
     pub(super) data_dir: PathBuf,

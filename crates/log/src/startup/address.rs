@@ -10,7 +10,7 @@ use raftkv_cluster::{Member, PeerUrl, format_members};
 
 use super::decision::WaitsFor::Address;
 use super::decision::{Blocked, wait};
-use crate::replica::options::{StartError, Startup};
+use crate::options::{StartError, Startup};
 
 /// How this machine can be addressed.
 #[derive(Debug, Clone, Default)]

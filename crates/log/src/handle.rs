@@ -20,8 +20,8 @@ use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
-use super::apply::View;
-use super::backup::Backup;
+use crate::apply::View;
+use crate::backup::Backup;
 use crate::state_machine::StateMachine;
 
 /// How long the first stale reads after a restart wait for a leader.

@@ -27,7 +27,7 @@ use raftkv_wal::mark::Marked;
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
-use crate::replica::options::{StartError, Startup};
+use crate::options::{StartError, Startup};
 
 /// What is left of a data directory that is corrupt, has lost entries, or was replaced.
 #[derive(Debug, Clone)]

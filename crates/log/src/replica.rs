@@ -5,18 +5,6 @@
 //! [`Prepared::start`] then spawns two tasks: the *node* runs raft, and the *applier* applies the
 //! committed entries to the state machine.
 
-pub(crate) mod apply;
-mod backup;
-pub mod data_dir;
-mod disk_usage;
-mod handle;
-pub mod offline;
-mod options;
-mod seen;
-mod snapshot_files;
-pub mod startup;
-pub mod wiring;
-
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -36,21 +24,15 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-pub use self::apply::ApplyStopped;
-#[cfg(any(debug_assertions, feature = "testing"))]
-pub use self::apply::{Applier, View};
-pub use self::backup::Backup;
-use self::data_dir::DataDir;
-pub use self::disk_usage::DiskUsage;
-pub use self::handle::Handle;
-pub use self::options::{MemoryProbe, Options, Owner, StartError, Startup, owner};
-#[cfg(any(debug_assertions, feature = "testing"))]
-pub use self::seen::WINDOW_SIZE;
-use self::snapshot_files::SnapshotDirectory;
-use self::startup::Started;
-use self::startup::environment::RealEnvironment;
-use self::wiring::{WireOptions, Wired, wire};
+use crate::apply::ApplyStopped;
+use crate::data_dir::DataDir;
+use crate::handle::Handle;
+use crate::options::{Options, StartError};
+use crate::snapshot_files::SnapshotDirectory;
+use crate::startup::Started;
+use crate::startup::environment::RealEnvironment;
 use crate::state_machine::StateMachine;
+use crate::wiring::{WireOptions, Wired, wire};
 
 /// Why a running member stopped on its own.
 #[derive(Debug, thiserror::Error)]
@@ -196,7 +178,7 @@ impl<S: StateMachine> Prepared<S> {
         let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());
         let started: Started<S> = tokio::select! {
             biased;
-            started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
+            started = crate::startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
             // Stop waiting for a cluster if the volume with the real data is mounted late.
             error = data_dir.clone().watch(DataDir::check_path) => return Err(error.into()),
         };

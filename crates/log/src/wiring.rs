@@ -17,9 +17,9 @@ use raftkv_wal::writer::Writer;
 use raftkv_wal::{Scrubber, Wal, writer};
 use tokio::sync::{mpsc, watch};
 
-use super::apply::Applier;
-use super::data_dir::Opened;
-use super::handle::Handle;
+use crate::apply::Applier;
+use crate::data_dir::Opened;
+use crate::handle::Handle;
 use crate::state_machine::StateMachine;
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.
