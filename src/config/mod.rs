@@ -451,7 +451,6 @@ impl Config {
             },
             tls,
             peer_listener: None,
-            memory_probe: None,
         }
     }
 

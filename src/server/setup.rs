@@ -10,7 +10,7 @@ use raftkv_base::blocking;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits};
 use raftkv_http::origin::OriginPolicy;
-use raftkv_log::{Handle, Options, Prepared};
+use raftkv_log::{Handle, Options, Prepared, internal};
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
 use raftkv_store::{Service, Store, settings};
@@ -64,7 +64,6 @@ impl Setup {
     pub async fn open(&self) -> Result<(Prepared<Store>, Ports, Advertised), Error> {
         let Setup { config, tls, .. } = self;
         let mut options = self.log_options();
-        options.memory_probe = self.meter.clone().map(memory::probe);
         if config.temporary {
             temporary::bind_peer_port(&mut options)?;
         }
@@ -73,8 +72,9 @@ impl Setup {
         let protections = self.check_data_dir(&mut options, &mut ports).await?;
 
         let _warning_task = self.meter.clone().map(memory::warn_during_start);
+        let replay_hook = self.meter.clone().map(memory::defragment_during_replay);
         // The log keeps the runtime on which it was opened for raft and the peer connections.
-        let opening = self.raft_runtime.spawn(Prepared::new(options, self.metrics.log.clone()));
+        let opening = self.raft_runtime.spawn(internal::prepare(options, self.metrics.log.clone(), replay_hook));
         // `during` awaits a step, and rejects clients if the start is slow. The first `?` is for
         // the ports, and the second for the step.
         let mut log = ports.during("opening the log or waiting for the cluster", blocking::finished(opening)).await??;

@@ -100,7 +100,7 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
     let initial_members = [member];
     let data_dir = DataDir {
         disk: Arc::new(PlainDisk::default()),
-        memory_probe: None,
+        replay_hook: None,
         path: "/data".into(),
         segment_bytes: SEGMENT_BYTES_MIN,
         // No snapshots: a separate thread writes them, and would run while instructions are

@@ -211,7 +211,7 @@ impl Directory {
             let Some(file) = if_exists(File::open(opened))? else { return Ok(None) };
             let size_bytes = file.metadata()?.len();
             // A verification must read the disk, and not the page cache.
-            raftkv_log::drop_from_page_cache(&file, size_bytes)?;
+            raftkv_wal::disk::drop_from_page_cache(&file, size_bytes)?;
             Ok(Some((size_bytes, read_chunks(file))))
         };
         let Some((size_bytes, mut chunks)) = step("read", &path, open).await? else { return Ok(None) };

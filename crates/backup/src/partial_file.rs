@@ -56,7 +56,7 @@ impl PartialFile {
     /// disk.
     pub fn sync(&mut self) -> io::Result<()> {
         self.file.as_file().sync_all()?;
-        raftkv_log::drop_from_page_cache(self.file.as_file(), self.size_bytes)?;
+        raftkv_wal::disk::drop_from_page_cache(self.file.as_file(), self.size_bytes)?;
         self.unsynced_bytes = 0;
         Ok(())
     }

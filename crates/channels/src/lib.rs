@@ -9,6 +9,7 @@
 mod change;
 pub mod clock;
 pub mod state_checks;
+pub mod usage;
 mod writes;
 
 use std::sync::Arc;

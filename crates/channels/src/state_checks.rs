@@ -1,5 +1,4 @@
-//! What the applier, the node and the handles share about the integrity and the size of the local
-//! state.
+//! What the applier, the node and the handles share about the integrity of the local state.
 //!
 //! The applier records a hash of the state after each entry. The node, which runs raft, compares
 //! these hashes with those of its peers. If this member has diverged, the node sets a flag, and the
@@ -7,9 +6,8 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -23,20 +21,12 @@ const HASHES_MAX: usize = 16_384;
 #[derive(Debug, Default)]
 pub struct StateChecks {
     recent: Mutex<RecentHashes>,
-    /// The memory usage of the state, which a new member must be able to hold.
-    pub state_bytes: Arc<AtomicU64>,
-    /// The largest state that the member's memory can hold now, if the service reports it.
-    pub capacity_bytes: Mutex<Option<u64>>,
-    /// The memory usage of the log entries at the last tick.
-    pub log_bytes: AtomicU64,
     /// Writing a snapshot or a backup has found the state corrupt, so the node must verify it.
     pub needs_verification: AtomicBool,
     /// The member has just restarted, and no leader has compared its log yet.
     pub is_unconfirmed: AtomicBool,
     /// The state contradicts the cluster's, so that no client may see it.
     pub has_diverged: AtomicBool,
-    /// The directories with files that the member has set aside.
-    pub set_aside: Mutex<Vec<PathBuf>>,
 }
 
 #[derive(Debug, Default)]

@@ -15,6 +15,7 @@ use raftkv_base::rare_paths::{Threshold, count_reached};
 use raftkv_channels as channel;
 use raftkv_channels::clock::Clock;
 use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::usage::Usage;
 use raftkv_channels::{Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
 use raftkv_cluster::ClusterId;
 use tokio::sync::{oneshot, watch};
@@ -37,6 +38,7 @@ pub struct SharedState<S> {
     changes: watch::Receiver<()>,
     pub(super) clock: Arc<Clock>,
     pub(crate) checks: Arc<StateChecks>,
+    pub(crate) usage: Arc<Usage>,
 }
 
 impl<S> SharedState<S> {
@@ -96,7 +98,15 @@ impl<S: StateMachine> Applier<S> {
         let state = RwLock::new(state);
         let is_joining = AtomicBool::new(false);
         let cluster_id = OnceLock::new();
-        let view = Arc::new(SharedState { state, cluster_id, is_joining, changes, clock, checks: Arc::default() });
+        let view = Arc::new(SharedState {
+            state,
+            cluster_id,
+            is_joining,
+            changes,
+            clock,
+            checks: Arc::default(),
+            usage: Arc::default(),
+        });
         Applier { view, seen: Mutex::default(), changed }
     }
 
@@ -280,7 +290,7 @@ impl<S: StateMachine> Applier<S> {
     /// Tells the node the hash and the size of the state after an entry or a snapshot.
     fn record(&self, index: u64, state: &S) {
         self.view.checks.record(index, state.state_hash());
-        self.view.checks.state_bytes.store(state.size_bytes(), Ordering::Relaxed);
+        self.view.usage.state_bytes.store(state.size_bytes(), Ordering::Relaxed);
     }
 
     /// Notifies watchers and clients. Call it after releasing the lock, when the writes are

@@ -5,13 +5,14 @@
 //! sets its files aside in a subdirectory, and rejoins under a new ID. To *salvage* is to read as
 //! much as possible from files that may be corrupt.
 
+use std::any::Any;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
-use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::usage::Usage;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use raftkv_node::{Policy, Replay, Stopped};
@@ -26,7 +27,7 @@ use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use crate::apply::Applier;
-use crate::options::{MemoryProbe, StartError};
+use crate::options::StartError;
 use crate::state_machine::StateMachine;
 
 /// The interval between progress messages during startup.
@@ -35,11 +36,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A snapshot of this size takes seconds to read, so startup logs a message first.
 const LARGE_BYTES: u64 = 64 << 20;
 
-/// While startup applies the log, it checks whether to defragment the state after this many bytes
-/// of entries, or after `1 / PROBE_DIVISOR` of the state's size if that is more. A larger state
-/// takes longer to defragment, so it is checked less often.
-const PROBE_BYTES_MIN: Threshold<u64> = Threshold { normal: 8 << 20, tiny: 1 << 10 };
-const PROBE_DIVISOR: u64 = 4;
+/// The [`ReplayHook`] runs after this many bytes of entries, or after `1 / HOOK_DIVISOR` of the
+/// state's size if that is more. A larger state takes longer to defragment, so it runs less often.
+const HOOK_BYTES_MIN: Threshold<u64> = Threshold { normal: 8 << 20, tiny: 1 << 10 };
+const HOOK_DIVISOR: u64 = 4;
 
 const MARK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -53,8 +53,23 @@ pub struct DataDir {
     pub path: PathBuf,
     pub segment_bytes: u64,
     pub policy: Policy,
-    pub memory_probe: Option<MemoryProbe>,
+    pub replay_hook: Option<ReplayHook>,
     pub metrics: Arc<Metrics>,
+}
+
+/// Runs at intervals while a start replays the log. The server defragments its store in it.
+#[derive(Clone)]
+pub struct ReplayHook(Arc<ChangeState>);
+
+/// A data directory does not know the type of its state.
+type ChangeState = dyn Fn(&mut dyn Any) + Send + Sync;
+
+impl ReplayHook {
+    /// `hook` must not alter anything that a command, a reader or a snapshot can see. The replay
+    /// panics if the member's state machine is not an `S`.
+    pub fn new<S: StateMachine>(hook: impl Fn(&mut S) + Send + Sync + 'static) -> Self {
+        ReplayHook(Arc::new(move |state| hook(state.downcast_mut().expect("the hook is for this state machine"))))
+    }
 }
 
 /// An open data directory, with the state as of the last entry that is known to be committed.
@@ -210,11 +225,11 @@ impl DataDir {
 
     /// Waits until the path no longer leads to the files with this identity. Meanwhile, it keeps
     /// the list of the files that were set aside current.
-    pub async fn watch_files(self, identity: Identity, checks: Arc<StateChecks>) -> wal::Error {
+    pub async fn watch_files(self, identity: Identity, usage: Arc<Usage>) -> wal::Error {
         let check = move |DataDir { disk, path, .. }: &DataDir| {
             // After an error, the last list is the best one until the next attempt.
             if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
-                *checks.set_aside.lock() = dirs;
+                *usage.set_aside.lock() = dirs;
             }
             identity.check_owner(disk.as_ref(), path)
         };
@@ -473,19 +488,17 @@ impl DataDir {
         let view = applier.view();
         let last = recovered.entries.last();
         let mut logged = Instant::now();
-        let mut unprobed_bytes = 0;
+        let mut bytes_since_hook = 0;
         for entry in recovered.entries.read() {
             let entry = entry?;
-            unprobed_bytes += entry.data.len() as u64;
+            bytes_since_hook += entry.data.len() as u64;
             applier.apply(replay.take(entry)?)?;
 
-            if let Some(MemoryProbe(is_short)) = &self.memory_probe
-                && unprobed_bytes >= PROBE_BYTES_MIN.get().max(view.state().size_bytes() / PROBE_DIVISOR)
+            if let Some(ReplayHook(hook)) = &self.replay_hook
+                && bytes_since_hook >= HOOK_BYTES_MIN.get().max(view.state().size_bytes() / HOOK_DIVISOR)
             {
-                unprobed_bytes = 0;
-                if is_short() {
-                    view.state_mut().defragment();
-                }
+                bytes_since_hook = 0;
+                hook(&mut *view.state_mut());
             }
             if logged.elapsed() >= PROGRESS_INTERVAL {
                 logged = Instant::now();

@@ -14,7 +14,7 @@ use raftkv_channels::clock::Timestamp;
 use raftkv_channels::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Rejection, Request};
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::settings::SharedSettings;
-use raftkv_cluster::status::{Lags, NodeStatus, Positions, Verification};
+use raftkv_cluster::status::{NodeStatus, Verification};
 use raftkv_cluster::{ClusterId, PeerUrl};
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -79,12 +79,6 @@ impl<S: StateMachine> Handle<S> {
         response.await.unwrap_or(Err(Failure::Unknown))
     }
 
-    /// Returns the size of the writes in flight above which this member rejects further ones with
-    /// [`Rejection::Busy`].
-    pub fn in_flight_bytes_max(&self) -> u64 {
-        self.in_flight_bytes_max
-    }
-
     /// Performs a linearizable read: `read` sees every write that any member acknowledged before
     /// this call. Writes wait while `read` runs.
     ///
@@ -101,25 +95,6 @@ impl<S: StateMachine> Handle<S> {
     /// `read` runs under a lock: writes wait for it, and a nested read can deadlock.
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
         read(&self.view.state())
-    }
-
-    /// Changes how the local state is laid out in memory, for example to defragment it.
-    ///
-    /// `change` must not alter anything that a command, a reader or a snapshot can see. Otherwise
-    /// the members diverge. Reads and writes wait while it runs.
-    pub fn reorganize<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
-        change(&mut self.view.state_mut())
-    }
-
-    /// Returns the memory usage of the log entries at the last tick.
-    pub fn memory_bytes(&self) -> u64 {
-        self.view.checks.log_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Sets the largest [`StateMachine::size_bytes`] that this member's memory can hold now. All
-    /// members see it in [`Handle::positions`]. The log does not enforce it.
-    pub fn report_capacity(&self, bytes: u64) {
-        *self.view.checks.capacity_bytes.lock() = Some(bytes);
     }
 
     /// Whether this member has joined a cluster, and has not yet applied the entry or snapshot that
@@ -240,21 +215,6 @@ impl<S: StateMachine> Handle<S> {
         Ok(Backup::new(copy, write_data, self.view.checks.clone()))
     }
 
-    /// Returns how far each member is behind the leader, or `None` if no leader responds.
-    pub async fn lags(&self) -> Option<Lags> {
-        self.ask(|reply| Request::Lags { reply }).await.ok()?
-    }
-
-    /// Returns the position of this member, and of each other one that responds within 1 s. It
-    /// needs no quorum.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node is overloaded or has stopped.
-    pub async fn positions(&self) -> Result<Positions, Rejection> {
-        self.ask(|reply| Request::Positions { reply }).await
-    }
-
     /// Makes all members verify their memory and their files now, and compare their hashes. It
     /// needs no quorum, and takes as long as the slowest member needs to read its files.
     ///
@@ -329,7 +289,10 @@ impl<S: StateMachine> Handle<S> {
         self.ask(|reply| Request::Describe { reply }).await.map(Report::Member)
     }
 
-    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request<S::Output>) -> Result<T, Rejection> {
+    pub(crate) async fn ask<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<T>) -> Request<S::Output>,
+    ) -> Result<T, Rejection> {
         let (reply, response) = oneshot::channel();
         self.send(request(reply))?;
         response.await.map_err(|_| Rejection::Stopping)

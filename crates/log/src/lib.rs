@@ -124,6 +124,8 @@ mod backup;
 mod data_dir;
 mod disk_usage;
 mod handle;
+#[doc(hidden)]
+pub mod internal;
 pub mod offline;
 mod options;
 mod replica;
@@ -141,9 +143,6 @@ mod test_cluster;
 #[path = "../testing/exports.rs"]
 pub mod testing;
 
-#[cfg(any(debug_assertions, feature = "testing"))]
-#[doc(hidden)]
-pub use raftkv_channels::clock::Stamp;
 pub use raftkv_channels::clock::Timestamp;
 pub use raftkv_channels::{
     Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, Fitness, JoinRequest, Leadership,
@@ -157,8 +156,6 @@ pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSource
 pub use raftkv_node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_transport::{VersionedReport, discover};
 pub use raftkv_wal::disk::DiskError;
-#[doc(hidden)]
-pub use raftkv_wal::disk::drop_from_page_cache;
 pub use raftkv_wal::locked_disk::Durability;
 pub use raftkv_wal::mark::{Mark, Marked, Operation, Remedy};
 pub use raftkv_wal::snapshot::MAGIC as SNAPSHOT_MAGIC;
@@ -168,7 +165,7 @@ pub use self::apply::ApplyStopped;
 pub use self::backup::Backup;
 pub use self::disk_usage::DiskUsage;
 pub use self::handle::Handle;
-pub use self::options::{MemoryProbe, Options, Owner, StartError, Startup, owner};
+pub use self::options::{Options, Owner, StartError, Startup, owner};
 pub use self::replica::{Prepared, Replica, Stopped};
 pub use self::startup::{ListenError, listen_for_peers};
 pub use self::state_machine::{Entry, Error, StateMachine, snapshot_round_trip};

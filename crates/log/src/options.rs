@@ -1,10 +1,10 @@
 //! Startup options and errors.
 
+use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use raftkv_channels::{ChangeFailure, Conflict};
 use raftkv_cluster::settings::{MemberSettings, TooSmall};
@@ -52,19 +52,6 @@ pub struct Options {
     ///
     /// To use a free port, bind port 0, and put the socket's address in [`Startup::advertise`].
     pub peer_listener: Option<Arc<TcpListener>>,
-    /// Tells the member when to [defragment](crate::StateMachine::defragment) the state while it
-    /// replays its log. Without a probe, it never does.
-    pub memory_probe: Option<MemoryProbe>,
-}
-
-/// A function that returns whether memory is short.
-#[derive(Clone)]
-pub struct MemoryProbe(pub Arc<dyn Fn() -> bool + Send + Sync>);
-
-impl fmt::Debug for MemoryProbe {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("MemoryProbe")
-    }
 }
 
 /// How a member finds its address and its cluster. The default is a single node on loopback.
@@ -132,7 +119,6 @@ impl Options {
             is_last_resort: false,
             tls: Tls::default(),
             peer_listener: None,
-            memory_probe: None,
         }
     }
 

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::apply::ApplyStopped;
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, ReplayHook};
 use crate::handle::Handle;
 use crate::options::{Options, StartError};
 use crate::snapshot_files::SnapshotDirectory;
@@ -162,7 +162,15 @@ impl<S: StateMachine> Prepared<S> {
     /// # Panics
     ///
     /// Panics outside of a Tokio runtime with I/O and timers enabled.
-    pub async fn new(mut options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
+    pub async fn new(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
+        Prepared::open(options, metrics, None).await
+    }
+
+    pub(crate) async fn open(
+        mut options: Options,
+        metrics: Arc<Metrics>,
+        replay_hook: Option<ReplayHook>,
+    ) -> Result<Self, StartError> {
         options.validate()?;
         wal::reject_directory_of_0_2(&RealDisk, &options.data_dir)?;
         let lock = lock(&options).await?;
@@ -171,7 +179,7 @@ impl<S: StateMachine> Prepared<S> {
             path: options.data_dir.clone(),
             segment_bytes: options.segment_bytes,
             policy: options.snapshots.clone(),
-            memory_probe: options.memory_probe.clone(),
+            replay_hook,
             metrics,
         };
 
@@ -252,7 +260,7 @@ impl<S: StateMachine> Prepared<S> {
             applied = opened.replay.applied(),
             "data directory open"
         );
-        let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().checks.clone());
+        let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().usage.clone());
 
         let seed = getrandom::u64().map_err(wal::Error::Random)?;
         let Options { tick, election_ticks, request_timeout, is_last_resort, tls, .. } = options;

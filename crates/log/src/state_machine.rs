@@ -124,13 +124,6 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         Timestamp::default()
     }
 
-    /// Frees the memory that deletions have left fragmented, without any visible change.
-    ///
-    /// It runs while a start replays the log, if
-    /// [`Options::memory_probe`](crate::Options::memory_probe) finds memory short. A running
-    /// service uses [`Handle::reorganize`](crate::Handle::reorganize).
-    fn defragment(&mut self) {}
-
     /// Runs before this restored state replaces the `old` one. Use it to carry over what a snapshot
     /// lacks, such as channels to the service's other tasks.
     fn on_replace(&mut self, _old: &Self) {}

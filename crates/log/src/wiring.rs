@@ -62,6 +62,7 @@ pub fn wire<S: StateMachine>(
     let own_urls = own_urls.into();
     let clock = view.clock.clone();
     let checks = view.checks.clone();
+    let usage = view.usage.clone();
     let scrubber = Scrubber::new(&wal, identity);
     let handle = Handle {
         id,
@@ -89,6 +90,7 @@ pub fn wire<S: StateMachine>(
         peer_events,
         snapshots,
         checks,
+        usage,
         scrubber,
         metrics,
     };

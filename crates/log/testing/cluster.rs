@@ -77,7 +77,7 @@ impl Machine {
     fn data_dir(&self) -> DataDir {
         DataDir {
             disk: Arc::new(self.disk.clone()),
-            memory_probe: None,
+            replay_hook: None,
             path: "/data".into(),
             segment_bytes: SEGMENT_BYTES_MIN,
             // Even in a short test, members restart and catch up from snapshots.

@@ -94,6 +94,7 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_channels as channel;
 use raftkv_channels::clock::{Clock, ClockRole};
 use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::usage::Usage;
 use raftkv_channels::{ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, Space, StateCopy};
 use raftkv_cluster::metrics::{Metrics, Reason};
 use raftkv_cluster::{ClusterId, Process};
@@ -178,6 +179,7 @@ pub struct NodeIo<A> {
     pub peer_events: mpsc::Receiver<transport::Event>,
     pub snapshots: Arc<Snapshots>,
     pub checks: Arc<StateChecks>,
+    pub usage: Arc<Usage>,
     pub scrubber: wal::Scrubber,
     pub metrics: Arc<Metrics>,
 }
@@ -214,6 +216,7 @@ pub struct Node<A> {
 
     rules: Rules,
     clock: Arc<Clock>,
+    usage: Arc<Usage>,
     peers: Box<dyn Peers>,
     peer_events: mpsc::Receiver<transport::Event>,
     metrics: Arc<Metrics>,
@@ -228,7 +231,7 @@ impl<A: Send + 'static> Node<A> {
         let metrics = io.metrics;
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
-        members.state_bytes = io.checks.state_bytes.clone();
+        members.state_bytes = io.usage.state_bytes.clone();
         if settings.is_last_resort {
             core.delay_campaigns();
         }
@@ -264,6 +267,7 @@ impl<A: Send + 'static> Node<A> {
             has_watchers: io.has_watchers,
             rules: io.rules,
             clock: io.clock,
+            usage: io.usage,
             peers: io.peers,
             peer_events: io.peer_events,
             metrics,
@@ -387,7 +391,7 @@ impl<A: Send + 'static> Node<A> {
         if self.core.is_leader() {
             self.clock.synchronize(self.peers.system_clocks());
         }
-        self.integrity.checks.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
+        self.usage.log_bytes.store(self.core.log_memory_bytes(), Ordering::Relaxed);
         self.wal.latency.tick();
         self.hung_disk.tick(&self.wal, &mut self.core, self.now);
         self.peer_table.note_health(self.settings.id, self.health());

@@ -63,7 +63,7 @@ impl<A: Send + 'static> Node<A> {
             },
             findings: self.integrity.findings.open_after(oldest_finding),
             verify_error: self.integrity.verifier.error.clone(),
-            set_aside: self.integrity.checks.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
+            set_aside: self.usage.set_aside.lock().iter().map(|dir| dir.display().to_string()).collect(),
         }
     }
 
@@ -155,7 +155,7 @@ impl<A: Send + 'static> Node<A> {
             log_terms: self.log_terms(),
             round_trip_seconds: to_leader.and_then(|peer| peer.round_trip_seconds),
             followers: followers.map(|(id, _)| id).collect(),
-            capacity_bytes: *self.integrity.checks.capacity_bytes.lock(),
+            capacity_bytes: *self.usage.capacity_bytes.lock(),
         }
     }
 

@@ -3,9 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
+use raftkv_channels::clock::Stamp;
 use raftkv_channels::{Commit, Request, RequestId, Responder, Writes};
 use raftkv_log::testing::Applier;
-use raftkv_log::{Handle, Stamp, Timestamp};
+use raftkv_log::{Handle, Timestamp};
 use raftkv_memory_budget::Budget;
 use tokio::sync::{mpsc, watch};
 

@@ -24,9 +24,9 @@ use std::{io, thread};
 
 use raftkv_base::LogThrottle;
 use raftkv_front_end::metrics::Metrics;
-use raftkv_log::MemoryProbe;
+use raftkv_log::internal::ReplayHook;
 use raftkv_memory_budget::Budget;
-use raftkv_store::Service;
+use raftkv_store::{Service, Store};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
@@ -41,11 +41,15 @@ const GROWTH_BYTES_PER_MILLI: u64 = 2 << 20;
 const INTERVAL_MIN: Duration = Duration::from_millis(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Returns a probe that tells the replay of the log when to defragment the store. A replay
+/// Returns a hook that defragments the store if memory is short while the log is replayed. A replay
 /// fragments the memory as the original writes did.
-pub fn probe(meter: Arc<Meter>) -> MemoryProbe {
+pub fn defragment_during_replay(meter: Arc<Meter>) -> ReplayHook {
     let no_clients = Budget::unlimited();
-    MemoryProbe(Arc::new(move || defragment::is_urgent(&meter.measure(&no_clients))))
+    ReplayHook::new(move |store: &mut Store| {
+        if defragment::is_urgent(&meter.measure(&no_clients)) {
+            store.defragment_at_once();
+        }
+    })
 }
 
 /// Returns a task that warns if the data outgrows the memory while it loads. Otherwise the kernel's

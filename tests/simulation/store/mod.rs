@@ -5,9 +5,10 @@ mod restore;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use raftkv_channels::clock::Stamp;
 use raftkv_channels::{RequestId, Writes};
 use raftkv_log::testing::apply_entry;
-use raftkv_log::{Entry, Stamp, StateMachine, Timestamp};
+use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
 use raftkv_store::command::{
     Block, Command, Compare, Envelope, JournalChange, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,

@@ -9,9 +9,10 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
+use raftkv_channels::clock::Stamp;
 use raftkv_channels::{RequestId, Writes};
 use raftkv_log::testing::apply_entry;
-use raftkv_log::{Entry, Stamp, StateMachine, Timestamp};
+use raftkv_log::{Entry, StateMachine, Timestamp};
 use raftkv_store::Store;
 use raftkv_store::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, PasswordHash, Proof,

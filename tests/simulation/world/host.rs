@@ -9,6 +9,7 @@ use std::time::Duration;
 use raftkv_cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_log::StartError;
 use raftkv_log::discovery::ClusterView;
+use raftkv_log::internal::ReplayHook;
 use raftkv_log::metrics::Metrics;
 use raftkv_log::testing::{DataDir, Opened};
 use raftkv_store::{Service, Store};
@@ -238,7 +239,7 @@ impl World {
         DataDir {
             disk: Arc::new(self.hosts[&id].disk.clone()),
             // Members that defragment must keep the same state as the others.
-            memory_probe: Some(raftkv_log::MemoryProbe(Arc::new(move || id.is_multiple_of(2)))),
+            replay_hook: id.is_multiple_of(2).then(|| ReplayHook::new(Store::defragment_at_once)),
             path: "/data".into(),
             segment_bytes: self.hosts[&id].settings.segment_bytes,
             policy: self.hosts[&id].settings.policy(),

@@ -396,7 +396,7 @@ fn real_dir(path: &Path) -> Result<DataDir, wal::Error> {
     let disk = Arc::new(RealDisk);
     let path = path.to_owned();
     let policy = Policy::default();
-    Ok(DataDir { disk, path, segment_bytes: SEGMENT_BYTES, policy, memory_probe: None, metrics: Arc::default() })
+    Ok(DataDir { disk, path, segment_bytes: SEGMENT_BYTES, policy, replay_hook: None, metrics: Arc::default() })
 }
 
 fn disk_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> wal::Error {

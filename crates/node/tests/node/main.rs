@@ -108,7 +108,7 @@ fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDi
         path: "/data".into(),
         segment_bytes: 64 << 10,
         policy,
-        memory_probe: None,
+        replay_hook: None,
         metrics,
     }
 }

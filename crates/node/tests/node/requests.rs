@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use raftkv_cluster::status::ProgressState;
+use raftkv_log::internal::Memory;
 use tokio::runtime;
 
 use super::*;
@@ -350,7 +351,7 @@ async fn limit_on_writes_in_flight_follows_the_memory() {
     for (memory_mib, limit_mib) in [(8, 8), (32, 32), (1024, 64)] {
         let policy = Policy { memory_bytes_max: memory_mib << 20, ..Policy::default() };
         let node = TestNode::start(&MemoryDisk::new(), 3, policy);
-        assert_eq!(node.handle.in_flight_bytes_max(), limit_mib << 20);
+        assert_eq!(Memory(&node.handle).in_flight_bytes_max(), limit_mib << 20);
         let write = || timeout(Duration::from_millis(1), node.handle.write(command.clone()));
         for _ in 0..=limit_mib {
             write().await.expect_err("the write waits for a leader");

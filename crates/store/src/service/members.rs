@@ -5,7 +5,7 @@
 
 use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
-use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport};
+use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport, internal};
 
 use super::shared_call::SharedCall;
 use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
@@ -42,7 +42,7 @@ impl<'a> Session<'a> {
         let lags = match consistency {
             Consistency::Linearizable => {
                 let log = log.clone();
-                self.service.peer_reports.lags.run(async move { log.lags().await }).await
+                self.service.peer_reports.lags.run(async move { internal::lags(&log).await }).await
             }
             Consistency::Stale => None,
         };
@@ -59,7 +59,7 @@ impl<'a> Session<'a> {
     pub async fn positions(&self) -> Result<Positions> {
         self.authorize(Requirement::User).await?;
         let log = self.service.log.clone();
-        let positions = self.service.peer_reports.positions.run(async move { log.positions().await }).await;
+        let positions = self.service.peer_reports.positions.run(async move { internal::positions(&log).await }).await;
         self.now(positions.map_err(Error::NotApplied)).split()
     }
 

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use raftkv_log::internal::Memory;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
@@ -84,7 +85,7 @@ impl Service {
         self.log.read_stale(|store| DataMemory {
             store_bytes: store.live_memory_bytes() + store.stored_results_bytes(),
             history_bytes: store.history_memory_bytes(),
-            log_bytes: self.log.memory_bytes() + store.journal().size_bytes(),
+            log_bytes: Memory(&self.log).log_bytes() + store.journal().size_bytes(),
             size_bytes: store.size_bytes(),
             deletion_bytes: store.deletion_bytes(store.len()),
             has_copies: store.has_copies(),
@@ -94,7 +95,7 @@ impl Service {
     /// Publishes a measurement, and the largest store that this member's memory can hold now.
     pub fn report_memory(&self, status: MemoryStatus, size_bytes_max: u64) {
         *self.memory.lock() = Some(status);
-        self.log.report_capacity(size_bytes_max);
+        Memory(&self.log).report_capacity(size_bytes_max);
     }
 
     /// Returns the last measurement. An embedded member has none.
@@ -130,7 +131,7 @@ impl Service {
 
     /// Runs one step of a pass, which takes about 50 µs. Returns whether the pass is complete.
     pub fn defragment(&self, pass: &mut Defragmentation) -> bool {
-        self.log.reorganize(|store| store.state.defragment(pass, STEP_BYTES))
+        Memory(&self.log).reorganize(|store| store.state.defragment(pass, STEP_BYTES))
     }
 }
 

@@ -50,6 +50,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftkv_log::internal::Memory;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 use raftkv_log::{COMMAND_BYTES_MAX, Handle};
 pub use raftkv_log::{
@@ -204,7 +205,8 @@ impl Service {
     pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let claims = log.read_stale(|store| store.claims.clone());
         // The largest command must fit, or it would wait forever.
-        let large_write_bytes = COMMAND_BYTES_MAX.max(log.in_flight_bytes_max() as usize / LARGE_WRITES_DIVISOR);
+        let large_write_bytes =
+            COMMAND_BYTES_MAX.max(Memory(&log).in_flight_bytes_max() as usize / LARGE_WRITES_DIVISOR);
         Service {
             id,
             log,

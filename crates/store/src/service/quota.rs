@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_log::status::{Positions, Role};
-use raftkv_log::{COMMAND_BYTES_MAX, Handle, Space};
+use raftkv_log::{COMMAND_BYTES_MAX, Handle, Space, internal};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
@@ -215,7 +215,7 @@ impl Quota {
         loop {
             let applied = log.read_stale(|store| store.applied());
             // If the node is too busy to ask, the reports age.
-            reports.update(&log.positions().await.unwrap_or_default(), applied_before);
+            reports.update(&internal::positions(log).await.unwrap_or_default(), applied_before);
             *self.capacity.lock() = reports.lowest();
             applied_before = applied;
             sleep(CAPACITY_INTERVAL).await;

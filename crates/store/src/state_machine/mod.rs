@@ -44,6 +44,14 @@ impl Deref for Store {
     }
 }
 
+impl Store {
+    /// Frees the memory that deletions have left fragmented, in one step. A running member uses
+    /// [`Service::defragment`](crate::Service::defragment) instead.
+    pub fn defragment_at_once(&mut self) {
+        self.state.defragment(&mut Defragmentation::default(), usize::MAX);
+    }
+}
+
 impl StateMachine for Store {
     type Command<'a> = Envelope<'a>;
     type Output = Results;
@@ -105,10 +113,6 @@ impl StateMachine for Store {
 
     fn last_entry_time(&self) -> Timestamp {
         self.state.log_time()
-    }
-
-    fn defragment(&mut self) {
-        self.state.defragment(&mut Defragmentation::default(), usize::MAX);
     }
 
     /// Carries over what the service's tasks share with the `old` store when a snapshot replaces

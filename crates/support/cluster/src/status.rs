@@ -211,7 +211,7 @@ pub struct Position {
     /// The members that a leader has heard from within the last election timeout.
     pub followers: Vec<u64>,
     /// The largest state that its memory can hold now, from
-    /// `Handle::report_capacity`.
+    /// `raftkv_log::internal::Memory::report_capacity`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capacity_bytes: Option<u64>,
 }

@@ -1,0 +1,20 @@
+//! What the applier, the node and the handles share about the memory and the disk space in use.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::Mutex;
+
+/// The latest figures of this member. The node reports them in its status.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// The memory usage of the state, which a new member must be able to hold.
+    pub state_bytes: Arc<AtomicU64>,
+    /// The largest state that the member's memory can hold now, if the service reports it.
+    pub capacity_bytes: Mutex<Option<u64>>,
+    /// The memory usage of the log entries at the last tick.
+    pub log_bytes: AtomicU64,
+    /// The directories with files that the member has set aside.
+    pub set_aside: Mutex<Vec<PathBuf>>,
+}

@@ -1,0 +1,73 @@
+//! What raftkv's own server needs for its memory control and its status. This module is not part of
+//! the supported interface.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raftkv_channels::{Rejection, Request};
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::status::{Lags, Positions};
+
+pub use crate::data_dir::ReplayHook;
+use crate::handle::Handle;
+use crate::options::{Options, StartError};
+use crate::replica::Prepared;
+use crate::state_machine::StateMachine;
+
+/// Like [`Prepared::new`], with a hook that runs while the log is replayed.
+///
+/// # Errors
+///
+/// As for [`Prepared::new`].
+pub async fn prepare<S: StateMachine>(
+    options: Options,
+    metrics: Arc<Metrics>,
+    replay_hook: Option<ReplayHook>,
+) -> Result<Prepared<S>, StartError> {
+    Prepared::open(options, metrics, replay_hook).await
+}
+
+/// The memory of a running member.
+pub struct Memory<'a, S: StateMachine>(pub &'a Handle<S>);
+
+impl<S: StateMachine> Memory<'_, S> {
+    /// Changes how the local state is laid out in memory, for example to defragment it.
+    ///
+    /// `change` must not alter anything that a command, a reader or a snapshot can see. Otherwise
+    /// the members diverge. Reads and writes wait while it runs.
+    pub fn reorganize<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
+        change(&mut self.0.view.state_mut())
+    }
+
+    /// Returns the memory usage of the log entries at the last tick.
+    pub fn log_bytes(&self) -> u64 {
+        self.0.view.usage.log_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the writes in flight above which this member rejects further ones with
+    /// [`Rejection::Busy`].
+    pub fn in_flight_bytes_max(&self) -> u64 {
+        self.0.in_flight_bytes_max
+    }
+
+    /// Sets the largest [`StateMachine::size_bytes`] that this member's memory can hold now. All
+    /// members see it in [`positions`]. The log does not enforce it.
+    pub fn report_capacity(&self, bytes: u64) {
+        *self.0.view.usage.capacity_bytes.lock() = Some(bytes);
+    }
+}
+
+/// Returns how far each member is behind the leader, or `None` if no leader responds.
+pub async fn lags<S: StateMachine>(handle: &Handle<S>) -> Option<Lags> {
+    handle.ask(|reply| Request::Lags { reply }).await.ok()?
+}
+
+/// Returns the position of this member, and of each other one that responds within 1 s. It needs no
+/// quorum.
+///
+/// # Errors
+///
+/// Fails if the node is overloaded or has stopped.
+pub async fn positions<S: StateMachine>(handle: &Handle<S>) -> Result<Positions, Rejection> {
+    handle.ask(|reply| Request::Positions { reply }).await
+}
