@@ -11,7 +11,7 @@ use raftkv_cluster::status::{Lags, Positions};
 pub use crate::data_dir::ReplayHook;
 use crate::handle::Handle;
 use crate::options::{Options, StartError};
-use crate::replica::Prepared;
+use crate::prepared::Prepared;
 use crate::state_machine::StateMachine;
 
 /// Like [`Prepared::new`], with a hook that runs while the log is replayed.

@@ -128,6 +128,7 @@ mod handle;
 pub mod internal;
 pub mod offline;
 mod options;
+mod prepared;
 mod replica;
 mod seen;
 mod snapshot_files;
@@ -166,7 +167,8 @@ pub use self::backup::Backup;
 pub use self::disk_usage::DiskUsage;
 pub use self::handle::Handle;
 pub use self::options::{Options, Owner, StartError, Startup, owner};
-pub use self::replica::{Prepared, Replica, Stopped};
+pub use self::prepared::Prepared;
+pub use self::replica::{Replica, Stopped};
 pub use self::startup::{ListenError, listen_for_peers};
 pub use self::state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 #[cfg(any(debug_assertions, feature = "testing"))]

@@ -1,5 +1,5 @@
-//! Connects the parts of a member with channels. The server, the tests and the simulations all do
-//! so through [`wire`].
+//! Creates the propose channel and the commit channel, and connects the parts of a member with
+//! them. [`Prepared::start`] does so through [`wire`], and so do the tests and the simulation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +11,108 @@ use raftkv_cluster::{PeerUrl, Process, Profile};
 use raftkv_net::Tls;
 use raftkv_node::{Node, NodeIo, Rules, Settings};
 use raftkv_transport as transport;
-use raftkv_transport::Peers;
+use raftkv_transport::{Peers, Transport};
 use raftkv_wal as wal;
+use raftkv_wal::identity::Identity;
 use raftkv_wal::writer::Writer;
 use raftkv_wal::{Scrubber, Wal, writer};
 use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::info;
 
 use crate::apply::Applier;
 use crate::data_dir::Opened;
 use crate::handle::Handle;
+use crate::options::{Options, StartError};
+use crate::prepared::Prepared;
+use crate::replica::Replica;
+use crate::snapshot_files::SnapshotDirectory;
+use crate::startup::Started;
 use crate::state_machine::StateMachine;
+
+impl<S: StateMachine> Prepared<S> {
+    /// Starts the tasks. From now on the member takes part in the cluster.
+    ///
+    /// The state machine runs on the current runtime. Raft and the peer connections run on the one
+    /// that ran [`Prepared::new`]. If that is a separate one, a busy service cannot delay
+    /// heartbeats. A member that starts alone runs raft beside the state machine until another
+    /// member is added.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot provide a thread or a random number.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a Tokio runtime.
+    pub fn start(self) -> Result<Replica<S>, StartError> {
+        let Prepared { options, data_dir, started, environment, profile, raft_runtime } = self;
+        let Started { opened, members, own_urls, monitor } = started;
+        let Identity { member: id, bootstrap_hash, .. } = opened.identity;
+        info!(
+            id,
+            bootstrap_hash = %format_args!("{bootstrap_hash:016x}"),
+            members = members.len(),
+            applied = opened.replay.applied(),
+            "data directory open"
+        );
+        let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().usage.clone());
+
+        let seed = getrandom::u64().map_err(wal::Error::Random)?;
+        let Options { tick, election_ticks, request_timeout, is_last_resort, tls, .. } = options;
+        let defaults = WireOptions::new(&opened, profile, seed, data_dir.metrics.clone());
+        let node = Settings {
+            tick,
+            election_ticks,
+            request_timeout,
+            is_last_resort,
+            is_temporary: data_dir.disk.is_temporary(),
+            ..defaults.node
+        };
+        let transport = transport::Settings {
+            id,
+            bootstrap_hash,
+            process: node.process.clone(),
+            cluster_id: opened.replay.cluster_id(),
+            replaces: opened.identity.replaces.clone(),
+            urls: own_urls.clone(),
+            inbound_peers: environment.inbound_peers.clone(),
+            tls: tls.clone(),
+            snapshots: Arc::new(SnapshotDirectory(opened.snapshots.clone())),
+            metrics: data_dir.metrics.clone(),
+        };
+
+        let stop_transport = CancellationToken::new();
+        let Wired { handle, node, commits, applier } = wire(
+            opened,
+            WireOptions { node, own_urls, tls, ..defaults },
+            // If the disk hangs, the log thread may outlive the node. Its events are then dropped.
+            |wal, events| Writer::spawn(wal, move |event| drop(events.send(event))),
+            |_, events| {
+                let _entered = raft_runtime.enter();
+                let listeners = environment.take_listeners();
+                tokio::spawn(monitor.run(environment, events.clone()));
+                Box::new(Transport::start(transport, listeners, members, events, stop_transport.clone()))
+            },
+        )?;
+
+        let stop = CancellationToken::new();
+        let node = node.run_and_migrate(raft_runtime, stop.clone());
+        let view = applier.view();
+        let node = async move {
+            // A node that is aborted cannot close the transport itself.
+            let _stop_transport = stop_transport.drop_guard();
+            let outcome = node.await;
+            if let Err(stopped) = &outcome {
+                data_dir.mark_if_unsafe(stopped, view.cluster_id()).await;
+            }
+            outcome
+        };
+        let node = tokio::spawn(node);
+        let applier = tokio::spawn(applier.run(commits));
+        Ok(Replica::new(handle, node, applier, replaced, stop))
+    }
+}
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.
 pub struct Wired<S: StateMachine> {

@@ -1,0 +1,134 @@
+//! The first step of a start: opens the data directory, and finds the cluster. `wiring.rs` has the
+//! second step.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use raftkv_base::blocking;
+use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::{ClientUrl, PeerUrl, Profile};
+use raftkv_wal as wal;
+use raftkv_wal::disk::{DiskError, RealDisk, replace_file};
+use raftkv_wal::identity::Lock;
+use raftkv_wal::locked_disk::LockedDisk;
+use tokio::runtime;
+
+use crate::data_dir::{DataDir, ReplayHook};
+use crate::options::{Options, StartError};
+use crate::startup::environment::RealEnvironment;
+use crate::startup::{self, Started};
+use crate::state_machine::StateMachine;
+
+/// A member that is ready to start: its data directory is open, and its peers can connect.
+pub struct Prepared<S> {
+    pub(crate) options: Options,
+    pub(crate) data_dir: DataDir,
+    pub(crate) started: Started<S>,
+    pub(crate) environment: RealEnvironment,
+    pub(crate) profile: Profile,
+    /// The runtime for raft and the peer connections. The peer port is bound to it.
+    pub(crate) raft_runtime: runtime::Handle,
+}
+
+impl<S: StateMachine> Prepared<S> {
+    /// Opens or creates the data directory and binds the peer port, without starting raft.
+    ///
+    /// An empty member waits here until it can join a cluster, or until enough of the listed
+    /// members are empty, too. So start the members of a new cluster concurrently.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the options are invalid, the port is in use, or the cluster rejects this member.
+    /// Also fails if the data directory is locked, corrupt, marked as unsafe or owned by another
+    /// member. After corruption, the next call rejoins the cluster if the other members have a
+    /// quorum.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a Tokio runtime with I/O and timers enabled.
+    pub async fn new(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
+        Prepared::open(options, metrics, None).await
+    }
+
+    pub(crate) async fn open(
+        mut options: Options,
+        metrics: Arc<Metrics>,
+        replay_hook: Option<ReplayHook>,
+    ) -> Result<Self, StartError> {
+        options.validate()?;
+        wal::reject_directory_of_0_2(&RealDisk, &options.data_dir)?;
+        let lock = lock(&options).await?;
+        let data_dir = DataDir {
+            disk: Arc::new(LockedDisk::new(lock, &options.data_dir, options.durability).map_err(wal::Error::from)?),
+            path: options.data_dir.clone(),
+            segment_bytes: options.segment_bytes,
+            policy: options.snapshots.clone(),
+            replay_hook,
+            metrics,
+        };
+
+        let environment = RealEnvironment::new(&options.startup, options.tls.clone(), options.peer_listener.take());
+        let started: Started<S> = tokio::select! {
+            biased;
+            started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
+            // Stop waiting for a cluster if the volume with the real data is mounted late.
+            error = data_dir.clone().watch(DataDir::check_path) => return Err(error.into()),
+        };
+        let checked = data_dir.clone();
+        blocking::run(move || checked.check_path()).await?;
+
+        let name = format!("member-{}", started.opened.identity.member);
+        let settings = options.settings.clone();
+        let profile = Profile { name, command_format: S::FORMAT, settings, ..Profile::default() };
+        let raft_runtime = runtime::Handle::current();
+        Ok(Prepared { options, data_dir, started, environment, profile, raft_runtime })
+    }
+
+    /// Returns the ID of this member, which the cluster may have chosen.
+    pub fn id(&self) -> u64 {
+        self.started.opened.identity.member
+    }
+
+    /// Returns the URLs at which other members reach this one.
+    pub fn own_urls(&self) -> &[PeerUrl] {
+        &self.started.own_urls
+    }
+
+    /// Sets the name and the client URLs that this member advertises. The default name is
+    /// `member-ID`.
+    pub fn describe(&mut self, name: String, client_urls: Vec<ClientUrl>) {
+        self.profile.name = name;
+        self.profile.client_urls = client_urls;
+    }
+
+    /// Advertises the `HOST:PORT` at which clients of another protocol reach this member.
+    pub fn advertise(&mut self, protocol: &str, address: String) {
+        self.profile.addresses.insert(protocol.to_owned(), address);
+    }
+
+    /// Creates or replaces a file of the application in the data directory, atomically and durably.
+    ///
+    /// The file goes into the directory that this member has opened, even if its path now leads to
+    /// another one. The `name` must differ from those of the log's own files.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a disk error.
+    pub async fn write_file(&mut self, name: &'static str, content: Vec<u8>) -> Result<(), DiskError> {
+        let DataDir { disk, path, .. } = self.data_dir.clone();
+        blocking::run(move || replace_file(disk.as_ref(), &path, name, &content)).await
+    }
+}
+
+/// Locks the data directory. A process that was just killed may hold it a moment longer.
+async fn lock(options: &Options) -> Result<Lock, StartError> {
+    let deadline = Instant::now() + raftkv_net::RETRY_TIMEOUT;
+    loop {
+        match Lock::take(&options.data_dir) {
+            Err(wal::Error::Locked(_)) if Instant::now() < deadline => {
+                tokio::time::sleep(raftkv_net::RETRY_INTERVAL).await
+            }
+            taken => return Ok(taken?),
+        }
+    }
+}
