@@ -114,10 +114,10 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
     let profile = Profile { command_format: Store::FORMAT, ..Profile::default() };
     let (options, mut log) = (WireOptions::new(&opened, profile, 1, data_dir.metrics.clone()), None);
     let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, _events| Box::new(NoPeers { _events }));
-    let Wired { handle, node, commits, applier } = wired.expect("no thread is started");
+    let Wired { handle, node, commit_channel, applier } = wired.expect("no thread is started");
     tokio::spawn(node.run(CancellationToken::new()));
     tokio::spawn(write_log(log.expect("the log was started")));
-    tokio::spawn(applier.run(commits));
+    tokio::spawn(applier.run(commit_channel));
     (Service::new(ID, handle.clone(), VALUE.len()), handle.watch_leadership())
 }
 

@@ -1,8 +1,15 @@
 //! The two channels between a service and its *node*, the task that runs raft.
 //!
-//! The service's clients send [`Request`]s to the node. The node sends [`Commit`]s to the service,
-//! which applies them in log order. Commands are bytes and the service's output `A` is opaque, so
-//! the node can replicate any service.
+//! ```text
+//! clients ──propose channel──▶ node ──commit channel──▶ state machine
+//! ```
+//!
+//! The service's clients send [`Request`]s into the [`propose_channel`]. The node sends [`Commit`]s
+//! into the [`commit_channel`], and the service applies them in log order. Commands are bytes and
+//! the service's output `A` is opaque, so the node can replicate any service.
+//!
+//! The modules have what both sides share besides: the [`clock`], the [`state_checks`] and the
+//! [`usage`].
 
 #![warn(clippy::disallowed_types)]
 
@@ -263,12 +270,26 @@ impl<A> fmt::Debug for Commit<A> {
     }
 }
 
+/// Creates the channel from the service's clients to the node. Besides writes, it carries reads,
+/// membership changes and status requests.
+///
+/// While `requests_max` requests wait in it, the clients' handles reject further ones as busy.
+pub fn propose_channel<A>(requests_max: usize) -> (ProposeSender<A>, ProposeReceiver<A>) {
+    mpsc::channel(requests_max)
+}
+
+/// The clients' end of the propose channel.
+pub type ProposeSender<A> = mpsc::Sender<Request<A>>;
+
+/// The node's end of the propose channel.
+pub type ProposeReceiver<A> = mpsc::Receiver<Request<A>>;
+
 /// Creates the channel from the node to the service.
 ///
 /// It has no limit, because the node must never wait for the service. Instead, the node rejects new
 /// writes while the backlog is too large. The commands share their memory with the node's copy of
 /// the log.
-pub fn commits<A>() -> (CommitSender<A>, CommitReceiver<A>) {
+pub fn commit_channel<A>() -> (CommitSender<A>, CommitReceiver<A>) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let progress = Arc::<ApplyProgress>::default();
     (
@@ -358,7 +379,7 @@ mod tests {
 
     #[tokio::test]
     async fn backlog_counts_unapplied_commands() {
-        let (sender, mut receiver) = commits::<()>();
+        let (sender, mut receiver) = commit_channel::<()>();
         let request = RequestId { node: 1, boot: 1, counter: 1 };
         let writes = Writes::one(request, Bytes::from_static(b"12345"));
         let apply = Commit::Apply { index: 2, term: 1, writes, replies: vec![None] };

@@ -131,10 +131,10 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Applies commits until the node ends.
-    pub async fn run(self, mut commits: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {
+    pub async fn run(self, mut commit_channel: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {
         let applier = Arc::new(self);
         let mut batch = Vec::new();
-        while commits.receive(&mut batch).await {
+        while commit_channel.receive(&mut batch).await {
             let mut commits = batch.drain(..).peekable();
             while let Some(next) = commits.next() {
                 if let Commit::Restore { index, cluster_id, mut data } = next {
@@ -474,7 +474,7 @@ mod tests {
         let applier = Applier::new(Large::default());
         let view = applier.view();
         assert!(view.state().view.set(applier.view()).is_ok());
-        let (sender, receiver) = channel::commits();
+        let (sender, receiver) = channel::commit_channel();
         let mut responses = Vec::new();
         let mut commits = Vec::new();
         for (index, command) in (2..).zip(["short", "long", "long", "short"]) {
@@ -560,7 +560,7 @@ mod tests {
         let view = applier.view();
         let slice = SLICE_WRITES.get();
         let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(b"x"));
-        let (sender, receiver) = channel::commits();
+        let (sender, receiver) = channel::commit_channel();
         // Two writes per entry: two slices and one more entry.
         for index in (2..).take(slice + 1) {
             let writes = Writes::pack(Default::default(), &[write(2 * index), write(2 * index + 1)]).remove(0);
@@ -592,7 +592,7 @@ mod tests {
     async fn snapshot_in_backlog_replaces_earlier_writes() {
         let applier = Applier::new(Large::default());
         let view = applier.view();
-        let (sender, receiver) = channel::commits();
+        let (sender, receiver) = channel::commit_channel();
         let restore = Commit::Restore { index: 5, cluster_id: ClusterId::new(7), data: Box::new(NONE_SEEN) };
         sender.publish(vec![replayed(2, 1), restore, replayed(6, 2)]).unwrap();
         drop(sender);

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_channels::clock::Timestamp;
-use raftkv_channels::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Rejection, Request};
+use raftkv_channels::{
+    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, ProposeSender, Rejection, Request,
+};
 use raftkv_cluster::discovery::Report;
 use raftkv_cluster::settings::SharedSettings;
 use raftkv_cluster::status::{NodeStatus, Verification};
@@ -32,7 +34,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
     pub(crate) id: u64,
-    pub(crate) requests: mpsc::Sender<Request<S::Output>>,
+    pub(crate) propose_channel: ProposeSender<S::Output>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) settings: watch::Receiver<SharedSettings>,
     pub(crate) view: View<S>,
@@ -47,7 +49,7 @@ impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
         Handle {
             id: self.id,
-            requests: self.requests.clone(),
+            propose_channel: self.propose_channel.clone(),
             leadership: self.leadership.clone(),
             settings: self.settings.clone(),
             view: self.view.clone(),
@@ -126,7 +128,7 @@ impl<S: StateMachine> Handle<S> {
         if checks.has_diverged.load(Ordering::Relaxed) {
             return Err(Rejection::Diverged);
         }
-        if self.requests.is_closed() { Err(Rejection::Stopping) } else { Ok(()) }
+        if self.propose_channel.is_closed() { Err(Rejection::Stopping) } else { Ok(()) }
     }
 
     /// Waits until this member has applied every write that any member acknowledged before this
@@ -299,7 +301,7 @@ impl<S: StateMachine> Handle<S> {
     }
 
     fn send(&self, request: Request<S::Output>) -> Result<(), Rejection> {
-        self.requests.try_send(request).map_err(|error| match error {
+        self.propose_channel.try_send(request).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Rejection::Busy,
             mpsc::error::TrySendError::Closed(_) => Rejection::Stopping,
         })

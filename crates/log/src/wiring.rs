@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_channels as channel;
-use raftkv_channels::{CommitReceiver, Leadership};
+use raftkv_channels::{CommitReceiver, Leadership, commit_channel, propose_channel};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{PeerUrl, Process, Profile};
 use raftkv_net::Tls;
@@ -83,7 +82,7 @@ impl<S: StateMachine> Prepared<S> {
         };
 
         let stop_transport = CancellationToken::new();
-        let Wired { handle, node, commits, applier } = wire(
+        let Wired { handle, node, commit_channel, applier } = wire(
             opened,
             WireOptions { node, own_urls, tls, ..defaults },
             // If the disk hangs, the log thread may outlive the node. Its events are then dropped.
@@ -109,7 +108,7 @@ impl<S: StateMachine> Prepared<S> {
             outcome
         };
         let node = tokio::spawn(node);
-        let applier = tokio::spawn(applier.run(commits));
+        let applier = tokio::spawn(applier.run(commit_channel));
         Ok(Replica::new(handle, node, applier, replaced, stop))
     }
 }
@@ -120,17 +119,17 @@ pub struct Wired<S: StateMachine> {
     pub handle: Handle<S>,
     pub node: Node<S::Output>,
     /// The receiving end of the commit channel, for [`Applier::run`].
-    pub commits: CommitReceiver<S::Output>,
+    pub commit_channel: CommitReceiver<S::Output>,
     pub applier: Applier<S>,
 }
 
 /// Connects a node to its clients, its WAL, its peers and its state machine.
 ///
 /// ```text
-///                     start_wal      start_transport
-///                          ▲ │        ▲ │
-///                  appends │ ▼ events │ ▼ events
-/// Handle ──proposals──▶         Node          ──commits──▶ Applier
+///                           start_wal      start_transport
+///                                ▲ │        ▲ │
+///                        appends │ ▼ events │ ▼ events
+/// Handle ──propose channel──▶         Node          ──commit channel──▶ Applier
 /// ```
 ///
 /// The server starts threads and sockets in the two functions. The simulations start models.
@@ -143,8 +142,8 @@ pub fn wire<S: StateMachine>(
     let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
     let WireOptions { node: settings, rules, own_urls, tls, metrics, .. } = options;
 
-    let (proposals, requests) = mpsc::channel(options.requests_max);
-    let (commits, commits_out) = channel::commits();
+    let (propose_sender, propose_receiver) = propose_channel(options.requests_max);
+    let (commit_sender, commit_receiver) = commit_channel();
     let (wal_events_in, wal_events) = mpsc::unbounded_channel();
     let (peer_events_in, peer_events) = mpsc::channel(options.peer_events_max);
     let (leadership, leadership_out) = watch::channel(Leadership::default());
@@ -158,7 +157,7 @@ pub fn wire<S: StateMachine>(
     let scrubber = Scrubber::new(&wal, identity);
     let handle = Handle {
         id,
-        requests: proposals,
+        propose_channel: propose_sender,
         leadership: leadership_out,
         settings: replay.watch_settings(),
         view,
@@ -170,9 +169,9 @@ pub fn wire<S: StateMachine>(
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
     let io = NodeIo {
-        requests,
+        propose_channel: propose_receiver,
         has_watchers: handle.has_watchers.clone(),
-        commits,
+        commit_channel: commit_sender,
         rules,
         leadership,
         clock,
@@ -186,7 +185,7 @@ pub fn wire<S: StateMachine>(
         scrubber,
         metrics,
     };
-    Ok(Wired { handle, node: Node::new(settings, replay, io), commits: commits_out, applier })
+    Ok(Wired { handle, node: Node::new(settings, replay, io), commit_channel: commit_receiver, applier })
 }
 
 /// The settings of a member and the sizes of its channels.

@@ -240,7 +240,7 @@ impl<S: StateMachine> TestCluster<S> {
             self.network.lock().ports.insert(id, Port { events, snapshots });
             Box::new(MemoryPeers { id, network: self.network.clone() })
         });
-        let Wired { handle, node, commits, applier } = wired.expect("no thread is started");
+        let Wired { handle, node, commit_channel, applier } = wired.expect("no thread is started");
         let mut tasks = JoinSet::new();
         tasks.spawn(log.expect("the log was started").run());
         tasks.spawn(async move {
@@ -248,7 +248,7 @@ impl<S: StateMachine> TestCluster<S> {
                 assert!(stopped.mark() == Some(Mark::Removed), "member {id} has stopped: {stopped}");
             }
         });
-        tasks.spawn(Checker::run(self.checker.clone(), applier, commits));
+        tasks.spawn(Checker::run(self.checker.clone(), applier, commit_channel));
         self.running.insert(id, (handle, tasks));
         self.reconnect(id);
     }

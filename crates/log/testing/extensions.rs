@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use raftkv_channels::{Leadership, Request, Writes};
+use raftkv_channels::{Leadership, ProposeSender, Writes};
 use raftkv_cluster::settings::{Setting, SharedSettings};
 use raftkv_net::Tls;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::apply::{SharedState, View};
 use crate::{Entry, Handle, PeerUrl, StateMachine};
@@ -20,7 +20,7 @@ impl<'a> Entry<'a> {
 impl<S: StateMachine> Handle<S> {
     /// Creates a handle for member 1 from the ends of its channels.
     pub fn new(
-        requests: mpsc::Sender<Request<S::Output>>,
+        propose_channel: ProposeSender<S::Output>,
         leadership: watch::Receiver<Leadership>,
         view: View<S>,
         own_urls: Vec<PeerUrl>,
@@ -29,7 +29,7 @@ impl<S: StateMachine> Handle<S> {
         let in_flight_bytes_max = raftkv_node::Policy::default().in_flight_bytes_max();
         Handle {
             id: 1,
-            requests,
+            propose_channel,
             leadership,
             settings,
             view,
@@ -41,8 +41,8 @@ impl<S: StateMachine> Handle<S> {
     }
 
     /// Returns the sending end of the propose channel.
-    pub fn propose_channel(&self) -> mpsc::Sender<Request<S::Output>> {
-        self.requests.clone()
+    pub fn propose_channel(&self) -> ProposeSender<S::Output> {
+        self.propose_channel.clone()
     }
 
     /// Returns the value of the last [`Handle::report_watchers`].

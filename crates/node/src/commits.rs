@@ -234,7 +234,7 @@ mod tests {
     /// The service receives commits in log order, and the backlog counts their commands.
     #[tokio::test]
     async fn backlog_is_empty_after_everything_is_applied() {
-        let (sender, mut receiver) = channel::commits::<()>();
+        let (sender, mut receiver) = channel::commit_channel::<()>();
         let mut commits = Commits::new(sender, 1);
         let mut members = members();
         assert!(!commits.publish().unwrap());
@@ -263,7 +263,7 @@ mod tests {
 
     #[tokio::test]
     async fn read_waits_only_for_unapplied_commits() {
-        let (sender, mut receiver) = channel::commits();
+        let (sender, mut receiver) = channel::commit_channel();
         let mut commits = Commits::new(sender, 1);
         assert!(read_is_immediate(&mut commits));
         commits.restore(5, None, Box::new(std::io::empty()));

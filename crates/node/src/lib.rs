@@ -95,7 +95,9 @@ use raftkv_channels as channel;
 use raftkv_channels::clock::{Clock, ClockRole};
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_channels::usage::Usage;
-use raftkv_channels::{ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, Space, StateCopy};
+use raftkv_channels::{
+    ChangeFailure, CommitSender, Failure, Leadership, ProposeReceiver, Rejection, Request, Space, StateCopy,
+};
 use raftkv_cluster::metrics::{Metrics, Reason};
 use raftkv_cluster::{ClusterId, Process};
 use raftkv_transport as transport;
@@ -166,10 +168,10 @@ pub struct Settings {
 
 /// The node's connections to the service, the disk and its peers.
 pub struct NodeIo<A> {
-    pub requests: mpsc::Receiver<Request<A>>,
+    pub propose_channel: ProposeReceiver<A>,
     /// Whether clients wait for changes of this member's state. The handles set it.
     pub has_watchers: Arc<AtomicBool>,
-    pub commits: CommitSender<A>,
+    pub commit_channel: CommitSender<A>,
     pub rules: Rules,
     pub leadership: watch::Sender<Leadership>,
     pub clock: Arc<Clock>,
@@ -197,7 +199,7 @@ pub struct Node<A> {
     /// then reset to the applied membership, because overwritten entries may have listed others.
     last_index_at_start: Option<u64>,
 
-    requests: mpsc::Receiver<Request<A>>,
+    propose_channel: ProposeReceiver<A>,
     /// A follower passes this flag on to the leader, which then announces each commit at once.
     has_watchers: Arc<AtomicBool>,
     core: Core,
@@ -260,10 +262,10 @@ impl<A: Send + 'static> Node<A> {
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
             reads: Reads::new(id, boot),
-            commits: Commits::new(io.commits, applied),
+            commits: Commits::new(io.commit_channel, applied),
             snapshotter: Snapshotter::new(id, io.snapshots, origin, settings.tick),
             integrity,
-            requests: io.requests,
+            propose_channel: io.propose_channel,
             has_watchers: io.has_watchers,
             rules: io.rules,
             clock: io.clock,
@@ -348,7 +350,7 @@ impl<A: Send + 'static> Node<A> {
                 () = self.proposals.group_commit.due() => {}
                 () = self.commits.notifier.due() => {}
                 () = self.reads.due() => {}
-                Some(request) = self.requests.recv() => self.on_request(request),
+                Some(request) = self.propose_channel.recv() => self.on_request(request),
             }
             self.drain()?;
         }
@@ -365,7 +367,7 @@ impl<A: Send + 'static> Node<A> {
             self.on_peer(event)?;
         }
         for _ in 0..EVENTS_PER_ITERATION.get() {
-            let Ok(request) = self.requests.try_recv() else { break };
+            let Ok(request) = self.propose_channel.try_recv() else { break };
             self.on_request(request);
         }
         Ok(())

@@ -270,8 +270,8 @@ impl World {
         else {
             unreachable!("the models start without errors")
         };
-        let Wired { handle, node, commits: unchecked_commits, applier } = wired;
-        let (checked_commits, store_commits) = channel::commits();
+        let Wired { handle, node, commit_channel: unchecked_commits, applier } = wired;
+        let (checked_commits, store_commits) = channel::commit_channel();
         let service = Service::new(member, handle.clone(), VALUE_BYTES_MAX);
         let (view, node) = (applier.view(), node.run(stop.clone()));
         self.host(id).process = Some(Process {

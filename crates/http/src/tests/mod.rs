@@ -111,7 +111,7 @@ impl Server {
         let service = other_member.clone().quota(quota_bytes);
         let background = service.clone();
         tokio::spawn(async move { background.run().await });
-        let (commits, committed) = channel::commits();
+        let (commits, committed) = channel::commit_channel();
         tokio::spawn(applier.run(committed));
         let (mode, mode_set) = watch::channel(Mode::Apply);
         let ((holding, held), (taking, taken)) = (watch::channel(0), watch::channel(0));

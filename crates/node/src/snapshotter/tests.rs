@@ -36,7 +36,7 @@ fn meta_at(index: u64) -> Meta {
 /// Returns the first tick from `now` on at which a snapshot of entry 72 starts.
 fn next_start(snapshotter: &mut Snapshotter, core: &Core, wal: &DurableLog, now: u64) -> Option<u64> {
     let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
-    let mut commits = Commits::<()>::new(channel::commits().0, 72);
+    let mut commits = Commits::<()>::new(channel::commit_channel().0, 72);
     (now..now + 200).find(|tick| {
         snapshotter.take_if_due(core, &members, &mut commits, wal, *tick);
         snapshotter.taker.running.is_some()

@@ -370,7 +370,7 @@ async fn changes_beyond_limit_are_rejected() {
     let mut responses: Vec<_> = (0..65)
         .map(|_| {
             let (reply, response) = oneshot::channel();
-            node.requests.try_send(Request::Reconfigure { change: Change::Remove(3), reply }).unwrap();
+            node.propose_channel.try_send(Request::Reconfigure { change: Change::Remove(3), reply }).unwrap();
             response
         })
         .collect();

@@ -22,7 +22,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::blocking;
-use raftkv_channels::{Change, ChangeFailure, Failure, Rejection, Request, RequestId, Space, WriteSnapshot, Writes};
+use raftkv_channels::{
+    Change, ChangeFailure, Failure, ProposeSender, Rejection, Request, RequestId, Space, WriteSnapshot, Writes,
+};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::NodeStatus;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, PeerUrl, Profile};
@@ -116,7 +118,7 @@ fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDi
 /// A running member 1.
 struct TestNode {
     disk: MemoryDisk,
-    requests: mpsc::Sender<Request<u64>>,
+    propose_channel: ProposeSender<u64>,
     handle: Handle<Counter>,
     metrics: Arc<Metrics>,
     others: FakePeers,
@@ -145,16 +147,16 @@ impl TestNode {
         let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, events| {
             Box::new(peers.insert(FakePeers::sending_to(events)).0.clone())
         });
-        let (Wired { handle, node, commits, applier }, (others, forwarded)) = (wired.unwrap(), peers.unwrap());
+        let (Wired { handle, node, commit_channel, applier }, (others, forwarded)) = (wired.unwrap(), peers.unwrap());
         for peer in 2..=initial_members {
             others.emit(Event::Accepted { peer, leader: 0 });
             others.emit(Event::StreamOpened { peer });
         }
         let stop = CancellationToken::new();
-        tokio::spawn(applier.run(commits));
+        tokio::spawn(applier.run(commit_channel));
         TestNode {
             disk: disk.clone(),
-            requests: handle.propose_channel(),
+            propose_channel: handle.propose_channel(),
             handle,
             metrics: data_dir.metrics,
             others,

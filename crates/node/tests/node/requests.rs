@@ -63,7 +63,7 @@ async fn next_leader_gets_pending_writes() {
         let mut batches = Vec::new();
         for _ in 0..5 {
             let (reply, _) = oneshot::channel();
-            node.requests.try_send(Request::Write { command: Bytes::from_static(b"x"), reply }).unwrap();
+            node.propose_channel.try_send(Request::Write { command: Bytes::from_static(b"x"), reply }).unwrap();
             sleep(TICK / 10).await;
             batches.extend(node.forwarded.try_recv());
         }
@@ -120,12 +120,12 @@ async fn run(steps: Vec<(u8, u8)>) {
             0..=2 => {
                 let ((reply, response), command) = (oneshot::channel(), Bytes::from(writes.len().to_string()));
                 writes.insert(command.clone(), response);
-                node.requests.try_send(Request::Write { command, reply }).unwrap();
+                node.propose_channel.try_send(Request::Write { command, reply }).unwrap();
             }
             3 => {
                 let (reply, response) = oneshot::channel();
                 reads.push(response);
-                node.requests.try_send(Request::Read { reply }).unwrap();
+                node.propose_channel.try_send(Request::Read { reply }).unwrap();
             }
             4..=6 => {
                 if let Ok(Forwarded::Writes(writes, reply)) = node.forwarded.try_recv() {

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use raftkv_channels::{Applied, Commit, RequestId, Writes, commits};
+use raftkv_channels::{Applied, Commit, RequestId, Writes, commit_channel};
 use raftkv_log::testing::Applier;
 use tokio::sync::oneshot;
 
@@ -22,7 +22,7 @@ fn put(index: u64, key: &[u8], value: &[u8]) -> Commit<Results> {
 async fn write_is_visible_before_its_response() {
     let store = Applier::new(Store::initial(1));
     let view = store.view();
-    let (sender, receiver) = commits();
+    let (sender, receiver) = commit_channel();
     let task = tokio::spawn(store.run(receiver));
     let (reply, response) = oneshot::channel();
     let (read_reply, read) = oneshot::channel();
@@ -45,7 +45,7 @@ async fn write_is_visible_before_its_response() {
 async fn long_backlog_is_applied_without_gap() {
     let store = Applier::new(Store::initial(1));
     let view = store.view();
-    let (sender, receiver) = commits();
+    let (sender, receiver) = commit_channel();
     sender.publish((2..5000).map(|index| put(index, &index.to_be_bytes(), b"v")).collect()).unwrap();
     drop(sender);
     store.run(receiver).await.unwrap();
@@ -88,7 +88,7 @@ async fn snapshot_has_state_at_its_log_position() {
     let (reply, snapshot) = oneshot::channel();
     let original = Applier::new(Store::initial(1));
     let view = original.view();
-    let (sender, receiver) = commits();
+    let (sender, receiver) = commit_channel();
     sender.publish(vec![put(2, b"a", b"1"), Commit::Snapshot { reply }, put(3, b"a", b"2")]).unwrap();
     drop(sender);
     original.run(receiver).await.unwrap();
@@ -99,7 +99,7 @@ async fn snapshot_has_state_at_its_log_position() {
     assert_eq!(copy.view().state().get(b"a").unwrap().value, "1");
 
     let copy = Applier::new(Store::initial(1));
-    let (copy_view, (sender, receiver)) = (copy.view(), commits());
+    let (copy_view, (sender, receiver)) = (copy.view(), commit_channel());
     let (read_reply, read) = oneshot::channel();
     let restore = Commit::Restore { index: 2, cluster_id: None, data: Box::new(std::io::Cursor::new(data)) };
     sender.publish(vec![Commit::Skip { index: 2, term: 9 }, restore, put(3, b"a", b"2")]).unwrap();
@@ -118,7 +118,7 @@ async fn state_is_restored_from_snapshot_file() {
 
     let (reply, snapshot) = oneshot::channel();
     let original = Applier::new(Store::initial(1));
-    let (view, (sender, receiver)) = (original.view(), commits());
+    let (view, (sender, receiver)) = (original.view(), commit_channel());
     sender.publish(vec![put(2, &[0, 255], &vec![7; 700_000]), Commit::Snapshot { reply }]).unwrap();
     drop(sender);
     original.run(receiver).await.unwrap();
@@ -129,7 +129,7 @@ async fn state_is_restored_from_snapshot_file() {
 
     for whole in [true, false] {
         let copy = Applier::new(Store::initial(1));
-        let (copy_view, (sender, receiver)) = (copy.view(), commits());
+        let (copy_view, (sender, receiver)) = (copy.view(), commit_channel());
         let mut changes = copy_view.changes();
         let (_, data) = snapshots.read(2, 1).unwrap();
         sender.publish(vec![Commit::Restore { index: 2, cluster_id: None, data: Box::new(data) }]).unwrap();
@@ -157,7 +157,7 @@ async fn invalid_snapshot_stops_store() {
     write_snapshot(&State::bootstrapped(5), &mut data).unwrap();
     for (index, cut, why) in [(5, 1, "restore the state at entry 5: the snapshot data is corrupt"), (6, 0, "at 5")] {
         let store = Applier::new(Store::initial(1));
-        let (view, (sender, receiver)) = (store.view(), commits());
+        let (view, (sender, receiver)) = (store.view(), commit_channel());
         let data = Box::new(std::io::Cursor::new(data[..data.len() - cut].to_vec()));
         sender.publish(vec![Commit::Restore { index, cluster_id: None, data }]).unwrap();
         let error = store.run(receiver).await.unwrap_err().to_string();
