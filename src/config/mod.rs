@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, FromArgMatches};
-pub use raftkv_http::origin::Origin;
+pub use raftkv_front_end::http::origin::Origin;
 use raftkv_log::settings::MemberSettings;
 pub use raftkv_log::{ClientUrl, Member, PeerUrl};
 use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};

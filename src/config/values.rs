@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use raftkv_http::origin::Origin;
+use raftkv_front_end::http::origin::Origin;
 use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
 use raftkv_tls::{NamePattern, Tls12Suite};
 

@@ -9,18 +9,19 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::credentials::Authorization;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::origin::{OriginError, is_from_browser};
+use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
 use raftkv_front_end::metrics::{Operation, Protocol};
 use raftkv_store::KEY_BYTES_MAX;
 
-use super::client::Client;
-use super::credentials::Authorization;
-use super::error::ApiError;
+use super::console;
 use super::etcd::{self, gateway, grpc};
-use super::origin::{OriginError, is_from_browser};
-use super::request_body::RequestBody;
-use super::response::{HttpResponse, ResponseBuilder};
 use super::rest::{self, Headers, HttpRequest, SharedEvents};
-use super::{body, console};
 
 /// Maximum number of request headers. For HTTP/1, hyper enforces it.
 pub const HEADERS_MAX: usize = 100;

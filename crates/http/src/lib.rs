@@ -12,23 +12,15 @@
 //! and `body.rs` reads it within the limits. [`Api`](raftkv_front_end::Api) is shared with the Redis
 //! port.
 
-mod body;
-mod client;
 mod console;
-mod credentials;
 mod dispatch;
-mod error;
 pub mod etcd;
-mod json;
-mod options;
-pub mod origin;
 mod port;
-mod request_body;
-mod response;
 pub mod rest;
 #[cfg(test)]
 mod tests;
 
+pub use raftkv_front_end::http::options::Options;
+
 pub use self::etcd::grpc_methods;
-pub use self::options::Options;
 pub use self::port::{serve, serve_metrics, serve_while_starting};

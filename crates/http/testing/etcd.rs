@@ -7,6 +7,8 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use raftkv_channels::Request;
+use raftkv_front_end::http::body::BufferedBody;
+use raftkv_front_end::http::client::Client;
 use raftkv_front_end::{Api, Limits};
 use raftkv_store::command::Command;
 use raftkv_store::testing::{Member, caller};
@@ -17,8 +19,6 @@ use super::call::{Call, Input, Reply};
 use super::encoding::{Encoding, Splitter, grpc_prefix};
 use super::methods::{METHODS, Method};
 use super::{Etcd, Queued};
-use crate::body::BufferedBody;
-use crate::client::Client;
 
 /// Turns of the scheduler after which a call counts as waiting, like a watch or a lock.
 const TURNS_MAX: usize = 200;

@@ -4,13 +4,13 @@
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use raftkv_front_end::http::credentials::Authorization;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Credentials, KEY_BYTES_MAX, LastPassword, PeerUrl, URLS_MAX};
 
 use super::parameters::Parameters;
 use super::target::{Route, key};
 use super::v1::{addresses, member_id};
-use crate::credentials::Authorization;
-use crate::error::ApiError;
 
 /// Largest error response, in bytes. It must stay short even if it quotes a long request.
 const ERROR_BYTES_MAX: usize = 1024;
@@ -100,10 +100,4 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let long = format!("http://{}", "\u{1f980}".repeat(200));
     let bodies = ["http://a:1", "http://[0:0::1]:80+http://B:2", "http://a:1+http://a:1", &many.join("+"), &long];
     [targets.map(Vec::from).into(), bodies.map(Vec::from).into()]
-}
-
-impl Default for crate::Options {
-    fn default() -> Self {
-        Self { origins: Default::default(), backup_status: Box::new(|| serde_json::Value::Null) }
-    }
 }

@@ -5,8 +5,8 @@
 
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, LOCATION, REFERRER_POLICY};
 use hyper::{Method, StatusCode};
+use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
 
-use crate::response::{HttpResponse, ResponseBuilder};
 use crate::rest::headers::{Headers, is_read};
 
 /// The page runs only its own files, talks only to its own origin, and cannot be framed. Trusted

@@ -12,6 +12,8 @@ use bytes::Bytes;
 use futures_util::stream::{Stream, StreamExt, empty};
 use prost::Message as _;
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use raftkv_front_end::http::body::BufferedBody;
+use raftkv_front_end::http::json;
 use raftkv_front_end::metrics::Operation;
 use raftkv_memory_budget::{Account, Charge};
 use raftkv_store::Parts;
@@ -20,8 +22,6 @@ use tonic::Status;
 use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use super::kv::RangeResult;
 use super::{Etcd, Messages, Queued, convert, error};
-use crate::body::BufferedBody;
-use crate::json;
 
 /// A call before its requests are decoded.
 pub struct Call<'a> {

@@ -9,6 +9,11 @@ use http_body_util::BodyExt;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raftkv_base::blocking::offload;
 use raftkv_front_end::Api;
+use raftkv_front_end::http::body::BODY_COPIES;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::json;
+use raftkv_front_end::http::json::ITEMS_MAX;
+use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,10 +23,6 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::{Messages, Queued, error};
-use crate::body::BODY_COPIES;
-use crate::client::Client;
-use crate::json::{self, ITEMS_MAX};
-use crate::request_body::RequestBody;
 
 /// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;

@@ -4,11 +4,10 @@
 use std::error::Error as _;
 use std::sync::Arc;
 
+use raftkv_front_end::http::error::{ApiError, SEPARATED_HINT};
 use raftkv_front_end::metrics::Outcome;
 use raftkv_store::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
-
-use crate::error::{ApiError, SEPARATED_HINT};
 
 /// Returns an error with etcd's message prefix.
 pub fn etcd(code: Code, text: &str) -> Status {

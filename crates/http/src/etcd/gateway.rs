@@ -5,6 +5,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use hyper::{HeaderMap, Request, StatusCode};
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::credentials::Authorization;
+use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted, TEXT};
 use raftkv_front_end::metrics::{Measurement, Operation};
 use serde_json::json;
 use tonic::{Code, Status};
@@ -14,11 +19,6 @@ use super::encoding::Encoding;
 use super::methods::Method;
 use super::metrics::CallCounter;
 use super::{Messages, error, grpc};
-use crate::body;
-use crate::client::Client;
-use crate::credentials::Authorization;
-use crate::request_body::RequestBody;
-use crate::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted, TEXT};
 
 /// What the head of a gateway request says.
 pub struct GatewayRequest {

@@ -9,6 +9,12 @@ use futures_util::stream::{self, Stream, StreamExt};
 use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::credentials::Authorization;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::response::{HttpResponse, ResponseBody, StreamAborted};
 use raftkv_front_end::metrics::{Measurement, Outcome};
 use raftkv_memory_budget::Account;
 use tonic::Status;
@@ -18,12 +24,6 @@ use super::encoding::{Encoding, grpc_length};
 use super::methods::Method;
 use super::metrics::CallCounter;
 use super::{Messages, error};
-use crate::body;
-use crate::client::Client;
-use crate::credentials::Authorization;
-use crate::error::ApiError;
-use crate::request_body::RequestBody;
-use crate::response::{HttpResponse, ResponseBody, StreamAborted};
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 

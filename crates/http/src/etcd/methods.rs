@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::credentials::Authorization;
 use raftkv_front_end::metrics::{Measurement, Operation};
 use raftkv_store::Requirement;
 use tonic::Status;
@@ -11,8 +13,6 @@ use tonic::Status;
 use super::call::{Call, Reply};
 use super::encoding::REQUEST_BYTES_MAX;
 use super::{Etcd, error};
-use crate::client::Client;
-use crate::credentials::Authorization;
 
 /// Which clients may start a call. The store then checks what the request itself needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

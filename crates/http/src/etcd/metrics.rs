@@ -6,13 +6,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::stream::{StreamExt, TryStreamExt, poll_fn};
+use raftkv_front_end::http::client::Client;
 use raftkv_front_end::metrics::{GrpcMethod, Operation};
 use tonic::{Code, Status};
 
 use super::Messages;
 use super::call::{Input, Reply};
 use super::methods::{METHODS, Method};
-use crate::client::Client;
 
 /// Returns new metrics for each method of the etcd API.
 pub fn grpc_methods() -> impl Iterator<Item = GrpcMethod> {

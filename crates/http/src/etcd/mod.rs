@@ -36,12 +36,12 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use raftkv_etcd_proto::etcdserverpb::ResponseHeader;
 use raftkv_front_end::Api;
+use raftkv_front_end::http::client::Client;
 use raftkv_store::{Caller, Header, Session};
 use tonic::Status;
 
 pub use self::methods::Method;
 pub use self::metrics::grpc_methods;
-use crate::client::Client;
 
 /// A stream of requests or responses.
 type Messages<T> = BoxStream<'static, Result<T, Status>>;

@@ -17,15 +17,15 @@ use hyper::header::CONNECTION;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::response::CLOSE;
 use raftkv_net::Connection;
 use tracing::debug;
 
 use super::http1_socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
-use crate::client::Client;
 use crate::dispatch::{self, HEAD_BYTES_MAX};
 use crate::etcd::gateway;
-use crate::request_body::RequestBody;
-use crate::response::CLOSE;
 use crate::rest::SharedEvents;
 
 pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: Connection) {

@@ -19,6 +19,11 @@ use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::error::{ApiError, X_ERROR_CODE};
+use raftkv_front_end::http::request_body::{Consumption, RequestBody};
+use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
 use raftkv_front_end::{Api, Limits};
 use raftkv_memory_budget::{Account, Charge};
 use raftkv_net::{Connection, ConnectionRejection};
@@ -28,13 +33,8 @@ use tracing::debug;
 
 use super::http2_socket::Socket;
 use super::receive_buffer::stream_bytes;
-use crate::body;
-use crate::client::Client;
 use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
-use crate::error::{ApiError, X_ERROR_CODE};
 use crate::etcd::{self, gateway, grpc};
-use crate::request_body::{Consumption, RequestBody};
-use crate::response::{HttpResponse, ResponseBuilder};
 use crate::rest::SharedEvents;
 
 /// The lower bound of [`streams_max`]. Also the number of streams that a client may cancel at once.

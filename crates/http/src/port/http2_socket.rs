@@ -15,13 +15,13 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use raftkv_front_end::http::request_body::Consumption;
 use raftkv_memory_budget::Charge;
 use raftkv_net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 
 use super::authority::AuthorityFilter;
 use super::receive_buffer::ReceiveBuffer;
-use crate::request_body::Consumption;
 
 /// The size of the write buffer. A write of at least this size goes directly to the connection.
 const UNSENT_BYTES_MAX: usize = 16 << 10;

@@ -12,12 +12,12 @@ use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raftkv_front_end::Api;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::error::ApiError;
 use crate::rest;
 
 /// A further connection replaces the oldest one.

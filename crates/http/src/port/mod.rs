@@ -18,6 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_front_end::Api;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::options::Options;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Protocol, TLS_FIRST_BYTE, Tls};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -25,9 +28,6 @@ use tracing::debug;
 
 pub use self::metrics::serve_metrics;
 pub use self::starting::serve_while_starting;
-use super::client::Client;
-use super::error::ApiError;
-use super::options::Options;
 use super::rest::SharedEvents;
 
 /// Memory for an HTTP/1 connection: its task and hyper's initial buffers.

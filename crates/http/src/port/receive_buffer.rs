@@ -13,10 +13,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use raftkv_front_end::http::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 use raftkv_memory_budget::{Account, Charge};
 
 use super::http2_frame::{CONTINUATION, DATA, FRAME_HEAD_BYTES, FrameHead, HEADERS, PREFACE_BYTES};
-use crate::request_body::{Consumption, FRAME_OVERHEAD_BYTES};
 
 /// The highest bit of a stream ID is reserved (RFC 9113, §4.1).
 const STREAM_ID_MASK: u32 = u32::MAX >> 1;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::RECONNECT;
 use raftkv_net::{Connection, ConnectionRejection, Listener, Port, PortLimits, Protocol, Tls};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::WireProtocol;
-use crate::error::ApiError;
-use crate::response::RECONNECT;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A gRPC client gives up on a connection attempt after this time.

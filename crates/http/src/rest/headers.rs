@@ -6,9 +6,8 @@
 
 use hyper::header::{ACCEPT, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Compare, KeyRange, Operand, Relation};
-
-use crate::error::ApiError;
 
 /// Longest `Idempotency-Key`, in bytes.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;

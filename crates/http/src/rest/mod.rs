@@ -23,6 +23,11 @@ use std::sync::Arc;
 
 use hyper::header::HeaderValue;
 use hyper::{Method, Uri};
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::credentials::Authorization;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::response::{HttpResponse, ResponseBuilder};
 use raftkv_store::{Error, Rejection, Requirement, duration};
 use tokio::time::timeout;
 
@@ -32,11 +37,6 @@ pub(super) use self::labels::{operation, outcome};
 pub(super) use self::ops::respond_to_probe;
 use self::target::Route;
 pub(super) use self::v1::{PREFIX as V1_PREFIX, SharedEvents};
-use super::client::Client;
-use super::credentials::Authorization;
-use super::error::ApiError;
-use super::response::{HttpResponse, ResponseBuilder};
-use crate::request_body::RequestBody;
 
 /// A request before it is routed.
 pub struct HttpRequest<'a> {

@@ -5,15 +5,15 @@ use hyper::http::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
 use raftkv_front_end::Api;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
 use raftkv_store::Session;
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::HttpRequest;
 use super::target::{RESERVED, Route, Service};
-use crate::client::Client;
-use crate::error::ApiError;
-use crate::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
 
 const ALLOW: &str = "GET, HEAD";
 const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");

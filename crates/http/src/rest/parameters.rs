@@ -4,9 +4,8 @@
 use std::borrow::Cow;
 
 use percent_encoding::percent_decode;
+use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_store::{Consistency, KeyRange};
-
-use crate::error::{ApiError, quoted};
 
 type Decoded<'a> = Cow<'a, [u8]>;
 

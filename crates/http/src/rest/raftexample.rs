@@ -12,14 +12,14 @@
 
 use hyper::{Method, StatusCode};
 use raftkv_front_end::Api;
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::{BYTES, HttpResponse, ResponseBuilder};
 use raftkv_store::{self as store, Change, Header, KeyValue, LeaseOption, Member, Session};
 
 use super::HttpRequest;
 use super::parameters::Parameters;
 use super::v1::{self, member_id, read_urls};
-use crate::body;
-use crate::error::ApiError;
-use crate::response::{BYTES, HttpResponse, ResponseBuilder};
 
 const ALLOW: &str = "PUT, GET, HEAD, POST, DELETE";
 

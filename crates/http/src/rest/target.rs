@@ -8,9 +8,8 @@ use std::borrow::Cow;
 
 use hyper::Uri;
 use percent_encoding::percent_decode;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{self as store, KEY_BYTES_MAX};
-
-use crate::error::ApiError;
 
 const RESERVED_PREFIXES: [&[u8]; 7] = [b"api/", b"v1/", b"v2/", b"v3/", b"v3beta/", b"raft/", b"ui/"];
 

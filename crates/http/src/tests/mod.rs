@@ -24,6 +24,7 @@ use raftkv_channels::{
     StateCopy, Writes,
 };
 use raftkv_cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
+use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits};
 use raftkv_log::Handle;
@@ -40,7 +41,6 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::origin::OriginPolicy;
 use super::{Options, port};
 
 /// A test that waits longer is considered hung.

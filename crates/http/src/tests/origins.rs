@@ -1,7 +1,8 @@
-//! Requests that a browser sends for web pages. `crate::origin` has the rules.
+//! Requests that a browser sends for web pages. `raftkv_front_end::http::origin` has the rules.
+
+use raftkv_front_end::http::origin::Origin;
 
 use super::*;
-use crate::origin::Origin;
 
 /// Returns a request with a body of one byte and these headers, one per line.
 fn request_with(method: &str, target: &str, headers: &str) -> String {

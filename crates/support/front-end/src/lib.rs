@@ -9,6 +9,7 @@
 
 mod availability;
 mod etcd_version;
+pub mod http;
 pub mod metrics;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/constructors.rs"]

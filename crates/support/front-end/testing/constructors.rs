@@ -5,6 +5,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 
 use crate::Availability;
+use crate::http::options::Options;
 use crate::metrics::Metrics;
 
 impl Availability {
@@ -24,5 +25,11 @@ impl Availability {
 impl Default for Metrics {
     fn default() -> Self {
         Metrics::new(Registry::default())
+    }
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { origins: Default::default(), backup_status: Box::new(|| serde_json::Value::Null) }
     }
 }

@@ -13,7 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use raftkv_http::origin::OriginPolicy;
+use raftkv_front_end::http::origin::OriginPolicy;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 

@@ -4,14 +4,14 @@
 use hyper::Method;
 use percent_encoding::percent_decode_str;
 use raftkv_front_end::UNAUTHENTICATED_BYTES_MAX;
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{self as store, AuthChange, Revisioned};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{HandlerResult, Request, Success};
-use crate::body;
-use crate::error::ApiError;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

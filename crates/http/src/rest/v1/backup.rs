@@ -1,11 +1,11 @@
 //! `/v1/backup`: a copy of the whole store.
 
 use futures_util::stream::{TryStreamExt, poll_fn};
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::{BYTES, ResponseBody, StreamAborted};
 use raftkv_store::Revisioned;
 
 use super::{HandlerResult, Request, Success};
-use crate::error::ApiError;
-use crate::response::{BYTES, ResponseBody, StreamAborted};
 
 /// Streams the file. On failure, the client sees a broken connection.
 pub async fn get(request: Request<'_>) -> HandlerResult {

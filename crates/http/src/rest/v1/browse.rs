@@ -9,12 +9,12 @@
 //! how many keys are left to examine.
 
 use bytes::Bytes;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Consistency, Header, KeyEntry, KeyRange, Query, Session};
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
 use super::{HandlerResult, Request, Success, cursor};
-use crate::error::ApiError;
 use crate::rest::parameters::Parameters;
 
 const LIMIT_DEFAULT: u64 = 100;

@@ -4,8 +4,7 @@
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Buf;
-
-use crate::error::ApiError;
+use raftkv_front_end::http::error::ApiError;
 
 /// Returns a cursor with some numbers, followed by a key.
 pub fn encode<const N: usize>(numbers: [u64; N], key: &[u8]) -> String {

@@ -1,10 +1,9 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
+use raftkv_front_end::http::error::ApiError;
 pub use raftkv_json_types::Field;
 use raftkv_store::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
-
-use crate::error::ApiError;
 
 pub fn key(bytes: &[u8]) -> Field<'_> {
     Field::new("key", bytes)

@@ -3,6 +3,7 @@
 //!
 //! A *moment* is a revision, an RFC 3339 time, or a duration ago such as `10m`.
 
+use raftkv_front_end::http::error::{ApiError, quoted};
 use raftkv_json_types::OldestMoment;
 use raftkv_store::moment::{self, Time};
 use raftkv_store::{HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
@@ -10,7 +11,6 @@ use serde::Serialize;
 
 use super::fields::{self, Field};
 use super::{HandlerResult, Request, Success, cursor};
-use crate::error::{ApiError, quoted};
 
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 10_000;

@@ -1,11 +1,11 @@
 //! `/v1/kv/{key}`: one key, as raw bytes.
 
 use hyper::{Method, StatusCode};
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
 use super::{Content, HandlerResult, Request, Success, list};
-use crate::body;
-use crate::error::ApiError;
 use crate::rest::headers::Preconditions;
 use crate::rest::target;
 

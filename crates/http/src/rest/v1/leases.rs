@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
+use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::Lease;
 use raftkv_store::{LeaseStatus, Revisioned};
 use serde_json::json;
 
 use super::fields::key;
 use super::{HandlerResult, Request, Success};
-use crate::error::ApiError;
 use crate::rest::headers::is_read;
 
 /// Responds to a request for the collection, `/v1/leases`.

@@ -4,12 +4,12 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use futures_util::Stream;
 use hyper::header::HeaderValue;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::{ResponseBody, StreamAborted};
 use raftkv_json_types::Page;
 use raftkv_store::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
 
 use super::{HandlerResult, Request, Success, cursor, fields};
-use crate::error::ApiError;
-use crate::response::{ResponseBody, StreamAborted};
 
 const LIMIT_DEFAULT: u64 = 1000;
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use hyper::{Method, StatusCode};
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{LockKey, Rejection, Revisioned};
 use serde::Serialize;
 
 use super::fields::{self, Field};
 use super::{HandlerResult, Request, Success};
-use crate::error::ApiError;
 use crate::rest::target;
 
 #[derive(Serialize)]

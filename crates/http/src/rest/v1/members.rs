@@ -1,16 +1,16 @@
 //! `/v1/members`: the members of the cluster, their names and their URLs.
 
 use hyper::{Method, StatusCode};
+use raftkv_front_end::http::body;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_store::{
     Change, ChangeFailure, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
 };
 use serde_json::{Value, json};
 
 use super::{HandlerResult, Request, Success};
-use crate::body;
-use crate::client::Client;
-use crate::error::ApiError;
-use crate::request_body::RequestBody;
 
 /// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;

@@ -26,6 +26,11 @@ use bytes::Bytes;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use raftkv_front_end::Api;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::json;
+use raftkv_front_end::http::request_body::RequestBody;
+use raftkv_front_end::http::response::{BYTES, EVENTS, HttpResponse, JSON, RECONNECT, ResponseBody, ResponseBuilder};
 use raftkv_store::{Header, Session};
 use serde::Serialize;
 
@@ -38,11 +43,6 @@ pub use self::routes::operation;
 use super::HttpRequest;
 use super::headers::{Headers, is_read};
 use super::parameters::Parameters;
-use crate::client::Client;
-use crate::error::ApiError;
-use crate::json;
-use crate::request_body::RequestBody;
-use crate::response::{BYTES, EVENTS, HttpResponse, JSON, RECONNECT, ResponseBody, ResponseBuilder};
 
 pub const PREFIX: &str = "/v1/";
 

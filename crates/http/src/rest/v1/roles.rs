@@ -1,6 +1,7 @@
 //! `/v1/roles`: roles and their permissions.
 
 use hyper::Method;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_json_types::Range;
 use raftkv_store::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
 use serde::Deserialize;
@@ -9,7 +10,6 @@ use serde_json::{Value, json};
 use super::auth::{self, change, read_json};
 use super::fields::bytes;
 use super::{HandlerResult, Request, Success};
-use crate::error::ApiError;
 use crate::rest::parameters::range;
 
 #[derive(Deserialize)]

@@ -2,13 +2,13 @@
 
 use futures_util::future::BoxFuture;
 use hyper::Method;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_front_end::metrics::Operation;
 
 use super::{
     HandlerResult, Request, auth, backup, browse, compact, history, keys, leases, locks, members, openapi, roles, txn,
     users, watch,
 };
-use crate::error::ApiError;
 use crate::rest::headers::is_read;
 
 /// The path of a single key starts with this. It is not in [`ROUTES`], so that a put or a get does

@@ -9,6 +9,8 @@
 //! ```
 
 use raftkv_base::blocking::offload;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::{body, json};
 use raftkv_store::{
     self as store, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult,
 };
@@ -17,9 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::fields::{self, Field, JsonEntry, bytes};
 use super::keys::{keys_to_delete, lease_option};
 use super::{HandlerResult, Request, Success};
-use crate::error::ApiError;
 use crate::rest::parameters::{parse_millis, range};
-use crate::{body, json};
 
 /// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
 const TEXT_BYTES_MAX: usize = 8 << 20;

@@ -1,13 +1,13 @@
 //! `/v1/users`: users, their passwords and their roles.
 
 use hyper::Method;
+use raftkv_front_end::http::error::ApiError;
 use raftkv_store::{AuthChange, PasswordHash, Revisioned, User};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::auth::{self, change, read_json};
 use super::{HandlerResult, Request, Success};
-use crate::error::ApiError;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]

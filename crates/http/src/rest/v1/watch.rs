@@ -14,14 +14,14 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
 use raftkv_front_end::Period;
+use raftkv_front_end::http::client::Client;
+use raftkv_front_end::http::error::ApiError;
+use raftkv_front_end::http::response::{EVENTS, RECONNECT, ResponseBody};
 use raftkv_store::{self as store, ClusterId, Header, KeyRange, Rejection, Revisioned, WatchPosition, Watcher};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use super::events::{Encoded, Format, SharedEvents, encode_poll, id};
 use super::{Content, HandlerResult, Request, Success};
-use crate::client::Client;
-use crate::error::ApiError;
-use crate::response::{EVENTS, RECONNECT, ResponseBody};
 
 /// Interval between progress events. They keep proxies from closing an idle stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,7 +5,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raftkv_front_end::Api;
 use raftkv_memory_budget::Account;
 use raftkv_net::Connection;
 use raftkv_store::{self as store, Caller, LastPassword, Requirement};
@@ -13,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::credentials::Authorization;
 use super::options::Options;
+use crate::Api;
 
 /// The server's view of one client connection.
 pub struct Client {

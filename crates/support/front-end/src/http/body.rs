@@ -10,7 +10,6 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
-use raftkv_front_end::{Api, Limits};
 use raftkv_memory_budget::Charge;
 use raftkv_store as store;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
@@ -18,6 +17,7 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout};
 use super::client::Client;
 use super::error::ApiError;
 use super::request_body::RequestBody;
+use crate::{Api, Limits};
 
 /// A body is in memory this many times: as it arrived, and in the command for the log.
 pub const BODY_COPIES: usize = 2;

@@ -1,4 +1,4 @@
-//! What the client port needs besides the [`Api`](raftkv_front_end::Api) that all front ends share.
+//! What the client port needs besides the [`Api`](crate::Api) that all front ends share.
 
 use super::origin::OriginPolicy;
 
