@@ -4,7 +4,8 @@
 //! `main.rs` passes them to the fuzzer. `cargo test` runs them with all inputs in `corpus` and
 //! `regressions`, so a fixed bug stays fixed without a fuzzer.
 
-use raftkv_http::{etcd, rest};
+use raftkv_etcd as etcd;
+use raftkv_http::rest;
 use raftkv_node as node;
 use raftkv_store::store;
 use raftkv_transport as transport;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use raftkv_front_end::Api;
+use raftkv_front_end::http::options::Options;
 use raftkv_log::{PeerUrl, Startup};
 use raftkv_net::{Listener, Tls, duplicate};
 use tokio::net::TcpListener;
@@ -140,13 +141,7 @@ impl Ports {
     }
 
     /// Starts the front ends in one task.
-    pub fn serve(
-        self,
-        api: Arc<Api>,
-        options: raftkv_http::Options,
-        tls: Tls,
-        advertised_redis: Option<String>,
-    ) -> Clients {
+    pub fn serve(self, api: Arc<Api>, options: Options, tls: Tls, advertised_redis: Option<String>) -> Clients {
         let stop = CancellationToken::new();
         let mut redis = None;
         if let Some(listener) = self.redis

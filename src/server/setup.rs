@@ -9,7 +9,7 @@ use raftkv_backup as backup;
 use raftkv_base::blocking;
 use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
-use raftkv_front_end::{Api, Availability, Limits};
+use raftkv_front_end::{Api, Availability, Limits, http};
 use raftkv_log::{Handle, Options, Prepared, internal};
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
@@ -157,7 +157,7 @@ impl Setup {
         let api = Api::new(store.clone(), Availability::track(store), self.metrics, limits);
         let origins = OriginPolicy::new(self.config.allow_origin.clone().unwrap_or_default(), advertised.host_names());
         let backup_status = Box::new(move || serde_json::json!(self.backup_metrics.status()));
-        let options = raftkv_http::Options { origins, backup_status };
+        let options = http::options::Options { origins, backup_status };
         let clients = ports.serve(api.clone(), options, self.tls, addresses.redis_address.clone());
 
         let data_dir = self.config.data_dir();
@@ -197,7 +197,7 @@ fn register_metrics(config: &Config) -> (Arc<Metrics>, Arc<backup::Metrics>) {
     let backup_metrics = backup::Metrics::new(prefixed);
     let mut metrics = Metrics::new(registry);
     if config.etcd.etcd_metrics {
-        metrics = metrics.with_etcd(raftkv_http::grpc_methods());
+        metrics = metrics.with_etcd(raftkv_etcd::grpc_methods());
     }
     (Arc::new(metrics), Arc::new(backup_metrics))
 }

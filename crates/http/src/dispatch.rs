@@ -9,6 +9,8 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
+use raftkv_etcd as etcd;
+use raftkv_etcd::{gateway, grpc};
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::credentials::Authorization;
@@ -20,7 +22,6 @@ use raftkv_front_end::metrics::{Operation, Protocol};
 use raftkv_store::KEY_BYTES_MAX;
 
 use super::console;
-use super::etcd::{self, gateway, grpc};
 use super::rest::{self, Headers, HttpRequest, SharedEvents};
 
 /// Maximum number of request headers. For HTTP/1, hyper enforces it.

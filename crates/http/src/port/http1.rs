@@ -17,6 +17,7 @@ use hyper::header::CONNECTION;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use raftkv_etcd::gateway;
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::request_body::RequestBody;
 use raftkv_front_end::http::response::CLOSE;
@@ -25,7 +26,6 @@ use tracing::debug;
 
 use super::http1_socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
 use crate::dispatch::{self, HEAD_BYTES_MAX};
-use crate::etcd::gateway;
 use crate::rest::SharedEvents;
 
 pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: Connection) {

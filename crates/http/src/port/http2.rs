@@ -19,6 +19,8 @@ use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use raftkv_etcd as etcd;
+use raftkv_etcd::{gateway, grpc};
 use raftkv_front_end::http::body;
 use raftkv_front_end::http::client::Client;
 use raftkv_front_end::http::error::{ApiError, X_ERROR_CODE};
@@ -34,7 +36,6 @@ use tracing::debug;
 use super::http2_socket::Socket;
 use super::receive_buffer::stream_bytes;
 use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
-use crate::etcd::{self, gateway, grpc};
 use crate::rest::SharedEvents;
 
 /// The lower bound of [`streams_max`]. Also the number of streams that a client may cancel at once.

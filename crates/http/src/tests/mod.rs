@@ -24,6 +24,7 @@ use raftkv_channels::{
     StateCopy, Writes,
 };
 use raftkv_cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
+use raftkv_front_end::http::options::Options;
 use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits};
@@ -41,7 +42,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{Options, port};
+use super::port;
 
 /// A test that waits longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -102,7 +103,7 @@ impl Server {
         quota_bytes: u64,
         availability: Arc<Availability>,
     ) -> Self {
-        let metrics = Arc::new(Metrics::default().with_etcd(crate::grpc_methods()));
+        let metrics = Arc::new(Metrics::default().with_etcd(raftkv_etcd::grpc_methods()));
         let applier = Applier::new(raftkv_store::Store::from(State::bootstrapped(1)));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
         let (proposals, proposed) = mpsc::channel(1);

@@ -10,9 +10,9 @@ use raftkv_front_end::http::client::Client;
 use raftkv_front_end::metrics::{GrpcMethod, Operation};
 use tonic::{Code, Status};
 
-use super::Messages;
-use super::call::{Input, Reply};
-use super::methods::{METHODS, Method};
+use crate::Messages;
+use crate::call::{Input, Reply};
+use crate::methods::{METHODS, Method};
 
 /// Returns new metrics for each method of the etcd API.
 pub fn grpc_methods() -> impl Iterator<Item = GrpcMethod> {

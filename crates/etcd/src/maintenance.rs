@@ -13,7 +13,7 @@ use raftkv_store::{Change, ChangeFailure, Revisioned};
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
-use super::{Etcd, Messages, error};
+use crate::{Etcd, Messages, error};
 
 impl Etcd {
     /// Lists, raises or clears the `NOSPACE` alarm. The alarm of a store above its quota cannot be

@@ -15,10 +15,10 @@ use raftkv_store::testing::{Member, caller};
 use raftkv_store::{Caller, Service};
 use tokio::task::yield_now;
 
-use super::call::{Call, Input, Reply};
-use super::encoding::{Encoding, Splitter, grpc_prefix};
-use super::methods::{METHODS, Method};
-use super::{Etcd, Queued};
+use crate::call::{Call, Input, Reply};
+use crate::encoding::{Encoding, Splitter, grpc_prefix};
+use crate::methods::{METHODS, Method};
+use crate::{Etcd, Queued};
 
 /// Turns of the scheduler after which a call counts as waiting, like a watch or a lock.
 const TURNS_MAX: usize = 200;
@@ -127,7 +127,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     use raftkv_etcd_proto::etcdserverpb::*;
     use raftkv_etcd_proto::v3electionpb::CampaignRequest;
 
-    fn both<T: super::encoding::Message>(name: &str, json: &str) -> [Vec<u8>; 2] {
+    fn both<T: crate::encoding::Message>(name: &str, json: &str) -> [Vec<u8>; 2] {
         let nth = METHODS.iter().position(|method| method.name() == name).expect("the method exists");
         let message = serde_json::from_str::<T>(json).expect("the seed is valid").encode_to_vec();
         let prefix =

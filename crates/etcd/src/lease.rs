@@ -6,7 +6,7 @@ use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_store::Revisioned;
 use tonic::{Code, Status};
 
-use super::{Etcd, Messages, Queued, error};
+use crate::{Etcd, Messages, Queued, error};
 
 /// etcd's default minimum TTL, and its maximum.
 const TTL_SECONDS_MIN: i64 = 2;

@@ -8,8 +8,8 @@ use raftkv_store::{
 };
 use tonic::{Code, Status};
 
-use super::convert::{consistency, delete, key_value, put, query, range_response};
-use super::{Etcd, Messages, error, txn};
+use crate::convert::{consistency, delete, key_value, put, query, range_response};
+use crate::{Etcd, Messages, error, txn};
 
 /// The response to a range request. For a long range, `first` has only the header and the count,
 /// and `rest` yields all keys in *parts*: pages that are read one at a time, at the same revision.

@@ -6,7 +6,7 @@ use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_store::{self as store, Consistency, KeyEntry, KeyRange, LeaseOption, Op, Order, OrderBy, Page, Query};
 use tonic::Status;
 
-use super::error;
+use crate::error;
 
 /// Converts etcd's `key` and `range_end` into a range. An empty `range_end` means one key, and a
 /// single zero byte means all keys from `key` on.

@@ -14,11 +14,11 @@ use raftkv_front_end::metrics::{Measurement, Operation};
 use serde_json::json;
 use tonic::{Code, Status};
 
-use super::call::{Call, Input, Reply};
-use super::encoding::Encoding;
-use super::methods::Method;
-use super::metrics::CallCounter;
-use super::{Messages, error, grpc};
+use crate::call::{Call, Input, Reply};
+use crate::encoding::Encoding;
+use crate::methods::Method;
+use crate::metrics::CallCounter;
+use crate::{Messages, error, grpc};
 
 /// What the head of a gateway request says.
 pub struct GatewayRequest {

@@ -10,8 +10,8 @@ use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Unlo
 use raftkv_store::{Error, Revisioned};
 use tonic::{Code, Status};
 
-use super::convert::key_value;
-use super::{Etcd, Messages, error};
+use crate::convert::key_value;
+use crate::{Etcd, Messages, error};
 
 /// Replaces some codes with `Unknown`, as etcd does for locks and elections.
 fn failed(rejection: Revisioned<Error>) -> Status {

@@ -19,11 +19,11 @@ use raftkv_front_end::metrics::{Measurement, Outcome};
 use raftkv_memory_budget::Account;
 use tonic::Status;
 
-use super::call::{Call, Input, Reply};
-use super::encoding::{Encoding, grpc_length};
-use super::methods::Method;
-use super::metrics::CallCounter;
-use super::{Messages, error};
+use crate::call::{Call, Input, Reply};
+use crate::encoding::{Encoding, grpc_length};
+use crate::methods::Method;
+use crate::metrics::CallCounter;
+use crate::{Messages, error};
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 

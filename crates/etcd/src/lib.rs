@@ -18,7 +18,7 @@ mod convert;
 mod encoding;
 mod error;
 #[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../../testing/etcd.rs"]
+#[path = "../testing/fuzzing.rs"]
 pub mod fuzzing;
 pub mod gateway;
 pub mod grpc;

@@ -16,7 +16,7 @@ use raftkv_etcd_proto::etcdserverpb::{
 use raftkv_store::{Block, Compare, Header, KeyEntry, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
 use tonic::Status;
 
-use super::{convert, error};
+use crate::{convert, error};
 
 /// All levels and branches together may have this many times `--max-txn-ops` operations.
 const ALL_OPS_FACTOR: usize = 32;

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use super::{Messages, Queued, error};
+use crate::{Messages, Queued, error};
 
 /// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;

@@ -25,8 +25,8 @@ use tokio::task::coop;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-use super::convert::{key_value, keys};
-use super::{Etcd, Messages, Queued, error};
+use crate::convert::{key_value, keys};
+use crate::{Etcd, Messages, Queued, error};
 
 /// How often per progress interval a stream looks for idle watchers.
 const IDLE_CHECKS: u32 = 10;

@@ -10,9 +10,9 @@ use raftkv_front_end::metrics::{Measurement, Operation};
 use raftkv_store::Requirement;
 use tonic::Status;
 
-use super::call::{Call, Reply};
-use super::encoding::REQUEST_BYTES_MAX;
-use super::{Etcd, error};
+use crate::call::{Call, Reply};
+use crate::encoding::REQUEST_BYTES_MAX;
+use crate::{Etcd, error};
 
 /// Which clients may start a call. The store then checks what the request itself needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,14 +29,14 @@ enum Rule {
 
 #[derive(Debug)]
 pub struct Method {
-    pub(super) grpc_path: &'static str,
+    pub(crate) grpc_path: &'static str,
     /// The paths below `/v3/`.
     gateway_paths: &'static [&'static str],
     pub operation: Operation,
     rule: Rule,
-    pub(super) is_client_streaming: bool,
-    pub(super) is_server_streaming: bool,
-    pub(super) run: for<'a> fn(Call<'a>, &'a mut Operation) -> BoxFuture<'a, Result<Reply, Status>>,
+    pub(crate) is_client_streaming: bool,
+    pub(crate) is_server_streaming: bool,
+    pub(crate) run: for<'a> fn(Call<'a>, &'a mut Operation) -> BoxFuture<'a, Result<Reply, Status>>,
 }
 
 /// Builds the table. Each row has the gRPC path, the gateway paths, the [`Operation`] in the
@@ -65,7 +65,7 @@ macro_rules! methods {
 }
 
 /// All methods. Lookups are linear, so the most frequent methods come first.
-pub(super) static METHODS: &[Method] = methods! {
+pub(crate) static METHODS: &[Method] = methods! {
     "/etcdserverpb.KV/Range" "kv/range" => Get User range(range),
     "/etcdserverpb.KV/Put" "kv/put" => Put User unary(put),
     "/etcdserverpb.KV/Txn" "kv/txn" => Txn User unary(txn),
@@ -125,7 +125,7 @@ impl Method {
         METHODS.iter().find(|method| method.grpc_path == path)
     }
 
-    pub(super) fn of_gateway(path: &str) -> Option<&'static Method> {
+    pub(crate) fn of_gateway(path: &str) -> Option<&'static Method> {
         METHODS.iter().find(|method| method.gateway_paths.contains(&path))
     }
 
@@ -135,7 +135,7 @@ impl Method {
     }
 
     /// Applies the method's access rule, before any request is read.
-    pub(super) async fn authorize(
+    pub(crate) async fn authorize(
         &self,
         client: &Arc<Client>,
         authorization: Option<Authorization>,
@@ -157,7 +157,7 @@ impl Method {
     }
 
     /// Starts a call. A stream has no latency, because it lasts as long as its client wants.
-    pub(super) fn start<'a>(
+    pub(crate) fn start<'a>(
         &self,
         call: Call<'a>,
         measurement: &'a mut Measurement<'_>,
@@ -169,11 +169,11 @@ impl Method {
     }
 
     /// Returns the size limit for the request of a call that is not client-streaming.
-    pub(super) fn request_bytes_max(&self) -> usize {
+    pub(crate) fn request_bytes_max(&self) -> usize {
         if self.rule == Rule::Anyone { UNAUTHENTICATED_BYTES_MAX } else { REQUEST_BYTES_MAX }
     }
 
-    pub(super) fn is_txn(&self) -> bool {
+    pub(crate) fn is_txn(&self) -> bool {
         self.grpc_path == "/etcdserverpb.KV/Txn"
     }
 

@@ -9,7 +9,7 @@ use raftkv_store::{
 };
 use tonic::Status;
 
-use super::{Etcd, convert, error};
+use crate::{Etcd, convert, error};
 
 impl Etcd {
     async fn change(&self, change: AuthChange) -> Result<Option<ResponseHeader>, Status> {

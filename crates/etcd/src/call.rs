@@ -19,9 +19,9 @@ use raftkv_memory_budget::{Account, Charge};
 use raftkv_store::Parts;
 use tonic::Status;
 
-use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
-use super::kv::RangeResult;
-use super::{Etcd, Messages, Queued, convert, error};
+use crate::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
+use crate::kv::RangeResult;
+use crate::{Etcd, Messages, Queued, convert, error};
 
 /// A call before its requests are decoded.
 pub struct Call<'a> {
