@@ -36,7 +36,6 @@ pub mod config;
 pub mod daemon;
 pub mod logging;
 pub mod server;
-mod watchdog;
 
 pub use self::config::Config;
 pub use self::server::{Addresses, Error, Server};

@@ -7,13 +7,13 @@ use std::os::unix::process::CommandExt;
 use std::process::{self, Child, Command};
 use std::time::Duration;
 
+use raftkv_process::Watchdog;
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, waitpid};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::error::warn;
-use crate::watchdog::Watchdog;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

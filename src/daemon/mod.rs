@@ -3,20 +3,18 @@
 //! This module owns what a library must leave to its host: signals, logging, resource limits, the
 //! allocator, stdout, and the reports to systemd.
 
-mod limits;
 mod signals;
 mod systemd;
 
 use std::io::{self, Write};
 use std::process::{self, ExitCode};
 
+use raftkv_process::{Signals, raise_open_files_limit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-pub use self::limits::raise_open_files_limit;
-pub use self::signals::Signals;
 use crate::server::{Shares, allocator};
 use crate::{Config, Error, Server, logging};
 

@@ -1,12 +1,12 @@
 //! What makes the process stop or reload: signals, and the exit of a temporary member's parent.
 
 use std::convert::Infallible;
+use std::process;
 use std::time::Duration;
-use std::{io, process};
 
-use futures_util::future::select_all;
+use raftkv_process::Signals;
 use rustix::process::{Pid, getpid, getppid};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::Signal;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -14,29 +14,6 @@ use tracing::{info, warn};
 use crate::{Server, logging};
 
 const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Receives SIGTERM, SIGINT, and any signals that are added.
-pub struct Signals(Vec<(SignalKind, Signal)>);
-
-impl Signals {
-    pub fn listen() -> io::Result<Self> {
-        Signals(Vec::new()).and(SignalKind::terminate())?.and(SignalKind::interrupt())
-    }
-
-    /// Also receives the signal `kind`.
-    pub fn and(mut self, kind: SignalKind) -> io::Result<Self> {
-        self.0.push((kind, signal(kind)?));
-        Ok(self)
-    }
-
-    /// Waits for the next signal and returns its number.
-    pub async fn next(&mut self) -> i32 {
-        let receives = self.0.iter_mut().map(|(_, signal)| Box::pin(signal.recv()));
-        let (_, index, _) = select_all(receives).await;
-        let (kind, _) = self.0[index];
-        kind.as_raw_value()
-    }
-}
 
 /// Cancels `stop` at the first signal, and exits the process at the second.
 pub async fn stop_then_exit(mut signals: Signals, stop: CancellationToken) {

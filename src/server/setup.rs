@@ -13,6 +13,7 @@ use raftkv_front_end::{Api, Availability, Limits, http};
 use raftkv_log::{Handle, Options, Prepared, internal};
 use raftkv_memory_budget::Budget;
 use raftkv_net::{Port, PortLimits, Tls};
+use raftkv_process::MemoryLimit;
 use raftkv_store::{Service, Store, settings};
 use tokio::runtime;
 use tracing::info;
@@ -47,9 +48,9 @@ impl Setup {
     /// Divides the memory, and loads the secret and the certificates.
     pub async fn new(config: Config, raft_runtime: runtime::Handle) -> Result<Self, Error> {
         let started = Instant::now();
-        let meter = Meter::new(config.memory_bytes);
-        let shares = Shares::divide(&config, meter.limit_bytes());
-        let meter = if config.owns_process { Some(Arc::new(meter)) } else { None };
+        let limit = MemoryLimit::new(config.memory_bytes);
+        let shares = Shares::divide(&config, limit.bytes());
+        let meter = if config.owns_process { Some(Arc::new(Meter::new(limit))) } else { None };
 
         let (metrics, backup_metrics) = register_metrics(&config);
         metrics.memory_limit_bytes.set(shares.memory_bytes.try_into().unwrap_or(i64::MAX));

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::{env, io};
 
 use raftkv_log::{Options, PeerUrl};
+use raftkv_process::Watchdog;
 use tempfile::TempDir;
 use tracing::info;
 
 use super::error::Error;
-use crate::watchdog::Watchdog;
 
 /// The watchdog's script: waits for EOF on stdin, and deletes the directory.
 const DELETE_AT_EXIT: &str = r#"read _; command -p rm -rf -- "$1""#;

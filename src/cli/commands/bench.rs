@@ -10,13 +10,13 @@ use clap::Args;
 use raftkv_bench::{Arrivals, Consistency, Distribution, KEY_PREFIX, KEYS_MAX, Protocol, Report, Settings};
 use raftkv_client::{Client, Credentials, Range};
 use raftkv_log::ClientUrl;
+use raftkv_process::Signals;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
 use crate::cli::error::{CommandError, Result, USAGE, succeed, warn};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
-use crate::daemon::Signals;
 
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
 const DURATION_MIN: Duration = Duration::from_millis(100);
@@ -167,7 +167,7 @@ impl Bench {
         let classify =
             |error: CommandError| if error.exit_code() == USAGE { error } else { CommandError::failed(error) };
         let (settings, client) = self.settings().map_err(classify)?;
-        crate::daemon::raise_open_files_limit();
+        raftkv_process::raise_open_files_limit();
         interrupt_on_signal(settings.interrupted.clone());
 
         let report = raftkv_bench::run(&settings);

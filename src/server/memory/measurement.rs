@@ -5,13 +5,8 @@
 
 use raftkv_front_end::metrics::{ProcessMemory, process_memory};
 use raftkv_memory_budget::Budget;
-use rustix::process::{Resource, getrlimit};
-use tracing::warn;
-
-use super::cgroup::{Cgroup, Counters};
-
-/// The limit if the memory size is unknown, for example in a sandbox without `/proc`.
-const FALLBACK_BYTES: u64 = 4 << 30;
+use raftkv_process::MemoryLimit;
+use raftkv_process::cgroup::{Cgroup, Counters};
 
 /// The headroom is a tenth of the limit. With less than that free, memory is *nearly exhausted*.
 pub const HEADROOM_DIVISOR: u64 = 10;
@@ -22,9 +17,7 @@ const UNMEASURED_SOCKET_BYTES_MAX: u64 = 16 << 20;
 
 /// Takes measurements.
 pub struct Meter {
-    /// The limit for the resident size: `--memory-bytes`, or what the machine allows.
-    process_bytes_max: u64,
-    cgroups: Vec<Cgroup>,
+    limit: MemoryLimit,
 }
 
 /// The memory at one moment.
@@ -52,25 +45,16 @@ pub struct Usage {
 }
 
 impl Meter {
-    /// `memory_bytes` is the value of `--memory-bytes`.
-    pub fn new(memory_bytes: Option<u64>) -> Self {
-        Meter { process_bytes_max: memory_bytes.unwrap_or_else(process_bytes_max), cgroups: Cgroup::own() }
-    }
-
-    /// Returns the lowest of all limits.
-    pub fn limit_bytes(&self) -> u64 {
-        match Cgroup::lowest_limit(&self.cgroups) {
-            Some((_, cgroup_bytes)) => self.process_bytes_max.min(cgroup_bytes),
-            None => self.process_bytes_max,
-        }
+    pub fn new(limit: MemoryLimit) -> Self {
+        Meter { limit }
     }
 
     pub fn measure(&self, budget: &Budget) -> Measurement {
         let memory = process_memory().unwrap_or_default();
-        let cgroup = Cgroup::lowest_limit(&self.cgroups);
+        let cgroup = Cgroup::lowest_limit(&self.limit.cgroups);
         let socket_bytes = budget.socket_bytes() as u64;
         Measurement {
-            process: Usage::new(self.process_bytes_max, memory, socket_bytes, None),
+            process: Usage::new(self.limit.process_bytes_max, memory, socket_bytes, None),
             cgroup: cgroup
                 .map(|(cgroup, limit_bytes)| Usage::new(limit_bytes, memory, socket_bytes, cgroup.counters())),
             heap_bytes: memory.anonymous_bytes,
@@ -126,31 +110,6 @@ impl Usage {
     pub fn headroom_bytes(&self) -> u64 {
         self.limit_bytes / HEADROOM_DIVISOR
     }
-}
-
-/// Returns the lowest of the machine's memory and this process' resource limits.
-fn process_bytes_max() -> u64 {
-    let machine = Some(machine_bytes()).filter(|bytes| *bytes > 0);
-    let limits = [machine, getrlimit(Resource::Data).current, getrlimit(Resource::As).current];
-    limits.into_iter().flatten().min().unwrap_or_else(|| {
-        warn!(memory_bytes = FALLBACK_BYTES, "cannot determine the memory size; set --memory-bytes");
-        FALLBACK_BYTES
-    })
-}
-
-/// Returns the size of the machine's memory, or 0 if it is unknown.
-#[cfg(target_os = "linux")]
-fn machine_bytes() -> u64 {
-    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix(" kB"));
-    total.and_then(|kibibytes| kibibytes.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
-}
-
-#[cfg(not(target_os = "linux"))]
-fn machine_bytes() -> u64 {
-    let mut system = sysinfo::System::new();
-    system.refresh_memory();
-    system.total_memory()
 }
 
 #[cfg(test)]

@@ -5,13 +5,12 @@
 //! | Module | Job |
 //! |---|---|
 //! | `shares` | Divides the limit at startup |
-//! | `measurement`, `cgroup` | Measure the memory that the kernel counts |
+//! | `measurement` | Measures the memory that the kernel counts |
 //! | `clients` | Closes connections, if clients hold the memory |
 //! | `defragment`, `allocator` | Free pages, if the allocator holds the memory |
 //! | `store` | Lowers the quota, if the store holds the memory |
 
 pub mod allocator;
-mod cgroup;
 mod clients;
 mod defragment;
 mod measurement;

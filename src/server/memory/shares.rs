@@ -1,10 +1,10 @@
 //! Divides the memory limit at startup. `docs/design/limits.md` explains the shares.
 
+use raftkv_process::MemoryLimit;
 use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting};
 use raftkv_store::store::HISTORY_BYTES_MIN;
 use tracing::{info, warn};
 
-use super::measurement::Meter;
 use crate::config::{Config, HISTORY_BYTES_DEFAULT, MEMORY_BYTES_MIN};
 
 /// Memory for the program, its buffers and the minimum history, however small the store is.
@@ -30,7 +30,7 @@ pub struct Shares {
 impl Shares {
     /// Looks up the memory limit of this process, and divides it.
     pub fn new(config: &Config) -> Self {
-        Shares::divide(config, Meter::new(config.memory_bytes).limit_bytes())
+        Shares::divide(config, MemoryLimit::new(config.memory_bytes).bytes())
     }
 
     /// Divides a memory limit. Flags override single shares.

@@ -20,6 +20,7 @@ use std::time::Duration;
 use clap::Args;
 use raftkv_client::Client;
 use raftkv_demo_language::COMMANDS;
+use raftkv_process::Signals;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -29,7 +30,6 @@ use self::network::{Network, listen};
 use self::session::Session;
 use super::{CommandError, Result};
 use crate::cli::client::block_on;
-use crate::daemon::Signals;
 
 const IDS: [u64; 3] = [1, 2, 3];
 

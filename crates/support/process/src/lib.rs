@@ -1,0 +1,12 @@
+//! What the server and the commands need from the operating system about their own process.
+
+pub mod cgroup;
+mod memory_limit;
+mod open_files;
+mod signals;
+mod watchdog;
+
+pub use self::memory_limit::MemoryLimit;
+pub use self::open_files::raise_open_files_limit;
+pub use self::signals::Signals;
+pub use self::watchdog::Watchdog;
