@@ -32,10 +32,10 @@
 //! - [`cli`] parses the command line, and has a file for each other command.
 
 pub mod cli;
-pub mod config;
 pub mod daemon;
 pub mod logging;
 pub mod server;
 
-pub use self::config::Config;
+pub use raftkv_config::{self as config, Config};
+
 pub use self::server::{Addresses, Error, Server};

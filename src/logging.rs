@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use raftkv_config::LogFormat;
 use tracing::{Level, warn};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -32,14 +33,6 @@ pub static DROPPED: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 /// Dropping the guard flushes the queue and stops the background thread.
 static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
-
-/// How log lines are written to stderr.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum LogFormat {
-    Text,
-    /// One JSON object per line.
-    Json,
-}
 
 /// Starts logging. Must be called at most once.
 pub fn init(format: LogFormat, level: Level) -> Result<(), String> {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raftkv_client::Client;
+use raftkv_config::values::duration;
 
 use super::error::{CLIENT_EXIT_CODES, CommandError, Result, ignore_closed_pipe, warn};
 use super::printer::{Output, Printer};
 use super::security::Security;
-use crate::config::values::duration;
 
 /// TTL limits for keys and leases, the same as the server's.
 pub const TTL_MIN: Duration = Duration::from_millis(1);

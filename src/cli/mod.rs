@@ -22,11 +22,10 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use raftkv_config::{Config, Notice, sources};
 
 use self::commands::{Command, Serve};
 use self::error::CommandError;
-use crate::config::{Config, sources};
-use crate::daemon::Notice;
 
 const EXAMPLES: &str = "\
 Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.

@@ -1,12 +1,12 @@
 //! Reads passwords. They never come from an argument, which other users can see with `ps`.
 
-use std::env;
-use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::Path;
+use std::{env, fs};
+
+use raftkv_config::kind::reject_empty;
 
 use super::error::{CommandError, Result};
-use crate::config::kind::reject_empty;
 
 /// Where a password comes from: a file, or else a variable, or else a prompt.
 pub struct PasswordSource<'a> {

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use raftkv_client::{Client, Credentials, is_loopback};
+use raftkv_config::kind::Declare;
 use raftkv_tls::{ClientSettings, KeyFiles, SECRET_VARIABLE, SecretSource, Secrets};
 
 use super::error::{CommandError, Result, warn};
 use super::password::{PasswordSource, variable};
-use crate::config::kind::Declare;
 
 const TOKEN_VARIABLE: &str = "RAFTKV_TOKEN";
 const PASSWORD_VARIABLE: &str = "RAFTKV_PASSWORD";

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftkv_config::LogFormat;
 use raftkv_log::{Options, PeerUrl, Startup};
 
 use super::*;
-use crate::logging::LogFormat;
 
 /// Parses the words after the program name. An error is the text that the user sees.
 fn parse(line: &str) -> Result<Invocation, String> {

@@ -9,21 +9,15 @@ mod systemd;
 use std::io::{self, Write};
 use std::process::{self, ExitCode};
 
+use raftkv_config::{Notice, Shares};
 use raftkv_process::{Signals, raise_open_files_limit};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use crate::server::{Shares, allocator};
+use crate::server::allocator;
 use crate::{Config, Error, Server, logging};
-
-/// A log line about the settings, which are parsed before logging starts.
-#[derive(Debug)]
-pub enum Notice {
-    Info(String),
-    Warning(String),
-}
 
 /// Runs a member until it receives SIGTERM or SIGINT, or fails. A second signal exits the process
 /// immediately.

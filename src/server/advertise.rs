@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use raftkv_config::Config;
 use raftkv_log::{ClientUrl, PeerUrl, Prepared};
 use raftkv_net::{Port, Tls, source_address};
 use raftkv_store::Store;
 use rustix::system::uname;
 
 use super::listen::Ports;
-use crate::config::Config;
 
 /// Where clients and other members reach a member. If it has several URLs, these are the first
 /// ones.

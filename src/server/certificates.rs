@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 use raftkv_base::blocking;
+use raftkv_config::Config;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_net::Tls;
 use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
@@ -17,7 +18,6 @@ use tracing::{error, info, warn};
 
 use super::advertise;
 use super::error::Error;
-use crate::config::Config;
 
 /// How often the files are read. Polling also works on network file systems and with symlinks. A
 /// changed file takes effect at the second poll.

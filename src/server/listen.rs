@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use raftkv_config::Config;
 use raftkv_front_end::Api;
 use raftkv_front_end::http::options::Options;
 use raftkv_log::{PeerUrl, Startup};
@@ -18,7 +19,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
 use super::error::Error;
-use crate::config::Config;
 
 /// The client ports during a start.
 ///

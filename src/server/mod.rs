@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use raftkv_config::Config;
 use raftkv_front_end::Api;
 use raftkv_log::Leadership;
 use tokio::runtime::Handle;
@@ -31,10 +32,9 @@ use tokio_util::task::AbortOnDropHandle;
 pub use self::advertise::Addresses;
 use self::certificates::Reloader;
 pub use self::error::Error;
-pub(crate) use self::memory::{Shares, allocator};
+pub(crate) use self::memory::allocator;
 use self::parts::Parts;
 use self::supervisor::Supervisor;
-use crate::config::Config;
 
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use raftkv_base::blocking;
+use raftkv_config::Config;
 use raftkv_log::{PeerUrl, Prepared};
 use raftkv_net::{Port, Tls};
 use raftkv_store::{Service, Store};
@@ -17,7 +18,6 @@ use tracing::{info, warn};
 
 use super::error::Error;
 use super::listen::Ports;
-use crate::config::Config;
 
 const FILE: &str = "secured";
 

@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use prometheus_client::registry::Registry;
 use raftkv_backup as backup;
 use raftkv_base::blocking;
+use raftkv_config::{Config, Shares};
 use raftkv_front_end::http::origin::OriginPolicy;
 use raftkv_front_end::metrics::Metrics;
 use raftkv_front_end::{Api, Availability, Limits, http};
@@ -23,11 +24,10 @@ use super::certificates::Reloader;
 use super::error::Error;
 use super::etcd_directory::{self, Permit};
 use super::listen::{Clients, Ports, StartingPorts};
-use super::memory::{self, Meter, Shares};
+use super::memory::Meter;
 use super::parts::StopBackups;
 use super::protections::{self, Protections};
-use super::{Member, resources, temporary};
-use crate::config::Config;
+use super::{Member, memory, resources, temporary};
 use crate::logging;
 
 /// What the steps of a start share. It lives on the runtime for clients.

@@ -11,6 +11,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftkv_config::Config;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +22,6 @@ use super::parts::Parts;
 use super::resources;
 use super::setup::Setup;
 use super::temporary::TemporaryDir;
-use crate::config::Config;
 
 /// How long each runtime's shutdown waits for a thread that reads a long log, writes a snapshot, or
 /// hangs on the disk. Such a thread keeps the data directory locked until it ends.

@@ -13,13 +13,13 @@ use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
 use raftkv_backup::{Bucket, Catalog, Kind, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
 use raftkv_client::Client;
+use raftkv_config::kind::Declare;
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
 use raftkv_store::moment::Time;
 use serde_json::json;
 
 use super::{CommandError, Printer, Request, Result};
 use crate::cli::error::warn;
-use crate::config::kind::Declare;
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An

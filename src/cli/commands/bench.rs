@@ -9,14 +9,14 @@ use std::{process, thread};
 use clap::Args;
 use raftkv_bench::{Arrivals, Consistency, Distribution, KEY_PREFIX, KEYS_MAX, Protocol, Report, Settings};
 use raftkv_client::{Client, Credentials, Range};
+use raftkv_config::VALUE_BYTES_MAX;
+use raftkv_config::values::{bytes, duration, number, value};
 use raftkv_log::ClientUrl;
 use raftkv_process::Signals;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
 use crate::cli::error::{CommandError, Result, USAGE, succeed, warn};
 use crate::cli::security::Security;
-use crate::config::VALUE_BYTES_MAX;
-use crate::config::values::{bytes, duration, number, value};
 
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
 const DURATION_MIN: Duration = Duration::from_millis(100);

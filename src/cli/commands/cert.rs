@@ -6,6 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use raftkv_config::kind::Declare;
+use raftkv_config::values::value;
 use raftkv_tls::{SECRET_VARIABLE, Secrets};
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -13,8 +15,6 @@ use tempfile::NamedTempFile;
 use super::{CommandError, Printer, Result};
 use crate::cli::client::Local;
 use crate::cli::security::read_secrets;
-use crate::config::kind::Declare;
-use crate::config::values::value;
 
 const EXAMPLES: &str = "\
 These commands need only the secret, not a running cluster. Certificates cannot be revoked: if one is lost, delete its

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use clap::Args;
+use raftkv_config::sources::{Setting, Source};
+use raftkv_config::{Config, Shares};
 use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
 
 use crate::cli::error::{CommandError, Result, succeed, warn};
-use crate::config::Config;
-use crate::config::sources::{Setting, Source};
-use crate::server::Shares;
 
 /// Comments start in this column, unless the setting is longer.
 const COMMENT_COLUMN: usize = 40;

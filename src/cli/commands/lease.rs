@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use raftkv_client::Client;
+use raftkv_config::values::duration;
 use serde_json::json;
 
 use super::{Group, Printer, Request, Result};
 use crate::cli::client::{TTL_MAX, TTL_MIN, lease_id};
 use crate::cli::printer::{describe_name, escape_line};
-use crate::config::values::duration;
 
 /// Manage leases, which delete their keys when they expire
 #[derive(Debug, Subcommand)]

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::{Client, Error};
+use raftkv_config::values::duration;
 use raftkv_process::Signals;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,7 +22,6 @@ use crate::cli::client::TTL_MAX;
 use crate::cli::error::warn;
 use crate::cli::printer::escape;
 use crate::cli::process_group::ProcessGroup;
-use crate::config::values::duration;
 
 const EXAMPLES: &str = "\
 The command runs in a process group of its own, and cannot read from the terminal. It gets RAFTKV_LOCK_TOKEN, a fencing

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::{Client, Condition};
+use raftkv_config::values::duration;
 use serde_json::json;
 
 use super::{Printer, Request, Result};
 use crate::cli::client::{TTL_MAX, TTL_MIN, content, lease_id};
-use crate::config::values::duration;
 
 /// Write a key
 ///

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use raftkv_backup::restore::Survivor;
+use raftkv_config::kind::Declare;
 use raftkv_log::Tls;
 use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, Sources};
 use tokio::sync::watch;
@@ -14,7 +15,6 @@ use tokio::sync::watch;
 use super::restore::{NEXT_STEPS, NewCluster};
 use crate::cli::confirm::Confirmation;
 use crate::cli::error::{CommandError, Result, succeed};
-use crate::config::kind::Declare;
 
 const EXAMPLES: &str = "\
 Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines

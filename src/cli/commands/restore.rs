@@ -7,13 +7,13 @@ use clap::Args;
 use raftkv_backup::etcd_snapshot::{self, Loaded};
 use raftkv_backup::restore::{self, FirstRevision};
 use raftkv_backup::{LocalBackup, Location};
+use raftkv_config::CLUSTER_DEFAULT;
 use raftkv_log::{Member, PeerUrl};
 use raftkv_store::backup::State;
 
 use crate::cli::client::block_on;
 use crate::cli::error::{CommandError, Result, succeed, warn};
 use crate::cli::source::{BackupAccess, MomentArg};
-use crate::config::CLUSTER_DEFAULT;
 use crate::server::etcd_directory;
 
 const EXAMPLES: &str = "\

@@ -1,8 +1,7 @@
 //! The help of `raftkv serve`, the default command. [`daemon`](crate::daemon) runs it.
 
 use clap::Args;
-
-use crate::config::Config;
+use raftkv_config::Config;
 
 const EXAMPLES: &str = "\
 Durations look like 100ms, 5s or 1h30m. Sizes look like 65536, 64KiB or 1.5GiB. A single dash works, too: -id 1.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs;
 
+use raftkv_config::Notice;
+use raftkv_config::sources::Variables;
 use yaml_serde::Value as Yaml;
 
 use super::table::{SETTINGS, Setting};
-use crate::config::sources::Variables;
-use crate::daemon::Notice;
 
 /// What the command line asks for.
 pub enum Request {

@@ -19,14 +19,13 @@ use std::path::Path;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, FromArgMatches};
+use raftkv_config::sources::Variables;
+use raftkv_config::{Config, Notice, sources};
 use raftkv_front_end::ETCD_VERSION;
 
 use self::input::{Request, Values};
 use self::table::{Action, SETTINGS, Setting};
 use super::arguments::DEFAULT_COMMAND;
-use crate::config::Config;
-use crate::config::sources::{self, Variables};
-use crate::daemon::Notice;
 
 /// The name of the command. A program with this name runs it, too.
 const NAME: &str = "etcd";

@@ -1,8 +1,9 @@
 use std::fs;
 use std::time::Duration;
 
+use raftkv_config::Join;
+
 use super::*;
-use crate::config::Join;
 
 const HTTPS: &str = "--listen-client-urls=https://10.0.0.1:2379 --cert-file=c --key-file=k";
 

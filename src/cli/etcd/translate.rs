@@ -8,15 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use raftkv_config::sources::{Variables, variable_for};
+use raftkv_config::{Config, Notice, Shares, ranges};
 use raftkv_tls::Tls12Suite;
 
 use super::input::Values;
 use super::members::{Membership, PEER_PORT};
 use super::urls::{Url, join};
-use crate::config::sources::{Variables, variable_for};
-use crate::config::{Config, ranges};
-use crate::daemon::Notice;
-use crate::server::{Shares, etcd_directory};
+use crate::server::etcd_directory;
 
 // The defaults of etcd.
 const CLIENT_PORT: u16 = 2379;

@@ -3,8 +3,9 @@
 use std::fmt::{self, Display};
 use std::net::{Ipv6Addr, TcpListener};
 
+use raftkv_config::values::host_port;
+
 use super::input::Values;
-use crate::config::values::host_port;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {

@@ -19,6 +19,7 @@ use raftkv_backup::fetch::{Archived, Fetch};
 use raftkv_backup::{Identities, LocalBackup, Location, TimelineId, etcd_snapshot, restore};
 use raftkv_base::rare_paths::Threshold;
 use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_config::kind::Declare;
 use raftkv_etcd_proto::mvccpb;
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 use raftkv_store::backup::{State, Store};
@@ -27,7 +28,6 @@ use raftkv_store::{KeyValue, Moment, PastChange};
 
 use super::error::{CommandError, Result, warn};
 use super::keys;
-use crate::config::kind::Declare;
 
 /// The number of keys that one request lists.
 pub const PAGE_KEYS: Threshold = Threshold { normal: 10_000, tiny: 2 };

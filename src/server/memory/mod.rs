@@ -1,10 +1,10 @@
 //! Keeps a member within its memory limit. `docs/design/limits.md` explains the rules.
 //!
-//! One thread measures the memory, and each remedy acts on its measurements:
+//! [`Shares`](raftkv_config::Shares) divides the limit at startup. Then one thread measures
+//! the memory, and each remedy acts on its measurements:
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `shares` | Divides the limit at startup |
 //! | `measurement` | Measures the memory that the kernel counts |
 //! | `clients` | Closes connections, if clients hold the memory |
 //! | `defragment`, `allocator` | Free pages, if the allocator holds the memory |
@@ -14,7 +14,6 @@ pub mod allocator;
 mod clients;
 mod defragment;
 mod measurement;
-mod shares;
 mod store;
 
 use std::sync::{Arc, Weak};
@@ -32,7 +31,6 @@ use tracing::warn;
 
 pub use self::measurement::{HEADROOM_DIVISOR, Meter};
 use self::measurement::{Measurement, Usage};
-pub use self::shares::Shares;
 
 /// The assumed peak growth of the process. With 200 MiB of room, the next measurement is due in 100
 /// ms.

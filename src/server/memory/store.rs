@@ -97,8 +97,9 @@ fn capacity_bytes(limit_bytes: u64, data: &DataMemory, overhead_bytes: u64) -> u
 
 #[cfg(test)]
 mod tests {
+    use raftkv_config::shares::safe_quota_bytes;
+
     use super::super::measurement::Usage;
-    use super::super::shares::safe_quota_bytes;
     use super::*;
 
     const MIB: u64 = 1 << 20;

@@ -6,9 +6,9 @@ use clap::Args;
 use raftkv_backup::{Location, Policy, Recipients, Schedule, VerifyInterval};
 use raftkv_store::settings::MemberSettings;
 
-use super::kind::Declare;
-use super::ranges;
-use super::values::{duration, value};
+use crate::kind::Declare;
+use crate::ranges;
+use crate::values::{duration, value};
 
 /// Where and how often the leader takes backups. Without `backup_to`, it takes none.
 #[derive(Debug, Clone, Args)]

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Args;
 use raftkv_tls::{ClientPolicy, KeyFiles, NamePattern, PeerFiles, SecretSource, Sources, Tls12Suite};
 
-use super::kind::Declare;
-use super::values::{cipher_suites, hosts, patterns, value};
+use crate::kind::Declare;
+use crate::values::{cipher_suites, hosts, patterns, value};
 
 // clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
 type Hosts = Vec<String>;
@@ -117,7 +117,7 @@ impl TlsFlags {
 
     /// Checks that the flags fit together.
     /// `https` is a flag with an `https://` peer URL, if there is one.
-    pub(super) fn check(&self, https: Option<&str>) -> Result<(), String> {
+    pub(crate) fn check(&self, https: Option<&str>) -> Result<(), String> {
         // A program that embeds a member bypasses clap's checks. A certificate without its key must
         // not silently turn TLS off.
         if self.tls_cert.is_some() != self.tls_key.is_some() {

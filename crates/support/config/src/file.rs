@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::{Arg, Command};
 use toml::de::{DeTable, DeValue};
 
-use super::kind::Kind;
+use crate::kind::Kind;
 
 /// The name and the ID of the flag that names the file.
 pub const FLAG: &str = "config";

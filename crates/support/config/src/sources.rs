@@ -12,8 +12,9 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, value_parser};
 use raftkv_tls::SECRET_VARIABLE;
 
-use super::file::{self, FileSetting};
-use super::kind::{Kind, reject_empty};
+use crate::file;
+use crate::file::FileSetting;
+use crate::kind::{Kind, reject_empty};
 
 /// The commands that take the server's flags.
 const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];

@@ -5,7 +5,7 @@ use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting
 use raftkv_store::store::HISTORY_BYTES_MIN;
 use tracing::{info, warn};
 
-use crate::config::{Config, HISTORY_BYTES_DEFAULT, MEMORY_BYTES_MIN};
+use crate::{Config, HISTORY_BYTES_DEFAULT, MEMORY_BYTES_MIN};
 
 /// Memory for the program, its buffers and the minimum history, however small the store is.
 const FIXED_BYTES: u64 = 64 << 20;
@@ -92,6 +92,6 @@ impl Shares {
 
 /// Returns the default quota, a third of the memory above [`FIXED_BYTES`]. A member holds the store
 /// twice while it installs a snapshot.
-pub(super) fn safe_quota_bytes(memory_bytes: u64) -> u64 {
+pub fn safe_quota_bytes(memory_bytes: u64) -> u64 {
     (memory_bytes.max(MEMORY_BYTES_MIN) - FIXED_BYTES) / 3
 }

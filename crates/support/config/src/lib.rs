@@ -7,8 +7,10 @@
 mod backups;
 mod etcd;
 mod file;
-pub(crate) mod kind;
-pub(crate) mod ranges;
+pub mod kind;
+mod logging;
+pub mod ranges;
+pub mod shares;
 pub mod sources;
 mod tls;
 pub mod values;
@@ -25,13 +27,14 @@ use raftkv_log::{Durability, Options, SnapshotPolicy, Startup, Tls, URLS_MAX};
 pub use self::backups::BackupFlags;
 pub use self::etcd::EtcdFlags;
 use self::kind::Declare;
+pub use self::logging::{LogFormat, Notice};
+pub use self::shares::Shares;
 pub use self::tls::TlsFlags;
 pub use self::values::Join;
 use self::values::{
     advertised_address, bytes, client_urls, duration, host_port, host_ports, id, join, members, name, number, origins,
     own_urls, peer_urls, value,
 };
-use crate::logging::LogFormat;
 
 /// The upper limit of `--max-value-bytes`. Such a value fits in a WAL frame and in a peer frame on
 /// every node.

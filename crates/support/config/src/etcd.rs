@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use raftkv_front_end::{ETCD_VERSION, EtcdVersion};
 
-use super::kind::Declare;
-use super::ranges;
-use super::values::{duration, value};
+use crate::kind::Declare;
+use crate::ranges;
+use crate::values::{duration, value};
 
 /// How the member presents itself to etcd's clients and tools.
 #[derive(Debug, Clone, Args)]
@@ -30,7 +30,7 @@ pub struct EtcdFlags {
 
 impl EtcdFlags {
     /// Returns the version to report. The error says what to change.
-    pub(crate) fn version(&self) -> Result<EtcdVersion, String> {
+    pub fn version(&self) -> Result<EtcdVersion, String> {
         self.etcd_version.parse().map_err(|why| format!("--etcd-version is {:?}: {why}", self.etcd_version))
     }
 }

@@ -11,9 +11,9 @@ use raftkv_test_support::requirements::require_program;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use super::Config;
-use super::kind::Kind;
-use super::sources::{self, variable_for};
+use crate::kind::Kind;
+use crate::sources::variable_for;
+use crate::{Config, sources};
 
 const RECIPIENTS: [&str; 2] = [
     "age1pgrr6jxdu3px79038epnyys55alp6wt9nlw09wxt75h45l2j433scpwrmy",

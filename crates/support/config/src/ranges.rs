@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftkv_front_end::TXN_OPS_MAX;
 use raftkv_log::SEGMENT_BYTES_MIN;
 
-use super::{Config, MEMORY_BYTES_MIN, VALUE_BYTES_MAX};
+use crate::{Config, MEMORY_BYTES_MIN, VALUE_BYTES_MAX};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 

@@ -1,0 +1,16 @@
+//! The format of the log, and the lines that parsing the settings adds to it.
+
+/// How log lines are written to stderr.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum LogFormat {
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// A log line about the settings, which are parsed before logging starts.
+#[derive(Debug)]
+pub enum Notice {
+    Info(String),
+    Warning(String),
+}
