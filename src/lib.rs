@@ -31,7 +31,6 @@
 //! - [`daemon`] adds what belongs to the process: signals, [`logging`], limits and systemd.
 //! - [`cli`] parses the command line, and has a file for each other command.
 
-pub mod cli;
 pub mod daemon;
 pub mod logging;
 pub mod server;

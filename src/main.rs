@@ -6,8 +6,9 @@ use std::env;
 use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
-use raftkv::cli::{self, Next};
 use raftkv::daemon;
+use raftkv_cli as cli;
+use raftkv_cli::Next;
 
 /// A write's memory is mostly allocated on one thread and freed on another, which mimalloc handles
 /// well.

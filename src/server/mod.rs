@@ -6,7 +6,7 @@
 mod advertise;
 mod certificates;
 mod error;
-pub(crate) mod etcd_directory;
+mod etcd_directory;
 mod listen;
 mod memory;
 mod parts;

@@ -49,6 +49,7 @@ mod coverage;
 mod directory;
 mod encryption;
 mod error;
+pub mod etcd_directory;
 pub mod etcd_snapshot;
 pub mod fetch;
 mod file;

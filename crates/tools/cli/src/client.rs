@@ -1,0 +1,194 @@
+//! What all client commands share: the connection flags, the runtime and the printer.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use raftkv_client::Client;
+use raftkv_config::values::duration;
+
+use crate::error::{CLIENT_EXIT_CODES, CommandError, Result, ignore_closed_pipe, warn};
+use crate::printer::{Output, Printer};
+use crate::security::Security;
+
+/// TTL limits for keys and leases, the same as the server's.
+pub const TTL_MIN: Duration = Duration::from_millis(1);
+pub const TTL_MAX: Duration = Duration::from_secs(3660 * 24 * 3600);
+
+pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:9121";
+
+const TIMEOUT_MIN: Duration = Duration::from_millis(100);
+const TIMEOUT_MAX: Duration = Duration::from_secs(30);
+
+/// A command that sends requests to a cluster.
+pub trait Request: Args {
+    /// Whether the command succeeds if its reader stops early, as in `raftkv list | head`. A
+    /// truncated export or backup is a failure.
+    const ALLOWS_TRUNCATION: bool = false;
+
+    /// Returns the format to use without `--output`.
+    fn default_output(&self) -> Output {
+        Output::Plain
+    }
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()>;
+}
+
+/// Returns the end of a command's `--help`: its own examples, and the exit codes of all clients.
+fn long_help<R: Args>() -> String {
+    match R::augment_args(clap::Command::new("")).get_after_help() {
+        Some(examples) => format!("{examples}\n\n{CLIENT_EXIT_CODES}"),
+        None => CLIENT_EXIT_CODES.to_owned(),
+    }
+}
+
+// A `Request` together with the flags that say where to send it.
+//
+// `Remote` and `Connection` have no doc comments, because clap would print them instead of the
+// command's.
+#[derive(Debug, Args)]
+#[command(after_long_help = long_help::<R>())]
+pub struct Remote<R: Request> {
+    #[command(flatten)]
+    request: R,
+    #[command(flatten, next_help_heading = "Connection and output")]
+    connection: Connection,
+}
+
+// A command that consists of subcommands, such as `raftkv user`. Its help comes from `C`.
+#[derive(Debug, Args)]
+pub struct Group<C: Subcommand> {
+    #[command(subcommand)]
+    pub command: C,
+}
+
+#[derive(Debug, Args)]
+pub struct Connection {
+    /// Comma-separated client URLs of members. RAFTKV_ENDPOINTS sets them for all commands except
+    /// bench
+    ///
+    /// If an endpoint fails, the client tries the next. A URL without a scheme means https:// if
+    /// there is a secret or a certificate, or a password or a token for another machine. Otherwise
+    /// it means http://.
+    #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
+    #[arg(default_value = DEFAULT_ENDPOINT)]
+    endpoints: String,
+
+    /// Request timeout, including retries, up to 30s
+    #[arg(long, global = true, value_name = "TIME", default_value = "10s")]
+    #[arg(value_parser = duration(TIMEOUT_MIN..=TIMEOUT_MAX))]
+    timeout: Duration,
+
+    /// Output format: plain for scripts, table, or json with one object per line
+    ///
+    /// The default is table for `status` and for members, users and roles, and plain otherwise.
+    #[arg(short, long, global = true, value_name = "FORMAT", hide_possible_values = true)]
+    output: Option<Output>,
+
+    #[command(flatten, next_help_heading = "Security")]
+    security: Security,
+}
+
+impl<R: Request> Remote<R> {
+    /// Sends the request, and prints the response.
+    pub fn run(self) -> Result<()> {
+        block_on(self.send())
+    }
+
+    async fn send(self) -> Result<()> {
+        let Connection { endpoints, timeout, output, security } = self.connection;
+        let client = report_retries(security.client(&endpoints)?.timeout(timeout));
+        let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
+        let sent = match self.request.send(&client, &mut out).await {
+            Err(CommandError::Output(error)) if R::ALLOWS_TRUNCATION => ignore_closed_pipe(Err(error)),
+            Err(cause) => match endpoints_tip(&client) {
+                Some(tip) => Err(CommandError::Unreachable { cause: Box::new(cause), tip }),
+                None => Err(cause),
+            },
+            Ok(()) => Ok(()),
+        };
+        // A failed command may have table rows to print, too.
+        let flushed = out.flush();
+        sent?;
+        flushed
+    }
+}
+
+/// Makes a client print a notice as soon as all endpoints have failed once.
+///
+/// A wrong endpoint looks the same as a member that is about to start. The client therefore keeps
+/// retrying, and the notice tells a user at a terminal what to check.
+fn report_retries(client: Client) -> Client {
+    let observed = client.clone();
+    client.on_retry(move |error| {
+        let tip = endpoints_tip(&observed).unwrap_or_default();
+        warn(format_args!("{error}; retrying{tip}"));
+    })
+}
+
+/// Returns a line to append to an error, if no endpoint has ever responded.
+fn endpoints_tip(client: &Client) -> Option<String> {
+    if !client.is_unreachable() {
+        return None;
+    }
+    let tried = client.endpoints().join(", ");
+    Some(format!(
+        "\n  tip: no response from {tried}; start a server, or set its address with --endpoints or RAFTKV_ENDPOINTS"
+    ))
+}
+
+// The flags of a command that needs no cluster.
+#[derive(Debug, Args)]
+pub struct Local {
+    /// Output format: plain, table, or json
+    #[arg(short, long, global = true, value_name = "FORMAT", default_value = "plain", hide_possible_values = true)]
+    output: Output,
+}
+
+impl Local {
+    /// Runs a command that prints its result.
+    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<()>) -> Result<()> {
+        let mut out = Printer::new(self.output);
+        command(&mut out)?;
+        out.flush()
+    }
+}
+
+/// Runs requests on a runtime of their own.
+pub fn block_on<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CommandError::Runtime)?;
+    let outcome = runtime.block_on(requests);
+    // Do not wait for a DNS lookup that is still running.
+    runtime.shutdown_background();
+    outcome
+}
+
+/// Parses a lease ID. etcdctl prints them in hexadecimal.
+pub fn lease_id(text: &str) -> Result<u64, String> {
+    let parsed = match text.strip_prefix("0x") {
+        Some(hex) => u64::from_str_radix(hex, 16),
+        None => text.parse(),
+    };
+    match parsed {
+        Ok(0) => Err("no lease has the ID 0".to_owned()),
+        Ok(id) => Ok(id),
+        Err(_) => Err(format!("use a decimal ID, or write an ID from etcdctl as 0x{text}")),
+    }
+}
+
+/// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.
+pub fn content(argument: &OsStr) -> Result<Vec<u8>> {
+    if argument == "-" {
+        let mut content = Vec::new();
+        let read = io::stdin().lock().read_to_end(&mut content);
+        read.map_err(|error| CommandError::Usage(format!("read stdin: {error}")))?;
+        return Ok(content);
+    }
+    match argument.as_bytes().strip_prefix(b"@").map(OsStr::from_bytes) {
+        Some(path) => fs::read(path).map_err(|error| CommandError::Usage(format!("read {}: {error}", path.display()))),
+        None => Ok(argument.as_bytes().to_vec()),
+    }
+}

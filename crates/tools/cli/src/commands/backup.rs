@@ -1,0 +1,279 @@
+//! `raftkv backup`.
+
+use std::env;
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{self, Path, PathBuf};
+
+use clap::Args;
+use futures_util::StreamExt;
+use raftkv_backup::fetch::progress;
+use raftkv_backup::restore::{self, BackupHeader, verify_backup};
+use raftkv_backup::{Bucket, Catalog, Kind, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
+use raftkv_client::Client;
+use raftkv_config::kind::Declare;
+use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
+use raftkv_store::moment::Time;
+use serde_json::json;
+
+use super::{CommandError, Printer, Request, Result};
+use crate::error::warn;
+
+const EXAMPLES: &str = "\
+The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
+existing file is replaced only after the new one is complete and verified. In a directory or under a prefix, the backup
+gets a name of its own. S3 settings come from the AWS_* variables, and an upload needs a temporary file in TMPDIR.
+
+Examples:
+  raftkv backup monday.raftkv
+  raftkv backup s3://backups/raftkv/
+  raftkv backup - | ssh archive 'cat > monday.raftkv'
+  raftkv restore monday.raftkv --data-dir /var/lib/raftkv";
+
+/// Save a backup of the store to a file, a directory or S3
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Backup {
+    /// A file, a directory, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for stdout
+    url: OsString,
+
+    /// Overwrite any file or S3 object. By default, only a file with an older backup of this
+    /// cluster is replaced
+    #[arg(long)]
+    force: bool,
+
+    /// Encrypt the backup for these public keys from `age-keygen`
+    #[arg(long, protective(), value_name = "KEY,KEY", env = "RAFTKV_BACKUP_RECIPIENTS")]
+    recipients: Option<String>,
+}
+
+/// A backup that has reached its destination.
+struct Saved {
+    url: String,
+    bytes: u64,
+    revision: u64,
+}
+
+impl Request for Backup {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let recipients = match &self.recipients {
+            Some(keys) => Recipients::parse(keys).map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?,
+            None => Recipients::default(),
+        };
+        if self.url == "-" {
+            if recipients.is_empty() {
+                receive(client, out.raw(), "stdout").await?;
+            } else {
+                let (file, _) = download(client, None, &recipients).await?;
+                io::copy(&mut file.reopen()?, out.raw())?;
+            }
+            return Ok(out.raw().flush()?);
+        }
+        let Saved { url, bytes, revision } = match Location::parse(&self.url).map_err(CommandError::Usage)? {
+            Location::Path(path) => self.save(client, path, &recipients).await?,
+            Location::S3(url) => self.upload(client, &url, &recipients).await?,
+        };
+        let plain = format!("{url}: {bytes} bytes, revision {revision}");
+        out.result(&json!({ "file": url, "bytes": bytes, "revision": revision }), &plain)
+    }
+}
+
+impl Backup {
+    /// Writes the backup to the path that the user has `typed`, or into it if it is a directory.
+    async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved> {
+        let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", typed.display()));
+        // Replace the target of a symlink, not the symlink itself.
+        let mut resolved = fs::canonicalize(&typed).or_else(|_| path::absolute(&typed)).map_err(failed)?;
+        let mut shown = typed.clone();
+        let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
+        let directory = if is_directory { &resolved } else { resolved.parent().expect("a file is in a directory") };
+        let target = Target::open(&Location::Path(directory.to_owned())).await?;
+        warn_of_plaintext(&target, recipients).await;
+
+        let (mut file, header) = if is_directory {
+            fs::create_dir_all(&resolved).map_err(failed)?;
+            let (file, header, name) = download_named(client, &target, Some(&resolved), recipients).await?;
+            resolved.push(&name);
+            shown.push(&name);
+            (file, header)
+        } else if resolved.exists() && !resolved.is_file() {
+            return Err(CommandError::File(format!("{} is not a file; use - for stdout", typed.display())));
+        } else {
+            download(client, Some(directory), recipients).await?
+        };
+
+        // The fsync may take seconds, so it must not come between the check and the rename.
+        file.sync().map_err(failed)?;
+        let url = shown.display().to_string();
+        if !self.force
+            && resolved.exists()
+            && let Some(reason) = reason_to_keep(&resolved, &header)
+        {
+            return Err(CommandError::File(format!(
+                "{url} {reason}; check that the cluster has your data, then choose another file or add --force"
+            )));
+        }
+        let bytes = file.size_bytes();
+        file.publish(&resolved).map_err(failed)?;
+        Ok(Saved { url, bytes, revision: header.revision })
+    }
+
+    /// Writes an S3 object at `url`, or under that prefix.
+    async fn upload(&self, client: &Client, url: &S3Url, recipients: &Recipients) -> Result<Saved> {
+        let (bucket, key) = Bucket::resolve(url).await?;
+        let target = Target::Bucket(bucket.clone());
+        warn_of_plaintext(&target, recipients).await;
+        // Without a key, the URL is a prefix, and the backup gets a generated name.
+        let Some(key) = key else {
+            let (file, header, name) = download_named(client, &target, None, recipients).await?;
+            put(&bucket, &name, &file).await?;
+            return Ok(Saved { url: bucket.url(&name), bytes: file.size_bytes(), revision: header.revision });
+        };
+
+        let exists = bucket.size(&key).await?.is_some();
+        if exists && !self.force {
+            return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
+        }
+        let (file, header) = download(client, None, recipients).await?;
+        if exists {
+            // An existing object stays until its replacement is verified.
+            let replacement = format!("{key}.{}.new", Time::now().0);
+            put(&bucket, &replacement, &file).await?;
+            bucket.rename(&replacement, &key).await?;
+        } else {
+            put(&bucket, &key, &file).await?;
+        }
+        Ok(Saved { url: bucket.url(&key), bytes: file.size_bytes(), revision: header.revision })
+    }
+}
+
+/// Warns if an unencrypted backup is about to join encrypted ones.
+async fn warn_of_plaintext(target: &Target, recipients: &Recipients) {
+    if !recipients.is_empty() {
+        return;
+    }
+    let url = target.url("");
+    match has_encrypted_backups(target).await {
+        Ok(false) => {}
+        Ok(true) => warn(format_args!("{url} has encrypted backups, but this one is plaintext; add --recipients")),
+        // Writing one file needs no permission to list the others.
+        Err(error) => warn(format_args!("this backup is plaintext, and {url} may have encrypted ones: {error}")),
+    }
+}
+
+/// Whether any cluster has a recent backup in the target that is encrypted.
+async fn has_encrypted_backups(target: &Target) -> Result<bool> {
+    for cluster_id in target.clusters().await? {
+        let listing = Catalog::open(target, cluster_id).await?.listing;
+        if listing.backups.iter().any(|backup| backup.name.is_encrypted) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Uploads a file. A failure leaves no unfinished object behind.
+async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<()> {
+    let content =
+        file.reopen().map_err(|error| CommandError::File(format!("read {}: {error}", file.path().display())))?;
+    let progress = progress("uploading", file.size_bytes());
+    let parts = read_parts(progress.wrap_read(content));
+    if let Err(error) = bucket.put(key, file.size_bytes(), parts).await {
+        if let Err(error) = bucket.discard(key).await {
+            warn(error);
+        }
+        return Err(error.into());
+    }
+    Ok(())
+}
+
+/// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
+///
+/// To rename the file to its destination later, pass the destination's `directory`. `None` uses the
+/// system's temporary directory.
+pub(super) async fn download(
+    client: &Client,
+    directory: Option<&Path>,
+    recipients: &Recipients,
+) -> Result<(PartialFile, BackupHeader)> {
+    let shown = |directory: Option<&Path>| directory.map_or_else(env::temp_dir, Path::to_owned).display().to_string();
+    let failed =
+        |directory: Option<&Path>, error| CommandError::File(format!("write to {}: {error}", shown(directory)));
+    // The plaintext must not reach the target of an encrypted backup.
+    let plain_directory = if recipients.is_empty() { directory } else { None };
+    let mut plain = PartialFile::create_random(plain_directory).map_err(|error| failed(plain_directory, error))?;
+    receive(client, &mut plain, shown(plain_directory)).await?;
+    let header = verify_backup(plain.path()).map_err(|error| CommandError::File(error.to_string()))?;
+    if recipients.is_empty() {
+        return Ok((plain, header));
+    }
+    let encrypted = encrypt(&plain, directory, recipients).await.map_err(|error| failed(directory, error))?;
+    Ok((encrypted, header))
+}
+
+/// Like [`download`], and also returns a name that sorts after the backups in `target`.
+async fn download_named(
+    client: &Client,
+    target: &Target,
+    directory: Option<&Path>,
+    recipients: &Recipients,
+) -> Result<(PartialFile, BackupHeader, String)> {
+    let cluster_id = ClusterId::parse(&client.cluster_id().await?);
+    let cluster_id = cluster_id.ok_or_else(|| CommandError::File("the cluster has no ID yet".to_owned()))?;
+    let earlier = Catalog::open(target, cluster_id).await?.listing;
+    let (file, header) = download(client, directory, recipients).await?;
+    if header.cluster_id != Some(cluster_id) {
+        return Err(CommandError::File("the endpoints belong to different clusters; check --endpoints".to_owned()));
+    }
+    let index = earlier.next_index(header.index);
+    let mut name = Name::new(cluster_id, Time::now(), index, header.revision, Kind::Manual);
+    name.is_encrypted = !recipients.is_empty();
+    Ok((file, header, name.to_string()))
+}
+
+async fn encrypt(plain: &PartialFile, directory: Option<&Path>, recipients: &Recipients) -> io::Result<PartialFile> {
+    let mut encrypted = PartialFile::create_random(directory)?;
+    let mut parts = recipients.encrypt(read_parts(plain.reopen()?));
+    while let Some(part) = parts.next().await {
+        encrypted.write_all(&part?)?;
+    }
+    Ok(encrypted)
+}
+
+/// Returns why an existing file may hold data that the `new` backup lacks.
+fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
+    match BackupHeader::read(file) {
+        Ok(old) if old.cluster_id != new.cluster_id => Some("is a backup of another cluster".to_owned()),
+        Ok(old) if old.revision > new.revision => {
+            Some(format!("is a newer backup (revision {}, but the cluster is at {})", old.revision, new.revision))
+        }
+        Err(restore::Error::CorruptBackup { .. }) if !starts_like_backup(file) => {
+            Some("is not a backup, or is encrypted".to_owned())
+        }
+        // The new backup supersedes one of this cluster that is not newer. Nothing can be restored
+        // from a backup without a valid header.
+        Ok(_) | Err(restore::Error::CorruptBackup { .. }) => None,
+        Err(error) => Some(format!("cannot be checked ({error})")),
+    }
+}
+
+/// Whether a file is a backup, or what remains of one after truncation.
+fn starts_like_backup(file: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = File::open(file).and_then(|file| file.take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start));
+    read.is_ok() && SNAPSHOT_MAGIC.starts_with(&start)
+}
+
+/// Streams a backup from the cluster to `out`. `destination` names `out` in an error.
+async fn receive(client: &Client, out: &mut dyn Write, destination: impl Display) -> Result<()> {
+    let mut backup = client.backup().await?;
+    let progress = progress("receiving", backup.about_bytes.unwrap_or(0));
+    while let Some(chunk) = backup.next().await? {
+        out.write_all(&chunk)
+            .map_err(|error| CommandError::File(format!("write the backup to {destination}: {error}")))?;
+        progress.inc(chunk.len() as u64);
+    }
+    Ok(())
+}

@@ -1,0 +1,92 @@
+//! `raftkv config`.
+
+use std::sync::Arc;
+
+use clap::Args;
+use raftkv_config::sources::{Setting, Source};
+use raftkv_config::{Config, Shares};
+use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
+
+use crate::error::{CommandError, Result, succeed, warn};
+
+/// Comments start in this column, unless the setting is longer.
+const COMMENT_COLUMN: usize = 40;
+
+const EXAMPLES: &str = "\
+A flag overrides its environment variable, which overrides the file. The exit code is 2 if a setting is invalid, or if
+the secret or a certificate cannot be loaded.
+
+Examples:
+  Print all keys and their defaults:
+    raftkv config
+  Check a file before a restart:
+    raftkv config --config /etc/raftkv/raftkv.toml";
+
+/// Print the effective server settings and their sources
+///
+/// Takes the same flags as `serve`, and starts nothing. The output is a valid configuration file.
+/// It never contains a secret.
+#[derive(Debug, Args)]
+#[command(allow_negative_numbers = true, after_help = EXAMPLES)]
+pub struct ShowConfig {
+    #[command(flatten)]
+    pub config: Config,
+    // Each setting with its source. `cli/mod.rs` fills this in after parsing.
+    #[arg(skip)]
+    pub settings: Vec<Setting>,
+}
+
+impl ShowConfig {
+    pub fn run(self) -> Result<()> {
+        self.config.check().map_err(CommandError::Usage)?;
+        let sources = self.config.tls.sources();
+        let mut lines = Vec::from_iter(self.settings.iter().map(|setting| self.line(setting)));
+        if matches!(sources.secret, Some(SecretSource::Environment)) {
+            lines.push(format!("# {SECRET_VARIABLE} is set, and not shown"));
+        }
+        match Keyring::load(sources, Arc::new(PeerNames::new(Vec::new()))) {
+            Ok(_) => succeed(lines.join("\n")),
+            // The operator has passed the secret as a file name, so the settings would show it.
+            Err(error @ raftkv_tls::Error::SecretAsPath) => Err(CommandError::usage(error)),
+            // Print the settings anyway, because they show where the wrong value is set.
+            Err(error) => {
+                succeed(lines.join("\n")).unwrap_or_else(warn);
+                Err(CommandError::usage(error))
+            }
+        }
+    }
+
+    /// Formats a setting. Defaults are commented out, so that a saved file keeps following them.
+    fn line(&self, Setting { name, value, is_boolean, source }: &Setting) -> String {
+        let Some(value) = value.clone().or_else(|| self.derived(name)) else {
+            return format!("{:COMMENT_COLUMN$} # not set", format!("# {name}"));
+        };
+        let value = to_toml(value, *is_boolean);
+        let marker = if *source == Source::Default { "# " } else { "" };
+        format!("{:COMMENT_COLUMN$} # {source}", format!("{marker}{name} = {value}"))
+    }
+
+    /// Returns a default that depends on other settings or on the machine.
+    fn derived(&self, name: &str) -> Option<String> {
+        let shares = || Shares::new(&self.config);
+        Some(match name {
+            "data-dir" if !self.config.temporary => self.config.data_dir().display().to_string(),
+            "memory-bytes" => shares().memory_bytes.to_string(),
+            "quota-bytes" => shares().quota_bytes.to_string(),
+            "history-bytes" => shares().history_bytes.to_string(),
+            "client-memory-bytes" => shares().client_bytes.to_string(),
+            _ => return None,
+        })
+    }
+}
+
+/// Quotes a value, unless TOML has it as a boolean or as an integer.
+fn to_toml(value: String, may_be_boolean: bool) -> String {
+    let is_boolean = may_be_boolean && value.parse::<bool>().is_ok();
+    let is_integer = value.parse::<i64>().is_ok_and(|integer| integer.to_string() == value);
+    if is_boolean || is_integer {
+        return value;
+    }
+    // TOML's strings are JSON's, except that DEL needs an escape.
+    serde_json::Value::from(value).to_string().replace('\x7f', "\\u007f")
+}

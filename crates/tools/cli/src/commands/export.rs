@@ -1,0 +1,133 @@
+//! `raftkv export`.
+
+use clap::{Args, ValueEnum};
+use raftkv_client::{Client, Entry, Range};
+
+use super::export_etcd::EtcdExport;
+use super::{CommandError, Output, Printer, Request, Result};
+use crate::keys::KeySelection;
+use crate::source;
+use crate::source::json_lines::Encoder;
+use crate::source::{MomentArg, SourceArgs};
+
+const EXAMPLES: &str = "\
+All keys are from one revision. Bytes that are not UTF-8 are in the fields key_base64 and value_base64. `raftkv import`
+and `raftkv revert --from` read the output. The field export_end in the last line shows them that it is complete.
+
+With --format etcd, the output is a snapshot of the whole store, including leases, users and roles. That requires the
+role root. The command says what etcd cannot represent, and prints the etcdutl command that restores the snapshot.
+
+Examples:
+  raftkv export > all.jsonl
+  raftkv export config/ --prefix --at 1h > config.jsonl
+  raftkv export config/ --prefix --at 2026-03-06T17:00:00Z --from s3://backups/prod
+  raftkv export --format etcd --file back.db";
+
+/// Print keys and values as JSON lines, or write a snapshot for etcd
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Export {
+    #[command(flatten)]
+    keys: KeySelection,
+
+    /// Print the keys as they were at a revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
+    at: Option<MomentArg>,
+
+    /// Write JSON lines, or a snapshot for `etcdutl snapshot restore`
+    #[arg(long, value_name = "FORMAT", default_value = "json")]
+    format: Format,
+
+    #[command(flatten)]
+    etcd: EtcdExport,
+
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Format {
+    Json,
+    Etcd,
+}
+
+impl Request for Export {
+    fn default_output(&self) -> Output {
+        Output::Json
+    }
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let ranges = self.keys.ranges()?;
+        match self.format {
+            // The default means that none of the flags for etcd is set.
+            Format::Json if self.etcd == EtcdExport::default() => self.print_keys(client, ranges, out).await,
+            Format::Json => {
+                Err(CommandError::usage("--file, --keep-revision and the password flags need --format etcd"))
+            }
+            Format::Etcd if matches!(&ranges[..], [Range::Prefix(prefix)] if prefix.is_empty()) => {
+                self.etcd.run(client, &self.source, self.at.as_ref(), out).await
+            }
+            Format::Etcd => {
+                Err(CommandError::usage("a snapshot has all keys; omit KEY, and name the file with --file"))
+            }
+        }
+    }
+}
+
+impl Export {
+    async fn print_keys(&self, client: &Client, ranges: Vec<Range>, out: &mut Printer) -> Result<()> {
+        let at = self.at.as_ref();
+        // The ranges in which no key has been found yet.
+        let mut empty = ranges.clone();
+        let mut encoder = Encoder::default();
+        let mut print = |page: Vec<Entry>| -> Result<()> {
+            empty.retain(|range| !page.iter().any(|entry| range.contains(&entry.key)));
+            for entry in &page {
+                if out.output() != Output::Json {
+                    out.entry(entry, false)?;
+                } else if let Some(line) = encoder.push(entry) {
+                    out.json(&line)?;
+                }
+            }
+            Ok(())
+        };
+
+        // The last line names the ranges of which the export has all keys.
+        let complete = if self.source.from.is_some() {
+            let source = self.source.read(client, at, &ranges).await?.reject_incomplete()?;
+            print(source.entries)?;
+            intersect(&ranges, source.scope.ranges())
+        } else {
+            source::list(client, at, &ranges, print).await.map_err(CommandError::suggest_backups)?;
+            ranges.clone()
+        };
+        if let Some(line) = encoder.finish(complete) {
+            out.json(&line)?;
+        }
+        self.source.check_empty(client, at, &empty, ranges.len()).await
+    }
+}
+
+/// Returns the keys and the prefixes that both lists cover.
+fn intersect(ones: &[Range], others: &[Range]) -> Vec<Range> {
+    let mut common = Vec::new();
+    for one in ones {
+        for other in others {
+            if includes(other, one) {
+                common.push(one.clone());
+            } else if includes(one, other) {
+                common.push(other.clone());
+            }
+        }
+    }
+    common
+}
+
+/// Returns whether `outer` has all keys of `inner`. An export selects only keys and prefixes.
+fn includes(outer: &Range, inner: &Range) -> bool {
+    match inner {
+        Range::Key(key) => outer.contains(key),
+        Range::Prefix(prefix) => matches!(outer, Range::Prefix(_)) && outer.contains(prefix),
+        Range::Between { .. } => false,
+    }
+}

@@ -1,0 +1,59 @@
+//! `raftkv get`.
+
+use clap::Args;
+use raftkv_client::{Client, Found, Range};
+
+use super::{CommandError, Printer, Request, Result};
+use crate::keys;
+use crate::source::{MomentArg, SourceArgs};
+
+/// Print the value of a key
+#[derive(Debug, Args)]
+pub struct Get {
+    /// The key to read
+    key: String,
+
+    /// Print all keys that start with KEY, as `list` does
+    #[arg(long, conflicts_with = "stale")]
+    prefix: bool,
+
+    /// Print the value at a revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse)]
+    at: Option<MomentArg>,
+
+    /// Read one member's local state, which needs no leader but may be stale
+    #[arg(long, conflicts_with_all = ["at", "from"])]
+    stale: bool,
+
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl Request for Get {
+    const ALLOWS_TRUNCATION: bool = true;
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        if self.prefix {
+            let ranges = [Range::Prefix(self.key.clone().into())];
+            let contents = self.source.read(client, self.at.as_ref(), &ranges).await?.reject_incomplete()?;
+            if contents.entries.is_empty() {
+                keys::warn_no_match(self.key.as_bytes(), false);
+            }
+            return contents.entries.iter().try_for_each(|entry| out.entry(entry, false));
+        }
+        let found = if self.source.from.is_some() {
+            let range = Range::Key(self.key.clone().into());
+            let mut contents = self.source.read(client, self.at.as_ref(), &[range]).await?.reject_incomplete()?;
+            contents.entries.pop().map(|entry| Found { value: entry.value.into(), revision: entry.mod_revision })
+        } else if let Some(at) = &self.at {
+            client.get_at(&self.key, &at.text).await.map_err(CommandError::suggest_backups)?
+        } else if self.stale {
+            client.get_stale(&self.key).await?
+        } else {
+            let Some(found) = client.get(&self.key).await? else { return Err(keys::missing(client, &self.key).await) };
+            Some(found)
+        };
+        let found = found.ok_or_else(|| CommandError::no_key(&self.key))?;
+        out.value(&self.key, &found)
+    }
+}

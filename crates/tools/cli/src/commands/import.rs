@@ -1,0 +1,98 @@
+//! `raftkv import`.
+
+use std::ffi::OsString;
+
+use clap::Args;
+use raftkv_client::{Client, Range};
+
+use super::{CommandError, Printer, Request, Result};
+use crate::error::warn;
+use crate::reconcile::{Options, Reconcile};
+use crate::source::{BackupAccess, Completeness};
+
+const EXAMPLES: &str = "\
+The cluster at --endpoints receives the keys that differ from the source. Keys with a lease are listed and left alone,
+because their owners re-create them. If the import fails, run it again. If the cluster has keys that a complete source
+lacks, they are listed, and the exit code is 1.
+
+Keys get new versions and revisions, so the clients of the source must list their keys again. Leases, users and roles
+are not copied. To replace etcd with an exact copy, use `raftkv restore` instead.
+
+Examples:
+  raftkv import config.jsonl --dry-run
+  raftkv import snapshot.db --prefix /registry/ --delete
+  raftkv export config/ --prefix --endpoints old1 | raftkv import - --endpoints new1";
+
+/// Copy the keys from an export, a backup or an etcd snapshot
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Import {
+    /// A file, backups as for `raftkv restore`, or - for stdin
+    ///
+    /// A file is the output of `raftkv export`, a backup, or a snapshot of etcd.
+    source: OsString,
+
+    /// Copy only keys with this prefix
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
+
+    /// Also delete the keys that the source lacks, after a confirmation
+    #[arg(long)]
+    delete: bool,
+
+    #[command(flatten)]
+    options: Options,
+
+    #[command(flatten)]
+    completeness: Completeness,
+
+    #[command(flatten, next_help_heading = "Backups")]
+    access: BackupAccess,
+}
+
+impl Request for Import {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let name = self.source.to_string_lossy();
+        if name.starts_with("http://") || name.starts_with("https://") {
+            return Err(CommandError::usage(
+                "the source is the URL of a server, but import reads only files. Create one with `etcdctl snapshot \
+                 save FILE` or `raftkv export > FILE`",
+            ));
+        }
+        let ranges = [Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes())];
+        let source = &self.access.read(&self.source, None, &ranges).await?;
+        self.completeness.check(source)?;
+        if source.entries.is_empty() && !self.delete {
+            return Err(CommandError::failed("no key matches in the source; check the source and --prefix"));
+        } else if source.entries.is_empty() {
+            warn("warning: no key matches in the source, so --delete applies to all selected keys");
+        }
+        warn(
+            "an import copies only names and values. It does not carry over versions, revisions, the order of \
+             creation, leases and their keys, users or roles. For an exact copy, use `raftkv restore`",
+        );
+        if source.is_etcd {
+            warn(
+                "warning: etcd's clients must list their keys again, so restart them. The revisions that they \
+                 remember mean something else in this cluster, and their watches would miss changes without an \
+                 error. With `raftkv restore`, clients need no restart",
+            );
+        }
+
+        let reconcile = Reconcile {
+            client,
+            ranges: &ranges,
+            source,
+            deletes: self.delete,
+            history_revision: None,
+            options: &self.options,
+        };
+        // A dry run ends here.
+        let Some(plan) = reconcile.plan(out).await? else { return Ok(()) };
+        if plan.has_deletions() {
+            reconcile.confirm(&plan)?;
+        }
+        let counts = reconcile.write(&plan).await?;
+        reconcile.verify(out, &plan, counts).await
+    }
+}

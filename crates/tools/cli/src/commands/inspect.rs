@@ -1,0 +1,144 @@
+//! `raftkv inspect`.
+
+use std::env;
+use std::ffi::OsString;
+use std::fs::DirEntry;
+use std::io::{self, Write};
+use std::path::Path;
+
+use bytesize::ByteSize;
+use clap::Args;
+use raftkv_backup::fetch::Verification;
+use raftkv_backup::inspect::{Findings, inspect};
+use raftkv_backup::restore::summarize;
+use raftkv_backup::{Coverage, Damage, LocalBackup, Location, Name, is_hour_directory};
+use raftkv_base::counted;
+
+use crate::client::block_on;
+use crate::error::{CommandError, FAILED, Result, printed};
+use crate::printer::{Output, Printer, describe};
+use crate::source;
+use crate::source::BackupAccess;
+
+const EXAMPLES: &str = "\
+Examples:
+  Check the data directory of a stopped member:
+    raftkv inspect /var/lib/raftkv
+  Verify a backup:
+    raftkv inspect monday.raftkv
+  Read all backups under a prefix, and show which moments they can restore:
+    raftkv inspect s3://backups/raftkv
+  Print the keys and values before the corruption:
+    raftkv inspect --keys corrupt.raftkv
+
+Exit codes:
+  0  intact
+  1  corrupt or unreadable, or the backups have a gap";
+
+/// Check a data directory or a backup for corruption, and show what is recoverable
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Inspect {
+    /// A data directory, a snapshot, or a backup as for `raftkv restore`
+    url: OsString,
+
+    /// Print all readable keys with their values, as one JSON object per line
+    ///
+    /// Bytes that are not UTF-8 are in the fields key_base64 and value_base64.
+    #[arg(long)]
+    keys: bool,
+
+    #[command(flatten)]
+    access: BackupAccess,
+}
+
+impl Inspect {
+    pub fn run(self) -> Result<()> {
+        let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        let findings = if let Location::Path(path) = &location
+            && is_data_directory(path)
+        {
+            inspect(path).map_err(CommandError::failed)?
+        } else {
+            block_on(self.inspect_backups(&location)).map_err(CommandError::failed)?
+        };
+        printed(print(&findings, self.keys))?;
+        if findings.is_corrupt { Err(CommandError::Reported(FAILED)) } else { Ok(()) }
+    }
+
+    /// Verifies all files at a location, and loads the newest state that they can restore.
+    async fn inspect_backups(&self, location: &Location) -> Result<Findings> {
+        let directory = env::temp_dir();
+        let fetch = self.access.prepare(None, &directory)?;
+        let Some(verification) = fetch.verify_all(location).await? else {
+            // The location is a single file.
+            return replay(&fetch.run(location).await?);
+        };
+
+        let Verification { coverage, files, size_bytes, unverified_files, newest } = verification;
+        let Coverage { spans, gaps, damaged } = coverage;
+        let is_corrupt = !gaps.is_empty() || !damaged.is_empty() || unverified_files > 0;
+        let mut lines = vec![format!("files read: {files}, {}", ByteSize(size_bytes))];
+        lines.extend(spans.iter().map(ToString::to_string));
+        lines.extend(gaps.iter().map(ToString::to_string));
+        lines.extend(damaged.iter().map(ToString::to_string));
+        if damaged.iter().any(|files| files.damage == Damage::Corrupt) {
+            lines
+                .push("to tell a running cluster of a corrupt file now, create the empty file NAME.corrupt".to_owned());
+        }
+        if unverified_files > 0 {
+            lines
+                .push(format!("encrypted files without a checksum: {unverified_files}; add --identity to verify them"));
+        }
+
+        // `is_corrupt` makes the command fail. So encrypted files set it, too, if `--keys` asks for
+        // keys that cannot be decrypted.
+        let without_state = |line: String, is_corrupt| Findings { lines: vec![line], state: None, is_corrupt };
+        let newest = match newest.map(|newest| replay(&newest?)) {
+            Some(Ok(findings)) => findings,
+            Some(Err(error)) => without_state(format!("the newest moment: {error}"), true),
+            None => without_state("the files are encrypted; add --identity to load their keys".to_owned(), self.keys),
+        };
+        lines.extend(newest.lines);
+        Ok(Findings { lines, state: newest.state, is_corrupt: is_corrupt || newest.is_corrupt })
+    }
+}
+
+/// Loads a backup, and applies its archive files.
+fn replay(backup: &LocalBackup) -> Result<Findings> {
+    let mut findings = inspect(backup.path()).map_err(|error| CommandError::Failed(backup.explain(&error)))?;
+    if !findings.is_corrupt
+        && let Some(state) = &mut findings.state
+    {
+        let files = backup.archive_files();
+        if let Err(error) = backup.replay(state) {
+            findings.lines.push(error.to_string());
+            findings.is_corrupt = true;
+        } else if files > 0 {
+            findings.lines.push(format!("intact after {}: {}", counted(files, "archive file"), summarize(state)));
+        }
+    }
+    Ok(findings)
+}
+
+/// Whether `path` is a directory with a member's identity, or without any backup.
+fn is_data_directory(path: &Path) -> bool {
+    let is_backup = |file: DirEntry| {
+        file.file_name().to_str().is_some_and(|name| is_hour_directory(name) || Name::parse(name).is_some())
+    };
+    let has_backup = || path.read_dir().is_ok_and(|files| files.flatten().any(is_backup));
+    path.is_dir() && (path.join(raftkv_log::offline::IDENTITY).exists() || !has_backup())
+}
+
+/// Prints the findings to stdout. With `keys`, prints the keys there and the findings to stderr.
+fn print(findings: &Findings, keys: bool) -> io::Result<()> {
+    let mut out = Printer::new(Output::Json);
+    let report = findings.lines.join("\n");
+    if keys && let Some(state) = &findings.state {
+        for (key, stored) in state.iter() {
+            out.json(&describe(&source::entry(key, &stored)))?;
+        }
+        return writeln!(io::stderr(), "{report}");
+    }
+    writeln!(out.raw(), "{report}")
+}

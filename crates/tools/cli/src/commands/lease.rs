@@ -1,0 +1,87 @@
+//! `raftkv lease`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use raftkv_client::Client;
+use raftkv_config::values::duration;
+use serde_json::json;
+
+use super::{Group, Printer, Request, Result};
+use crate::client::{TTL_MAX, TTL_MIN, lease_id};
+use crate::printer::{describe_name, escape_line};
+
+/// Manage leases, which delete their keys when they expire
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Create a lease that expires unless it is renewed within its TTL
+    Grant {
+        /// Time to live, such as 30s, up to 3660d
+        #[arg(value_parser = duration(TTL_MIN..=TTL_MAX))]
+        ttl: Duration,
+    },
+    /// Reset the TTL of a lease
+    Renew {
+        #[command(flatten)]
+        id: Id,
+
+        /// Keep renewing it until this command is stopped, or the lease is lost
+        #[arg(long)]
+        keep_alive: bool,
+    },
+    /// Revoke a lease and delete its keys
+    Revoke(Id),
+    /// Print a lease with its keys
+    Get(Id),
+    /// Print the IDs of all leases
+    List,
+}
+
+#[derive(Debug, Args)]
+pub struct Id {
+    /// The lease ID, as printed by `lease grant`
+    #[arg(value_parser = lease_id)]
+    id: u64,
+}
+
+impl Request for Group<Command> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        match self.command {
+            Command::Grant { ttl } => {
+                let id = client.grant(ttl).await?;
+                out.result(&json!({ "lease": id }), &id.to_string())
+            }
+            Command::Renew { id: Id { id }, keep_alive } => {
+                if keep_alive {
+                    let lost = client.keep_alive(id).await?;
+                    return Err(lost.await.into());
+                }
+                client.renew(id).await?;
+                out.result(&json!({ "lease": id }), "")
+            }
+            Command::Revoke(Id { id }) => {
+                client.revoke(id).await?;
+                out.result(&json!({ "lease": id }), "")
+            }
+            Command::Get(Id { id }) => get(client, id, out).await,
+            Command::List => {
+                let ids = client.leases().await?;
+                let plain: Vec<String> = ids.iter().map(u64::to_string).collect();
+                out.result(&json!({ "leases": ids }), &plain.join("\n"))
+            }
+        }
+    }
+}
+
+async fn get(client: &Client, id: u64, out: &mut Printer) -> Result<()> {
+    let raftkv_client::Lease { lease, left_ms, ttl_ms, owner, keys } = client.lease(id).await?;
+    let mut plain = format!("{left_ms} ms left of {ttl_ms} ms");
+    if let Some(owner) = &owner {
+        plain += &format!(", granted by {}", escape_line(owner.as_bytes()));
+    }
+    let names = Vec::from_iter(keys.iter().map(|entry| escape_line(&entry.key)));
+    plain += &format!("\t{}", names.join("\t"));
+    let keys = Vec::from_iter(keys.iter().map(|entry| describe_name(&entry.key)));
+    let json = json!({ "lease": lease, "left_ms": left_ms, "ttl_ms": ttl_ms, "owner": owner, "keys": keys });
+    out.result(&json, &plain)
+}

@@ -1,0 +1,110 @@
+//! `raftkv list`.
+
+use clap::Args;
+use indicatif::ProgressBar;
+use raftkv_base::rare_paths::Threshold;
+use raftkv_client::{Client, Range};
+use serde_json::json;
+
+use super::{Printer, Request, Result};
+use crate::keys;
+use crate::printer::{describe_name, escape_line};
+use crate::source::{MomentArg, PAGE_KEYS};
+
+const PAGE_NAMES: Threshold = Threshold { normal: 1000, tiny: 2 };
+
+/// Print all keys with a prefix
+#[derive(Debug, Args)]
+#[command(alias = "ls")]
+pub struct List {
+    /// The key prefix. Omit it to list all keys
+    #[arg(default_value = "")]
+    prefix: String,
+
+    /// Print only the number of keys
+    #[arg(long)]
+    count: bool,
+
+    /// Print the keys without their values
+    #[arg(long)]
+    keys_only: bool,
+
+    /// Print the names of one level, like the entries of a directory: keys with a further / appear
+    /// as their prefix
+    #[arg(long, conflicts_with_all = ["count", "limit", "at"])]
+    shallow: bool,
+
+    /// Print at most this many keys
+    #[arg(long, value_name = "N", conflicts_with = "count")]
+    limit: Option<usize>,
+
+    /// List the keys at a revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse, conflicts_with = "count")]
+    at: Option<MomentArg>,
+
+    /// Has no effect, because the argument is always a prefix
+    #[arg(long = "prefix", hide = true)]
+    _is_prefix: bool,
+}
+
+impl Request for List {
+    const ALLOWS_TRUNCATION: bool = true;
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        if self.shallow {
+            return list_level(client, self.prefix.as_bytes(), out).await;
+        }
+        let range = Range::Prefix(self.prefix.clone().into_bytes());
+        if self.count {
+            let count = client.count(&range).await?;
+            return out.result(&json!({ "count": count }), &count.to_string());
+        }
+
+        let at = self.at.as_ref().map(|at| at.text.as_str());
+        let mut page = client.list(&range, self.keys_only, at, PAGE_KEYS.get(), None).await?;
+        if page.count == 0 && !self.prefix.is_empty() {
+            keys::warn_no_match(self.prefix.as_bytes(), false);
+        }
+
+        // Show progress only for several pages, and only if it does not mix with the output.
+        let is_hidden = page.cursor.is_none() || out.is_terminal();
+        let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
+        let mut left = self.limit.unwrap_or(usize::MAX);
+        loop {
+            for entry in page.kvs.iter().take(left) {
+                out.entry(entry, self.keys_only)?;
+            }
+            left = left.saturating_sub(page.kvs.len());
+            // One table per page keeps memory bounded.
+            out.flush()?;
+            progress.inc(page.kvs.len() as u64);
+            if left == 0 || page.cursor.is_none() {
+                break;
+            }
+            // The cursor keeps the revision of the first page, so `at` is not repeated.
+            page = client.list(&range, self.keys_only, None, PAGE_KEYS.get(), page.cursor.as_deref()).await?;
+        }
+        progress.finish_and_clear();
+        Ok(())
+    }
+}
+
+/// Prints the names for `--shallow`. The keys `a`, `b/1` and `b/2` appear as `a` and `b/`.
+async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result<()> {
+    let mut cursor: Option<String> = None;
+    loop {
+        let level = client.browse(prefix, PAGE_NAMES.get(), cursor.as_deref()).await?;
+        let mut names = Vec::from_iter(level.prefixes.iter().chain(&level.kvs).map(|entry| &entry.key));
+        if names.is_empty() && cursor.is_none() && !prefix.is_empty() {
+            keys::warn_no_match(prefix, false);
+        }
+        names.sort();
+        for name in names {
+            out.row(&describe_name(name), &["key"], &escape_line(name))?;
+        }
+        cursor = level.cursor;
+        if cursor.is_none() {
+            return Ok(());
+        }
+    }
+}

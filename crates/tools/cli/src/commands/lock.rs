@@ -1,0 +1,261 @@
+//! `raftkv lock`.
+//!
+//! It grants a lease and keeps it alive, waits for the lock, runs the command, and revokes the
+//! lease. If the lease or the lock's key is lost meanwhile, it kills the command.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
+use std::pin::pin;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use clap::Args;
+use raftkv_client::{Client, Error};
+use raftkv_config::values::duration;
+use raftkv_process::Signals;
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CommandError, Printer, Request, Result};
+use crate::client::TTL_MAX;
+use crate::error::warn;
+use crate::printer::escape;
+use crate::process_group::ProcessGroup;
+
+const EXAMPLES: &str = "\
+The command runs in a process group of its own, and cannot read from the terminal. It gets RAFTKV_LOCK_TOKEN, a fencing
+token that is higher for each later holder, and RAFTKV_LOCK_KEY. The lock is the same as that of `etcdctl lock NAME`.
+Processes that the command leaves behind are killed after 1/8 of the TTL, and at most 10s.
+Other clients see the holder's program, host name and process ID, but not its arguments.
+
+If renewals fail, the group gets SIGTERM after 3/4 of the TTL and SIGKILL after 7/8, so it ends before the lease does.
+That cannot help if this process is paused, or the lock is taken away: another holder may then start first. Only
+the fencing token protects against that, if the resource rejects lower tokens than it has seen.
+
+The exit code is that of the command, 1 if the --wait timeout expires, and 5 if the lock was lost.
+
+Examples:
+  Wait for the lock, and run a script:
+    raftkv lock nightly -- ./report.sh
+  Fail if another deployment runs:
+    raftkv lock deploy --wait 0s -- make deploy";
+
+const TTL_MIN: Duration = Duration::from_secs(1);
+
+/// The timeout of one lock request, split evenly among the endpoints. A member waits for half of
+/// its share: with three endpoints, for 5 s out of 10 s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The first request returns early, so that the user learns about the wait.
+const FIRST_POLL_TIME: Duration = Duration::from_secs(1);
+/// How long the last request may run past `--wait`.
+const WAIT_MARGIN: Duration = Duration::from_secs(3);
+/// How long a message may wait for the description of the holder.
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
+const HOLDER_CHARS_MAX: usize = 200;
+/// The longest wait for processes that the command has left behind.
+const LEFTOVER_GRACE_MAX: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Run a command while holding a lock
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Lock {
+    /// The name of the lock. Its queue is the keys under NAME/
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: String,
+
+    /// How long the lock outlives a holder that has crashed
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = duration(TTL_MIN..=TTL_MAX))]
+    ttl: Duration,
+
+    /// Give up if another client still holds the lock after this time [default: wait forever]
+    #[arg(long, value_name = "TIME", value_parser = duration(Duration::ZERO..=TTL_MAX))]
+    wait: Option<Duration>,
+
+    /// The command and its arguments
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl Request for Lock {
+    async fn send(self, client: &Client, _: &mut Printer) -> Result<()> {
+        let lease = client.grant(self.ttl).await?;
+        // Start renewing at once: the grant may have spent most of the TTL waiting for an election.
+        let mut lost = pin!(client.keep_alive(lease).await?);
+        let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
+        // Ctrl-Z would stop the renewals, but not the command.
+        let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
+
+        let wait_max = self.wait.map_or(Duration::MAX, |wait| wait + WAIT_MARGIN);
+        let acquired = tokio::select! {
+            biased;
+            error = &mut lost => Err(Error::NotApplied(format!("the lease was lost while waiting for the lock: {error}")).into()),
+            // As in a shell, the exit code for a signal is 128 plus its number.
+            signal = signals.next() => Err(CommandError::Reported(128 + signal as u8)),
+            lock = timeout(wait_max, self.acquire(client, lease)) => lock.unwrap_or_else(|_| {
+                Err(Error::Condition(format!("the cluster did not grant the lock {:?} in time", self.name)).into())
+            }),
+        };
+
+        let outcome = match acquired {
+            Ok(lock) => {
+                let lost = async {
+                    tokio::select! {
+                        error = lost => error,
+                        error = until_deleted(client, &lock.key, self.ttl / 4) => error,
+                    }
+                };
+                self.run(client, &lock, lost, &mut signals).await
+            }
+            Err(error) => Err(error),
+        };
+        if matches!(outcome, Err(CommandError::LockLost(_))) {
+            return outcome;
+        }
+
+        if let Err(error) = client.revoke(lease).await {
+            warn(format_args!("cannot release the lock, so it expires with its lease: {error}"));
+        }
+        outcome
+    }
+}
+
+impl Lock {
+    /// Repeats the lock request until it succeeds, or until `--wait` has passed.
+    async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock> {
+        let client = client.clone().timeout(REQUEST_TIMEOUT);
+        let began = Instant::now();
+        let poll_time = REQUEST_TIMEOUT / client.endpoints().len() as u32 / 2;
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        // The arguments may contain secrets, which would stay in the history and in backups.
+        let description = format!("{} on {host}, pid {}", self.command[0].display(), std::process::id());
+        let mut has_waited = false;
+        loop {
+            let left = self.wait.map_or(poll_time, |wait| wait.saturating_sub(began.elapsed()));
+            let mut wait = left.min(poll_time);
+            if !has_waited {
+                wait = wait.min(FIRST_POLL_TIME);
+            }
+            match client.lock(&self.name, lease, &description, wait).await {
+                Ok(Some(lock)) => return Ok(lock),
+                Ok(None) if left.is_zero() => {
+                    let holder = self.holder(&client).await;
+                    return Err(Error::Condition(format!("the lock {:?} is held by {holder}", self.name)).into());
+                }
+                Ok(None) if has_waited => {}
+                Ok(None) => {
+                    let holder = self.holder(&client).await;
+                    warn(format_args!("waiting for the lock {:?}, which is held by {holder}", self.name));
+                    has_waited = true;
+                }
+                Err(Error::NotFound(_)) => {
+                    return Err(
+                        Error::NotApplied("this client's key was deleted from the lock's queue".to_owned()).into()
+                    );
+                }
+                // The request is safe to repeat. If the cluster stays unavailable, the lease is
+                // lost.
+                Err(Error::Unknown(_) | Error::NotApplied(_)) if !left.is_zero() => sleep(RETRY_DELAY).await,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Describes the holder for a message. Any other key under the name can block the lock, too,
+    /// but its value is an application's data, which must not end up in a log.
+    async fn holder(&self, client: &Client) -> String {
+        let holder = client.clone().timeout(HOLDER_TIMEOUT).on_retry(|_| {}).lock_holder(&self.name).await;
+        let description = match holder {
+            Ok(holder) if holder.key == format!("{}/{:x}", self.name, holder.lease) => holder.value,
+            Ok(_) | Err(_) => None,
+        };
+        let description = description.as_deref().unwrap_or("another client");
+        escape(format!("{description:.HOLDER_CHARS_MAX$}").as_bytes(), &[])
+    }
+
+    /// Runs the command until it exits or the lease is `lost`, and forwards signals to it.
+    async fn run(
+        &self,
+        client: &Client,
+        lock: &raftkv_client::Lock,
+        lost: impl Future<Output = Error>,
+        signals: &mut Signals,
+    ) -> Result<()> {
+        let mut command = Command::new(&self.command[0]);
+        command.args(&self.command[1..]);
+        command.env("RAFTKV_LOCK_KEY", &lock.key).env("RAFTKV_LOCK_TOKEN", lock.token.to_string());
+        // A background process group cannot read from the terminal.
+        if io::stdin().is_terminal() {
+            command.stdin(Stdio::null());
+        }
+        let failed = |error| CommandError::Usage(format!("cannot run {}: {error}", self.command[0].display()));
+        let (group, _) = ProcessGroup::spawn(command).map_err(failed)?;
+
+        let mut lost = pin!(lost);
+        let mut exited = pin!(group.wait());
+        // If renewals fail, `lost` completes with a quarter of the TTL left. The command gets half
+        // of that to exit, so it is killed before the lease expires.
+        let grace = self.ttl / 8;
+        let code = loop {
+            tokio::select! {
+                biased;
+                error = &mut lost => {
+                    group.signal(Signal::TERM);
+                    let ended = async {
+                        exited.await.ok();
+                        group.wait_empty(grace).await;
+                    };
+                    // After this wait, the return drops `group`, which sends SIGKILL.
+                    timeout(grace, ended).await.ok();
+                    return Err(CommandError::LockLost(error));
+                }
+                code = &mut exited => break code.map_err(failed)?,
+                signal = signals.next() => group.signal(Signal::from_named_raw(signal).unwrap_or(Signal::TERM)),
+            }
+        };
+
+        // The command's children may still be cleaning up, or writing its output.
+        group.wait_empty(grace.min(LEFTOVER_GRACE_MAX)).await;
+        group.signal(Signal::KILL);
+        if let Some(error) = deletion(client, &lock.key).await {
+            return Err(CommandError::LockLost(error));
+        }
+        if code == 0 { Ok(()) } else { Err(CommandError::Reported(code)) }
+    }
+}
+
+/// Listens for the signals that this process passes on to the command.
+fn forwarded_signals() -> io::Result<Signals> {
+    // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that. A
+    // shell that survives its own SIGHUP shows that the signal is ignored.
+    let probe = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();
+    let ignores_hangup = probe.is_ok_and(|status| status.success());
+    let mut signals = Signals::listen()?;
+    for kind in [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()] {
+        signals = signals.and(kind)?;
+    }
+    if !ignores_hangup {
+        signals = signals.and(SignalKind::hangup())?;
+    }
+    Ok(signals)
+}
+
+async fn until_deleted(client: &Client, key: &str, period: Duration) -> Error {
+    loop {
+        sleep(period).await;
+        if let Some(error) = deletion(client, key).await {
+            return error;
+        }
+    }
+}
+
+/// Returns an error if the key of a lock is known to be deleted, which releases the lock and leaves
+/// the lease. The renewals notice if the cluster is unavailable.
+async fn deletion(client: &Client, key: &str) -> Option<Error> {
+    let found = client.clone().on_retry(|_| {}).get(key).await;
+    match found {
+        Ok(None) => Some(Error::NotFound(format!("the key {key:?} was deleted"))),
+        Ok(Some(_)) | Err(_) => None,
+    }
+}

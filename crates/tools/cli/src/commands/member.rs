@@ -1,0 +1,132 @@
+//! `raftkv member`.
+
+use clap::{Args, Subcommand};
+use raftkv_client::{Client, Error, Member as Listed};
+use raftkv_log::PeerUrl;
+use serde_json::json;
+
+use super::{Group, Output, Printer, Request, Result};
+use crate::error::warn;
+
+const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "client_urls", "secrets"];
+
+/// List, add, update and remove cluster members
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Print all members with their roles and replication lag
+    List,
+    /// Add a member before its first start, and print its ID
+    ///
+    /// A voter adds itself when it starts with --cluster or --join. Use this command for a learner,
+    /// or if the cluster does not yet accept the name in the new member's peer certificate.
+    Add {
+        /// The member's peer URL, like http://10.0.0.4:9021
+        url: String,
+        /// Add a learner, which replicates the log but does not vote until it is promoted
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Remove a member permanently
+    ///
+    /// A member that has lost its disk does not need this: it replaces itself when it restarts.
+    Remove(Id),
+    /// Change the peer URL of a member
+    Update {
+        #[command(flatten)]
+        member: Id,
+        /// The new peer URL, like http://10.0.0.4:9021
+        url: String,
+    },
+    /// Promote a learner to a voter
+    Promote(Id),
+}
+
+#[derive(Debug, Args)]
+pub struct Id {
+    /// The member ID, as printed by `raftkv member list`
+    pub id: u64,
+}
+
+impl Request for Group<Command> {
+    fn default_output(&self) -> Output {
+        if matches!(self.command, Command::List) { Output::Table } else { Output::Plain }
+    }
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let id = match self.command {
+            Command::List => return list(client, out).await,
+            Command::Add { url, learner } => {
+                let id = client.add_member(&url, learner).await?;
+                let known = join_url(&url, client).await;
+                let secret = if known.starts_with("https:") { " --secret-file FILE" } else { "" };
+                let command = format!("raftkv{secret} --join {known} --advertise-peer {url}");
+                let plain = format!("member {id} added; start it on its machine with: {command}");
+                return out.result(&json!({ "id": id }), &plain);
+            }
+            Command::Remove(Id { id }) => {
+                client.remove_member(id).await?;
+                id
+            }
+            Command::Update { member: Id { id }, url } => {
+                client.update_member(id, &url).await?;
+                id
+            }
+            Command::Promote(Id { id }) => {
+                client.promote_member(id).await?;
+                id
+            }
+        };
+        out.result(&json!({ "id": id }), "")
+    }
+}
+
+/// Returns a client URL that a new member at `peer_url` can reach. It has the scheme of the
+/// endpoints.
+async fn join_url(peer_url: &str, client: &Client) -> String {
+    let is_loopback = |url: &str| PeerUrl::parse(url).is_ok_and(|url| url.is_loopback());
+    // A member on loopback shares the cluster's machine, so it gets the first endpoint.
+    let members = if is_loopback(peer_url) { Vec::new() } else { client.members_stale().await.unwrap_or_default() };
+    let mut urls = members.into_iter().flat_map(|member| member.client_urls);
+    let first = &client.endpoints()[0];
+    let has_same_scheme = |url: &str| url.starts_with("https:") == first.starts_with("https:");
+    urls.find(|url| !is_loopback(url) && has_same_scheme(url)).unwrap_or_else(|| first.clone())
+}
+
+async fn list(client: &Client, out: &mut Printer) -> Result<()> {
+    let members = match client.members().await {
+        // An operator needs the list most when quorum is lost.
+        Err(Error::NotApplied(why)) => {
+            warn(format_args!("the cluster is unavailable, so this list may be stale: {why}"));
+            client.members_stale().await?
+        }
+        members => members?,
+    };
+    let has_secrets = members.iter().any(|member| !member.secrets.is_empty());
+    // The last column, `secrets`, has only the fingerprints of the cluster secrets.
+    let columns = if has_secrets { COLUMNS } else { &COLUMNS[..COLUMNS.len() - 1] };
+    for member in members {
+        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind } = &member;
+        let role = match (leads, votes) {
+            (true, _) => "leader",
+            (false, true) => "follower",
+            (false, false) => "learner",
+        };
+        let lag = match (up, behind) {
+            (Some(false), _) => "down".to_owned(),
+            (_, Some(entries)) => format!("{entries} behind"),
+            (_, None) => "no leader".to_owned(),
+        };
+        let state = if *up == Some(false) { "unreachable" } else { "up" };
+        let mut plain = format!("{id}\t{name}\t{role}\t{lag}\t{}\t{}", urls.join(" "), client_urls.join(" "));
+        let mut json = json!({
+            "id": id, "name": name, "role": role, "state": state, "up": up, "behind": behind,
+            "urls": urls, "client_urls": client_urls,
+        });
+        if has_secrets {
+            plain += &format!("\t{}", secrets.join(" "));
+            json["secrets"] = json!(secrets);
+        }
+        out.row(&json, columns, &plain)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! `raftkv restore`.
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use raftkv_backup::etcd_snapshot::{self, Loaded};
+use raftkv_backup::restore::{self, FirstRevision};
+use raftkv_backup::{LocalBackup, Location, etcd_directory};
+use raftkv_config::CLUSTER_DEFAULT;
+use raftkv_log::{Member, PeerUrl};
+use raftkv_store::backup::State;
+
+use crate::client::block_on;
+use crate::error::{CommandError, Result, succeed, warn};
+use crate::source::{BackupAccess, MomentArg};
+
+const EXAMPLES: &str = "\
+The new cluster has one member and a new cluster ID. No flags need to change:
+  1. Stop all members, and move their data directories aside.
+  2. On one machine: raftkv restore monday.raftkv --data-dir /var/lib/raftkv
+  3. Start that member with its usual flags. Once it is ready, start the others.
+
+If a restore fails, run it again. Until it succeeds, no member starts from the directory.
+
+A snapshot of etcd is copied with its revisions, leases, users and roles. If anything in a local file does not fit, the
+restore lists it and leaves the directory unchanged. The directory may still hold etcd's own data.
+
+To put keys back into a running cluster, use `raftkv revert` instead.
+
+Examples:
+  raftkv restore s3://backups/prod --data-dir /var/lib/raftkv
+  raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv
+  raftkv restore etcd.db --keep-revision --data-dir /var/lib/etcd";
+
+/// What the operator does after a restore or a recovery.
+pub const NEXT_STEPS: &str =
+    "start this member with its usual flags. Once it is ready, start the others with empty data directories";
+
+/// Create the data directory of a new cluster from a backup or an etcd snapshot
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Restore {
+    /// The directory or the s3://BUCKET/PREFIX of --backup-to, or one backup
+    ///
+    /// One backup is a file or s3://BUCKET/KEY from --backup-to, `raftkv backup`, or `etcdctl
+    /// snapshot save` against raftkv or etcd. It may also be member/snap/db of a stopped etcd. S3
+    /// settings come from the AWS_* variables.
+    url: OsString,
+
+    /// The data directory to create
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+
+    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default: the last covered
+    /// moment]
+    #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
+    to: Option<MomentArg>,
+
+    /// Continue at the snapshot's revision, so that watchers resume. Stop all writers first
+    ///
+    /// A client that has seen a later revision would silently miss changes. A snapshot of etcd
+    /// keeps its recent history. A backup of raftkv has none, so it continues one revision later,
+    /// and only watchers that are up to date resume.
+    #[arg(long, conflicts_with_all = ["bump_revision", "to"])]
+    keep_revision: bool,
+
+    #[command(flatten)]
+    access: BackupAccess,
+
+    #[command(flatten)]
+    new_cluster: NewCluster,
+}
+
+// The options that `restore` and `recover` share.
+#[derive(Debug, Args)]
+pub struct NewCluster {
+    /// Increase the revision by N [default: jump to a revision derived from the clock]
+    ///
+    /// The new revision must exceed every revision that clients have seen. The default assumes a
+    /// correct clock, and an average of less than 100,000 revisions per second.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    bump_revision: Option<u64>,
+}
+
+impl NewCluster {
+    pub fn first_revision(&self) -> FirstRevision {
+        match self.bump_revision {
+            Some(bump) => FirstRevision::BumpBy(bump),
+            None => FirstRevision::FromClock,
+        }
+    }
+}
+
+impl Restore {
+    pub fn run(self) -> Result<()> {
+        let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+        let mut is_local_etcd_snapshot = false;
+        if let Location::Path(path) = &location {
+            reject_etcd_directory(path)?;
+            is_local_etcd_snapshot = etcd_snapshot::is_snapshot(path);
+        }
+
+        // After a failed restore, a member must not bootstrap an empty cluster in the directory. So
+        // the mark of an unfinished restore is set before the source is read, with two exceptions
+        // for a migration from etcd, which may have to keep using the directory:
+        // - The directory holds only etcd's data, beside which no member bootstraps.
+        // - The source is a local snapshot of etcd, which is checked before anything is written.
+        let has_no_store = matches!(raftkv_log::owner(&self.data_dir), Ok(None));
+        let has_only_etcd_data = has_no_store && etcd_directory::find(&self.data_dir).is_some();
+        if !has_only_etcd_data && !is_local_etcd_snapshot {
+            raftkv_log::offline::begin_restore(&self.data_dir).map_err(CommandError::failed)?;
+        }
+
+        let source = block_on(self.access.fetch(&location, self.to.as_ref(), &self.data_dir));
+        let source = source.map_err(CommandError::failed)?;
+        let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
+        // A *listed* source was chosen from a directory or a prefix of raftkv's own backups.
+        let is_etcd_snapshot = !source.is_listed() && etcd_snapshot::is_snapshot(source.path());
+        let summary = if is_etcd_snapshot {
+            self.restore_etcd(&source, own)?
+        } else {
+            if has_only_etcd_data {
+                // `restore_backup` sets the mark even if the file is missing or corrupt.
+                restore::verify_backup(source.path()).map_err(|error| CommandError::Failed(source.explain(&error)))?;
+            }
+            self.restore_backup(&source, own)?
+        };
+
+        if self.access.identity.is_some() {
+            warn("the new cluster writes plaintext backups unless its members have --backup-recipients");
+        }
+        succeed(format_args!("{summary}; {NEXT_STEPS}"))
+    }
+
+    fn first_revision(&self) -> FirstRevision {
+        if self.keep_revision { FirstRevision::Keep } else { self.new_cluster.first_revision() }
+    }
+
+    /// Restores a backup of raftkv with its archive files, and returns a summary.
+    fn restore_backup(&self, source: &LocalBackup, own: Member) -> Result<String> {
+        let failed = |error: restore::Error| CommandError::Failed(source.explain(&error));
+        let replay = |state: &mut State| {
+            source.replay(state)?;
+            warn(restore::describe_reached(state));
+            Ok(())
+        };
+        let first = self.first_revision();
+        let summary = restore::restore(source.path(), replay, &self.data_dir, own, first).map_err(failed)?;
+        Ok(format!("{summary} restored"))
+    }
+
+    /// Restores a snapshot of etcd, and returns a summary.
+    fn restore_etcd(&self, source: &LocalBackup, own: Member) -> Result<String> {
+        let Loaded { state, warnings } = etcd_snapshot::load(source.path())
+            .map_err(|why| CommandError::Failed(format!("cannot restore {}: {why}", source.url())))?;
+        for warning in warnings {
+            warn(format_args!("warning: {warning}"));
+        }
+        self.check_newest(source.path(), state.revision())?;
+        let auth = restore::summarize_auth(&state);
+        let first = self.first_revision();
+        let summary = restore::restore_etcd(state, &self.data_dir, own, first).map_err(CommandError::failed)?;
+        Ok(format!("{summary} restored, {auth}"))
+    }
+
+    /// Warns if etcd's own database in the data directory has later writes than the snapshot. With
+    /// `--keep-revision`, that is an error.
+    fn check_newest(&self, snapshot: &Path, revision: u64) -> Result<()> {
+        let database = self.data_dir.join("member/snap/db");
+        if database == snapshot || !database.exists() {
+            return Ok(());
+        }
+        let name = database.display();
+        // Only the revision matters, so the filter selects no key.
+        match etcd_snapshot::read(&database, |_| false) {
+            Ok(etcd_snapshot::Keys { revision: newest, .. }) if newest > revision => {
+                let problem = format!("the snapshot has revision {revision}, but {name} has {newest}");
+                if self.keep_revision {
+                    return Err(CommandError::Failed(format!("{problem}; restore that file, or omit --keep-revision")));
+                }
+                warn(format_args!("warning: {problem}; the later writes are not copied"));
+            }
+            Ok(_) => {}
+            Err(error) => warn(format_args!("warning: cannot check {name} for later writes: {error}")),
+        }
+        Ok(())
+    }
+}
+
+/// Fails if the source is etcd's data directory or its `member` directory, instead of a file.
+fn reject_etcd_directory(source: &Path) -> Result<()> {
+    let Some(member) = etcd_directory::find(source) else { return Ok(()) };
+    if member == source || member.parent() == Some(source) {
+        return Err(CommandError::Usage(format!(
+            "{} is a directory of etcd; restore a snapshot, or {}",
+            source.display(),
+            member.join("snap/db").display()
+        )));
+    }
+    Ok(())
+}

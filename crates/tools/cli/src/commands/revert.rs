@@ -1,0 +1,83 @@
+//! `raftkv revert`.
+
+use clap::{ArgGroup, Args};
+use raftkv_client::Client;
+
+use super::{Printer, Request, Result};
+use crate::error::warn;
+use crate::keys::KeySelection;
+use crate::reconcile::{Options, Reconcile};
+use crate::source::{Completeness, MomentArg, SourceArgs};
+
+const EXAMPLES: &str = "\
+It shows the differences, asks, and then writes only the keys that differ. It also deletes the keys that were created
+since. These are ordinary writes: watchers see them, and another revert undoes them.
+
+Up to 128 keys and 4 MB change atomically. If a larger revert is interrupted, run it again with the revision that it has
+printed. Keys that another client changes meanwhile are reported and not overwritten, and the exit code is then 1.
+
+Examples:
+  raftkv revert config/db --to 4711
+  raftkv revert config/ --prefix --to 10m --dry-run
+  raftkv revert config/ users/ --prefix --to 2026-03-06T17:00:00Z --from s3://backups/prod --yes
+  raftkv revert config/ --prefix --from config.jsonl";
+
+/// Set keys back to their values at an earlier moment
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+#[command(group(ArgGroup::new("selection").args(["names", "all"]).required(true)))]
+pub struct Revert {
+    #[command(flatten)]
+    keys: KeySelection,
+
+    /// Revert the whole store, instead of KEY
+    #[arg(long)]
+    all: bool,
+
+    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default with --from: the last
+    /// one]
+    #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse, required_unless_present = "from")]
+    to: Option<MomentArg>,
+
+    #[command(flatten)]
+    options: Options,
+
+    #[command(flatten)]
+    completeness: Completeness,
+
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl Request for Revert {
+    async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
+        let ranges = self.keys.ranges()?;
+        self.source.select_own_backups(client).await?;
+        let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
+        self.completeness.check(&source)?;
+
+        // A range without keys on either side is probably a typo.
+        let mut empty = Vec::new();
+        for range in &ranges {
+            let is_in_source = source.entries.iter().any(|entry| range.contains(&entry.key));
+            if !is_in_source && client.count(range).await? == 0 {
+                empty.push(range.clone());
+            }
+        }
+        self.source.check_empty(client, self.to.as_ref(), &empty, ranges.len()).await?;
+
+        if self.to.is_some() {
+            // To repeat the revert, the user needs the revision: `--to 10m` moves with the clock.
+            warn(format_args!("reverting to revision {}", source.revision));
+        }
+        let reconcile = Reconcile {
+            client,
+            ranges: &ranges,
+            source: &source,
+            deletes: true,
+            history_revision: if self.source.from.is_none() { Some(source.revision) } else { None },
+            options: &self.options,
+        };
+        reconcile.run(out).await
+    }
+}

@@ -1,0 +1,47 @@
+//! `raftkv secret`.
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use super::{Printer, Result};
+use crate::client::Local;
+
+const EXAMPLES: &str = "\
+Members that share a secret use TLS and authentication, and need no certificate files. The secret gives full access to
+the cluster. Give applications a password (`raftkv help user`) or a certificate (`raftkv help cert`) instead.
+
+Examples:
+  Create the secret once, and then copy the file to each member:
+    (umask 077; raftkv secret new > secret)
+  Start each member with the secret:
+    raftkv --secret-file secret --cluster https://kv1:9021,https://kv2:9021,https://kv3:9021
+  Write a key as root:
+    raftkv put greeting hello --secret-file secret";
+
+/// Create the secret that secures a cluster
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Secret {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    local: Local,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Print a new secret: 32 random bytes as 64 hex digits
+    New,
+}
+
+impl Secret {
+    pub fn run(self) -> Result<()> {
+        let Command::New = self.command;
+        self.local.run(new)
+    }
+}
+
+fn new(out: &mut Printer) -> Result<()> {
+    let secret = raftkv_tls::Secret::generate()?;
+    out.result(&json!({ "secret": secret.to_string(), "fingerprint": secret.fingerprint() }), &secret.to_string())
+}

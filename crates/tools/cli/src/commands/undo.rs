@@ -1,0 +1,56 @@
+//! `raftkv undo`.
+
+use clap::Args;
+use raftkv_client::{Client, Range};
+
+use super::{CommandError, Printer, Request, Result};
+use crate::reconcile::undo;
+use crate::reconcile::undo::UndoOptions;
+use crate::source::SourceArgs;
+use crate::source::revision::Revision;
+
+const EXAMPLES: &str = "\
+It checks the whole revision, shows the differences, asks, and then writes. If a key has changed again since, even back
+to its old value, or if its lease or its TTL cannot be restored, it writes nothing until --exclude leaves that key out.
+
+Up to 128 keys and 4 MB change atomically. If a larger undo is interrupted, run it again with --resume.
+
+Examples:
+  raftkv undo 4711
+  raftkv undo 4711 --exclude app/heartbeat --from s3://backups/prod";
+
+/// Revert exactly the keys that one revision has changed
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Undo {
+    /// The revision, as `raftkv history` shows it
+    #[arg(value_parser = clap::value_parser!(u64).range(2..))]
+    revision: u64,
+
+    /// Undo only the changes under this prefix. Without it, the user must be able to read all keys
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
+
+    #[command(flatten)]
+    options: UndoOptions,
+
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl Request for Undo {
+    async fn send(mut self, client: &Client, out: &mut Printer) -> Result<()> {
+        self.source.select_own_backups(client).await?;
+        let range = Range::Prefix(self.prefix.clone().unwrap_or_default().into_bytes());
+        let revision = match &self.source.from {
+            Some(url) => Revision::from_backups(client, &self.source.access, url, range, self.revision).await?,
+            None => {
+                Revision::from_history(client, range, self.revision).await.map_err(CommandError::suggest_backups)?
+            }
+        };
+        if revision.keys.is_empty() {
+            return Err(CommandError::Failed(format!("no key matches in revision {}", self.revision)));
+        }
+        undo::run(client, out, revision, &self.options).await
+    }
+}

@@ -1,0 +1,54 @@
+//! `raftkv unmark`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use raftkv_log::{Remedy, offline};
+
+use crate::confirm::Confirmation;
+use crate::error::{CommandError, Result, succeed, warn};
+
+const EXAMPLES: &str = "\
+A member marks its data directory when it learns that the directory is unsafe, and never starts with it again. Clear
+the mark only if the member was wrong, or if you have repaired the cause:
+  - You have put back the file that was corrupt or missing.
+  - You have stopped the other cluster, or a copy of the member that has never served.
+
+A member that votes with an outdated directory can erase acknowledged writes on all members. If in doubt, move the
+directory aside instead, and let the member rejoin.
+
+Examples:
+  Show the mark, and remove it:
+    raftkv inspect /var/lib/raftkv
+    raftkv unmark --data-dir /var/lib/raftkv";
+
+/// Let a member start with a data directory that it has marked as unsafe
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Unmark {
+    /// The data directory of a stopped member
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+impl Unmark {
+    pub fn run(self) -> Result<()> {
+        let data_dir = self.data_dir.display();
+        let marked = match offline::marked(&self.data_dir).map_err(CommandError::failed)? {
+            // An interrupted operation, such as a restore, must be finished instead.
+            Some(marked) if matches!(marked.mark.remedy(), Remedy::Finish(_)) => {
+                return Err(CommandError::failed(marked));
+            }
+            Some(marked) => marked,
+            None if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} has no mark")),
+            None => return Err(CommandError::Failed(format!("{data_dir} does not exist"))),
+        };
+        warn(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."));
+        self.confirmation.ask("clearing the mark")?;
+        offline::clear_marks(&self.data_dir).map_err(CommandError::failed)?;
+        succeed(format_args!("cleared the mark of {data_dir}"))
+    }
+}

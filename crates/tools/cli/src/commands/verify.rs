@@ -1,0 +1,37 @@
+//! `raftkv verify`.
+
+use clap::Args;
+use raftkv_client::{Client, Error};
+use raftkv_log::status::Verification;
+use serde::Deserialize;
+
+use super::{CommandError, Printer, Request, Result};
+use crate::error::warn;
+
+/// Check the memory and the files of all members for corruption, and compare the members
+///
+/// Members run the same check every 30 minutes, and repair what they can. It takes as long as
+/// reading all files, regardless of --timeout. Exits with 1 if a member is unreachable or has a
+/// finding. Run it again to confirm a repair.
+#[derive(Debug, Args)]
+pub struct Verify {}
+
+impl Request for Verify {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        warn("verifying all members; this takes as long as reading their files");
+        let json = client.verify().await?;
+        let unexpected = |error| Error::Rejected(format!("unexpected response: {error}"));
+        let Verification { verified, unreachable, findings } = Verification::deserialize(&json).map_err(unexpected)?;
+        let plain = format!("members verified: {}, findings: {}", verified.len(), findings.len());
+        out.result(&json, &plain)?;
+
+        let mut problems = Vec::new();
+        for finding in findings {
+            problems.push(format!("member {}: {}", finding.member, finding.detail));
+        }
+        for member in unreachable {
+            problems.push(format!("member {member} is unreachable or cannot read its files, and was not verified"));
+        }
+        if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
+    }
+}

@@ -1,0 +1,88 @@
+//! `raftkv watch`.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::process::{Command, Stdio};
+
+use clap::Args;
+use raftkv_client::{Client, Event};
+
+use super::{CommandError, Printer, Request, Result};
+use crate::error::warn;
+use crate::keys::OneKey;
+use crate::source;
+
+const EXAMPLES: &str = "\
+COMMAND runs once for each change, in order. It gets the new value on stdin, and the variables RAFTKV_EVENT (put or
+delete), RAFTKV_EVENT_KEY and RAFTKV_EVENT_REVISION. If it fails, the watch prints a warning and continues.
+
+Examples:
+  raftkv watch config/db
+  raftkv watch config/ --prefix --initial
+  raftkv watch config/nginx --initial -- sh -c '[ $RAFTKV_EVENT = put ] && cat > nginx.conf && nginx -s reload'";
+
+/// Print the changes of a key or a prefix, or run a command for each
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Watch {
+    #[command(flatten)]
+    key: OneKey,
+
+    /// Start at this revision
+    #[arg(long, value_name = "REVISION")]
+    revision: Option<u64>,
+
+    /// Start with a put for each current key, and miss no change after it
+    #[arg(long, conflicts_with = "revision")]
+    initial: bool,
+
+    /// Run this command instead of printing
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+impl Request for Watch {
+    const ALLOWS_TRUNCATION: bool = true;
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<()> {
+        let range = self.key.range();
+        let mut revision = self.revision;
+        let mut handle = |event: &Event| match &self.command[..] {
+            [] => out.event(event),
+            [program, arguments @ ..] => run(Command::new(program).args(arguments), event),
+        };
+        if self.initial {
+            // Read all pages first. While a slow command runs, their revision could be compacted.
+            let current = source::collect(client, None, std::slice::from_ref(&range)).await?;
+            revision = Some(current.revision + 1);
+            for entry in current.entries {
+                handle(&Event { revision: entry.mod_revision, is_delete: false, entry, prev: None })?;
+            }
+        }
+        let mut watch = client.watch(range, revision);
+        loop {
+            handle(&watch.next().await?)?;
+        }
+    }
+}
+
+/// Runs the user's command for one event, and waits for it.
+fn run(command: &mut Command, event: &Event) -> Result<()> {
+    let program = command.get_program().display().to_string();
+    let failed = |error: io::Error| CommandError::Usage(format!("cannot run {program}: {error}"));
+    // A variable cannot hold a zero byte.
+    let pieces = Vec::from_iter(event.entry.key.split(|byte| *byte == 0));
+    let key = pieces.join(&b"\\0"[..]);
+    command.env("RAFTKV_EVENT", if event.is_delete { "delete" } else { "put" });
+    command.env("RAFTKV_EVENT_KEY", OsStr::from_bytes(&key));
+    command.env("RAFTKV_EVENT_REVISION", event.revision.to_string());
+    let mut child = command.stdin(Stdio::piped()).spawn().map_err(failed)?;
+    // The command need not read the value.
+    child.stdin.take().expect("stdin is piped").write_all(&event.entry.value).ok();
+    let status = child.wait().map_err(failed)?;
+    if !status.success() {
+        warn(format_args!("{program} has failed for revision {}: {status}", event.revision));
+    }
+    Ok(())
+}

@@ -1,0 +1,201 @@
+//! Runs the commands that the user types. [`raftkv_demo_language`] parses them.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_base::blocking;
+use raftkv_client::{Client, Error};
+use raftkv_demo_language::{
+    Action, COMMANDS, Command, Members, NetworkChange, Request, Target, split_command, split_line,
+};
+use tokio::signal::unix::Signal;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::IDS;
+use super::member::Member;
+use super::network::Network;
+use super::terminal::{PROMPT, Terminal};
+use crate::printer::escape;
+
+/// How long a request may keep a person from typing. It then continues in the background.
+const FOREGROUND_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// A request is rejected while this many wait in the background.
+const BACKGROUND_REQUESTS_MAX: usize = 100;
+
+pub struct Session {
+    members: [Member; 3],
+    network: Arc<Network>,
+    terminal: Terminal,
+    /// The requests in the background. Each returns the line to print.
+    background: JoinSet<String>,
+}
+
+/// What follows a successful command.
+enum Next {
+    Print(String),
+    Continue,
+    Quit,
+}
+
+impl Session {
+    pub fn new(members: [Member; 3], network: Arc<Network>) -> Self {
+        Session { members, network, terminal: Terminal::open(), background: JoinSet::new() }
+    }
+
+    /// Runs commands until the user quits. `exits` signals that a child process has changed its state.
+    pub async fn run(mut self, mut exits: Signal) -> io::Result<()> {
+        while let Some(line) = self.next_line(&mut exits).await? {
+            // A line that is copied from the lab begins with the prompt.
+            let line = line.trim_start().trim_start_matches(PROMPT);
+            let commands = Vec::from_iter(split_line(line));
+            for (position, command) in commands.iter().enumerate() {
+                let ends_line = position + 1 == commands.len();
+                match self.execute(command, ends_line).await {
+                    Ok(Next::Print(text)) => self.terminal.print(&text)?,
+                    Ok(Next::Continue) => {}
+                    Ok(Next::Quit) => return Ok(()),
+                    Err(why) => {
+                        self.terminal.print(&format!("error: {}", escape(why.as_bytes(), &[])))?;
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for a line, and prints what happens meanwhile.
+    async fn next_line(&mut self, exits: &mut Signal) -> io::Result<Option<String>> {
+        self.terminal.prompt()?;
+        loop {
+            tokio::select! {
+                biased;
+                Some(ended) = self.background.join_next() => {
+                    if let Some(response) = blocking::outcome(ended) {
+                        self.terminal.print(&response)?;
+                    }
+                }
+                _ = exits.recv() => {
+                    for message in self.members.iter_mut().filter_map(Member::notice_exit) {
+                        self.terminal.print(&message)?;
+                    }
+                }
+                line = self.terminal.read_line() => return Ok(line),
+            }
+        }
+    }
+
+    async fn execute(&mut self, command: &str, ends_line: bool) -> Result<Next, String> {
+        let (name, arguments) = split_command(command);
+        let states = IDS.map(|id| (id, self.network.faults().process(id))).into();
+        let members = Members { states, leader: leader(&self.network).await };
+        match Command::parse(name, &arguments, &members)? {
+            Command::Request(request, target) => self.request(command, request, target, ends_line).await,
+            Command::Network(change) => self.change_network(change).map(Next::Print),
+            Command::Process(action, id) => {
+                let member = self.members.iter_mut().find(|member| member.id == id).expect("the parser has found it");
+                act(member, action).await.map_err(|error| format!("cannot {name} member {id}: {error}"))?;
+                Ok(Next::Print(self.describe(id)))
+            }
+            Command::Status => Ok(Next::Print(status(&self.network).await)),
+            Command::Help => Ok(Next::Print(COMMANDS.to_owned())),
+            Command::Quit => Ok(Next::Quit),
+        }
+    }
+
+    fn change_network(&self, change: NetworkChange) -> Result<String, String> {
+        let affected = match change {
+            NetworkChange::Isolate(id) | NetworkChange::Reconnect(id) => vec![id],
+            NetworkChange::Cut(_) | NetworkChange::ReconnectAll => IDS.to_vec(),
+        };
+        let mut partitions = self.network.faults().partitions;
+        partitions.apply(change)?;
+        self.network.change(|faults| faults.partitions = partitions);
+        let lines = Vec::from_iter(affected.into_iter().map(|id| self.describe(id)));
+        Ok(lines.join("\n"))
+    }
+
+    fn describe(&self, id: u64) -> String {
+        format!("member {id} is {}", self.network.faults().describe(id))
+    }
+
+    async fn request(
+        &mut self,
+        command: &str,
+        request: Request,
+        target: Target,
+        ends_line: bool,
+    ) -> Result<Next, String> {
+        if self.background.len() >= BACKGROUND_REQUESTS_MAX {
+            return Err(format!("{BACKGROUND_REQUESTS_MAX} requests are waiting; try again when they have ended"));
+        }
+        let url = self.network.url(target.member);
+        let mut response = Box::pin(async move { send(&url, request).await.unwrap_or_else(|error| error.to_string()) });
+        let next = if target.is_background {
+            Next::Continue
+        } else if !self.terminal.is_interactive || !ends_line {
+            // As in the lab, the next command must see the effect of this one.
+            return Ok(Next::Print(response.await));
+        } else if let Ok(text) = timeout(FOREGROUND_TIME_MAX, &mut response).await {
+            return Ok(Next::Print(text));
+        } else {
+            Next::Print(format!("waiting for member {} in the background", target.member))
+        };
+        let command = command.trim_end_matches(['&', ' ']).to_owned();
+        self.background.spawn(async move { format!("{command}: {}", response.await) });
+        Ok(next)
+    }
+}
+
+/// Sends a request to one member, and returns the response in the words of the lab.
+async fn send(url: &str, request: Request) -> Result<String, Error> {
+    let client = Client::new(url)?;
+    let found = match request {
+        Request::Put { key, value } => {
+            client.put(key, value).await?;
+            return Ok("done".to_owned());
+        }
+        Request::Get { key, is_stale: false } => client.get(key).await?,
+        Request::Get { key, is_stale: true } => client.get_stale(key).await?,
+    };
+    Ok(found.map_or("nothing".to_owned(), |found| escape(&found.value, &[])))
+}
+
+async fn act(member: &mut Member, action: Action) -> io::Result<()> {
+    match action {
+        Action::Freeze => member.freeze()?,
+        Action::Thaw => member.thaw()?,
+        Action::Kill => member.kill().await,
+        Action::Start => member.start().await?,
+        Action::Restart => {
+            member.kill().await;
+            member.start().await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the leader with the highest term.
+async fn leader(network: &Network) -> Option<u64> {
+    let leaders = network.positions().await.into_iter().filter(|(_, position)| position["role"] == "leader");
+    leaders.max_by_key(|(_, position)| position["term"].as_u64()).map(|(id, _)| id)
+}
+
+/// Returns a line about each member.
+pub async fn status(network: &Network) -> String {
+    let positions = network.positions().await;
+    let mut lines = Vec::new();
+    for id in IDS {
+        let mut state = network.faults().describe(id);
+        if let Some(position) = positions.get(&id) {
+            let [role, term, stored, committed] = ["role", "term", "stored", "committed"].map(|name| &position[name]);
+            let role = role.as_str().unwrap_or_default();
+            state += &format!(", {role} in term {term}, {stored} entries stored, {committed} committed");
+        }
+        lines.push(format!("member {id}  {}  {state}", network.url(id)));
+    }
+    lines.join("\n")
+}

@@ -1,0 +1,169 @@
+//! `raftkv etcd`: starts a server with the settings of etcd. No other module knows those settings.
+//!
+//! ```text
+//! flags, ETCD_* and --config-file ──input.rs──▶ Values ──translate.rs──▶ flags of `raftkv serve`
+//! ```
+//!
+//! `table.rs` says what happens to each setting. `docs/design/etcd-flags.md` gives the reasons.
+
+mod input;
+mod members;
+mod table;
+#[cfg(test)]
+mod tests;
+mod translate;
+mod urls;
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Args, Command, FromArgMatches};
+use raftkv_config::sources::Variables;
+use raftkv_config::{Config, Notice, sources};
+use raftkv_front_end::ETCD_VERSION;
+
+use self::input::{Request, Values};
+use self::table::{Action, SETTINGS, Setting};
+use crate::arguments::DEFAULT_COMMAND;
+
+/// The name of the command. A program with this name runs it, too.
+const NAME: &str = "etcd";
+
+/// Start a server with etcd's flags, ETCD_* variables or configuration file
+///
+/// The program does the same if its file is named etcd. RAFTKV_* variables add what etcd lacks,
+/// such as backups. This command does not convert etcd's data: see `raftkv restore --help`.
+#[derive(Debug, Args)]
+#[command(after_help = describe_settings(), disable_help_flag = true)]
+pub struct Etcd {
+    /// The flags of etcd 3.4 to 3.7
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    flags: Vec<String>,
+}
+
+/// What etcd's command line leads to.
+pub enum Outcome {
+    Serve(Box<Config>, Vec<Notice>),
+    /// The help or the version.
+    Print(String),
+}
+
+impl Etcd {
+    /// Translates the settings. The error says which ones to change.
+    pub fn translate(&self, variables: &Variables) -> Result<Outcome, String> {
+        let mut notices = Vec::new();
+        let values = match input::read(&self.flags, variables, &mut notices)? {
+            Request::Serve(values) => values,
+            Request::Help => {
+                let help = Etcd::augment_args(Command::new("raftkv etcd")).term_width(0).render_long_help();
+                return Ok(Outcome::Print(help.to_string()));
+            }
+            Request::Version => return Ok(Outcome::Print(version(variables))),
+        };
+        classify(&values, &mut notices)?;
+        let flags = translate::flags(&values, variables, &mut notices)?;
+        let mut config = parse_native(&flags, variables)?;
+        translate::check_tls(&values, &config)?;
+        translate::limit_quota(&values, &mut config, &mut notices)?;
+        notices.push(Notice::Info(format!("translated etcd's settings to: raftkv {}", flags.join(" "))));
+        Ok(Outcome::Serve(Box::new(config), notices))
+    }
+}
+
+/// Reports the settings that are ignored, and fails with all that are rejected.
+fn classify(values: &Values, notices: &mut Vec<Notice>) -> Result<(), String> {
+    let mut rejected = Vec::new();
+    for value in values.iter() {
+        // The message leaves the value out, because it may be a password.
+        let place = &value.place;
+        match value.setting.action {
+            Action::Translate(_) => {}
+            Action::Ignore(reason) => notices.push(Notice::Info(format!("ignoring {place}: {reason}"))),
+            Action::Reject { unless, .. } if unless.accepts(&value.text) => {}
+            Action::Reject { advice, .. } => rejected.push(format!("{place} is not supported: {advice}")),
+        }
+    }
+    if rejected.is_empty() { Ok(()) } else { Err(rejected.join("\n")) }
+}
+
+/// Parses the translated flags, together with the `RAFTKV_*` variables.
+fn parse_native(flags: &[String], variables: &Variables) -> Result<Config, String> {
+    let definition = Command::new("raftkv").subcommand(Config::augment_args(Command::new(DEFAULT_COMMAND)));
+    let words = ["raftkv", DEFAULT_COMMAND].into_iter().chain(flags.iter().map(String::as_str));
+    let parsed = sources::parse(definition, words.map(OsString::from).collect(), variables);
+    let parsed = parsed.and_then(|(matches, _)| {
+        Config::from_arg_matches(matches.subcommand_matches(DEFAULT_COMMAND).expect("it is the only command"))
+    });
+    let mut config = parsed.map_err(|error| {
+        let text = error.to_string();
+        let reason = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default().trim_end();
+        format!("{reason}\n`raftkv etcd --help` shows which of etcd's settings each flag comes from")
+    })?;
+    config.tls.reads_secret_variable = true;
+    Ok(config)
+}
+
+/// Returns the output of `--version`. Installers parse the first line.
+fn version(variables: &Variables) -> String {
+    let chosen = variables.get(&OsString::from(sources::variable_for("etcd-version")));
+    let version = chosen.and_then(|text| text.to_str()).filter(|text| !text.is_empty()).unwrap_or(ETCD_VERSION);
+    format!("etcd Version: {version}\nraftkv Version: {}\n", env!("CARGO_PKG_VERSION"))
+}
+
+/// Lists all settings for `--help`. Each starts a line, because Kubernetes' envtest passes only the
+/// flags that it finds there.
+fn describe_settings() -> String {
+    let mut translated = String::new();
+    let mut ignored = String::new();
+    let mut rejected = String::new();
+    for Setting { name, action, .. } in SETTINGS {
+        let (section, text) = match action {
+            Action::Translate(target) => (&mut translated, target),
+            Action::Ignore(reason) => (&mut ignored, reason),
+            Action::Reject { advice, .. } => (&mut rejected, advice),
+        };
+        *section += &format!("  --{name:<38}{text}\n");
+    }
+    format!(
+        "Translated:\n{translated}\nIgnored, with a line in the log:\n{ignored}\nRejected, unless raftkv already \
+         does what the value asks for:\n{rejected}\nA flag means the same with the prefix experimental-."
+    )
+}
+
+/// Returns the arguments for clap if `typed` selects this command. Go's syntax for flags differs
+/// from clap's, so they pass through unparsed.
+pub fn normalize(typed: &[OsString]) -> Option<Vec<OsString>> {
+    let flags = match typed {
+        [program, flags @ ..] if Path::new(program).file_name().is_some_and(|name| name == NAME) => flags,
+        [_, command, flags @ ..] if command == NAME => flags,
+        _ => return None,
+    };
+    Some(["raftkv", NAME, "--"].map(OsString::from).into_iter().chain(flags.iter().cloned()).collect())
+}
+
+/// Points to this command if `raftkv serve` has failed on one of etcd's flags. `args` are
+/// normalized, so `args[1]` is the command.
+pub fn suggest_command(mut error: clap::Error, args: &[OsString]) -> clap::Error {
+    if args[1] == DEFAULT_COMMAND
+        && error.kind() == ErrorKind::UnknownArgument
+        && let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
+        && flag.starts_with('-')
+        && Setting::find(flag.trim_start_matches('-').split('=').next().unwrap_or_default()).is_some()
+    {
+        let tip = "this is a flag of etcd; to start with etcd's flags, use 'raftkv etcd'";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        error.remove(ContextKind::Usage);
+    }
+    error
+}
+
+/// Returns a warning for `raftkv serve` if the environment has settings for an etcd server.
+pub fn warn_about_variables(variables: &Variables) -> Option<Notice> {
+    let found = input::etcd_variables(variables).into_iter().filter(|variable| variable.setting.is_some());
+    let names = Vec::from_iter(found.map(|variable| variable.name)).join(", ");
+    if names.is_empty() {
+        return None;
+    }
+    Some(Notice::Warning(format!("ignoring {names}; to start with etcd's settings, use `raftkv etcd`")))
+}

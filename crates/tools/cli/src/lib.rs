@@ -1,0 +1,141 @@
+//! The command line: parses the arguments, the environment and the configuration file, and
+//! runs one of the `commands`.
+
+mod arguments;
+mod client;
+mod commands;
+mod confirm;
+mod demo;
+mod error;
+mod etcd;
+mod keys;
+mod password;
+mod printer;
+mod process_group;
+mod reconcile;
+mod security;
+mod server_flags;
+mod source;
+
+use std::env;
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use raftkv_config::{Config, Notice, sources};
+
+use self::commands::{Command, Serve};
+use self::error::CommandError;
+
+const EXAMPLES: &str = "\
+Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
+
+Examples:
+  Start one member, with its data in ./raftkv-1:
+    raftkv
+  Write a key, print its value, and undo its changes of the last five minutes:
+    raftkv put greeting hello
+    raftkv get greeting
+    raftkv revert greeting --to 5m
+  Watch all keys with a prefix:
+    raftkv watch user/ --prefix
+  Start a throwaway member on free ports, for a test:
+    raftkv --temporary
+  Try a cluster of three members on this machine:
+    raftkv demo
+  Print a secret that secures a cluster:
+    raftkv secret new
+  Measure write throughput and latency:
+    raftkv bench
+
+`raftkv help COMMAND` describes a command and its flags.";
+
+/// A replicated key-value server, with its client and a load generator
+#[derive(Debug, Parser)]
+#[command(name = "raftkv", version, after_help = EXAMPLES, override_usage = "raftkv [COMMAND] [OPTIONS]")]
+#[command(args_override_self = true, max_term_width = 120)]
+struct Cli {
+    #[command(subcommand)]
+    invocation: Invocation,
+}
+
+#[derive(Debug, Subcommand)]
+enum Invocation {
+    Serve(Box<Serve>),
+    Etcd(etcd::Etcd),
+    #[command(flatten)]
+    Command(Box<Command>),
+}
+
+/// What the program does after [`run`].
+pub enum Next {
+    Serve(Box<Config>, Vec<Notice>),
+    Exit(ExitCode),
+}
+
+/// Runs the command in `args`, which start with the program name. For a server, it only parses the
+/// settings.
+pub fn run(args: impl Iterator<Item = OsString>) -> Next {
+    let variables = env::vars_os().collect();
+    let outcome = match parse(args) {
+        Ok(Invocation::Serve(serve)) => {
+            return Next::Serve(Box::new(serve.config), Vec::from_iter(etcd::warn_about_variables(&variables)));
+        }
+        Ok(Invocation::Etcd(command)) => match command.translate(&variables) {
+            Ok(etcd::Outcome::Serve(config, notices)) => return Next::Serve(config, notices),
+            Ok(etcd::Outcome::Print(text)) => error::printed(io::stdout().write_all(text.as_bytes())),
+            Err(problem) => Err(CommandError::Usage(problem)),
+        },
+        Ok(Invocation::Command(command)) => command.run(Cli::command),
+        // clap also returns the help and the version as errors.
+        Err(help) if !help.use_stderr() => error::printed(help.print()),
+        Err(invalid) => {
+            // If stderr is closed, the exit code still reports the failure.
+            invalid.print().ok();
+            Err(CommandError::Reported(error::USAGE))
+        }
+    };
+    Next::Exit(exit_code(outcome))
+}
+
+/// Prints the failure, unless the command has done so, and returns the exit code.
+fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(CommandError::Reported(code)) => ExitCode::from(code),
+        Err(failure) => {
+            error::warn(&failure);
+            ExitCode::from(failure.exit_code())
+        }
+    }
+}
+
+fn parse(args: impl Iterator<Item = OsString>) -> Result<Invocation, clap::Error> {
+    let typed = Vec::from_iter(args);
+    let args = etcd::normalize(&typed).unwrap_or_else(|| arguments::normalize(typed.iter().cloned()));
+    let variables = env::vars_os().collect();
+    let (matches, settings) = sources::parse(Cli::command(), args.clone(), &variables).map_err(|error| {
+        let error = arguments::restore_single_dash(error, &typed);
+        let error = etcd::suggest_command(error, &args);
+        server_flags::suggest_endpoints(error, &Cli::command(), &args)
+    })?;
+
+    // Fill in the fields that are not flags.
+    let reads_variables = sources::reads_variables(&args);
+    let mut invocation = Cli::from_arg_matches(&matches)?.invocation;
+    match &mut invocation {
+        Invocation::Serve(serve) => serve.config.tls.reads_secret_variable = reads_variables,
+        Invocation::Etcd(_) => {}
+        Invocation::Command(command) => {
+            if let Command::Config(show) = command.as_mut() {
+                show.config.tls.reads_secret_variable = reads_variables;
+                show.settings = settings;
+            }
+        }
+    }
+    Ok(invocation)
+}
+
+#[cfg(test)]
+mod tests;

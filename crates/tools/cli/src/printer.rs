@@ -1,0 +1,278 @@
+//! Prints the results of the client commands to stdout.
+//!
+//! A closed pipe does not fail a result or a row, so the command finishes its work and exits with
+//! its own code. It does fail a stream of keys, events or bytes.
+
+use std::io::{self, IsTerminal, Write};
+
+use comfy_table::Table;
+use comfy_table::presets::ASCII_FULL_CONDENSED;
+use raftkv_client::{Entry, Event, Field, Found};
+use serde_json::{Value, json};
+
+use crate::error::{Result, ignore_closed_pipe};
+
+/// Longer table cells are truncated, because every row is padded to the widest one.
+const CELL_CHARS_MAX: usize = 200;
+
+// ANSI escape sequences for the text color.
+const RED: &str = "\x1b[31m";
+const GREEN: &str = "\x1b[32m";
+const RESET: &str = "\x1b[0m";
+
+/// How to print results.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Output {
+    /// For scripts: one value as it is, or one escaped line for each key.
+    Plain,
+    /// Aligned columns with a header.
+    Table,
+    /// One JSON object per line.
+    Json,
+}
+
+/// Prints results in the selected format.
+pub struct Printer {
+    output: Output,
+    is_terminal: bool,
+    out: Box<dyn Write>,
+    /// The rows since the last flush. Column widths depend on all of them.
+    table: Option<Table>,
+}
+
+/// Escapes control characters other than `kept`, which a terminal would interpret.
+pub fn escape(text: &[u8], kept: &[char]) -> String {
+    let mut escaped = String::new();
+    for c in String::from_utf8_lossy(text).chars() {
+        if c.is_control() && !kept.contains(&c) {
+            escaped.extend(c.escape_default());
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// Escapes a key or a value so that it fits into one line and loses nothing: backslashes, control
+/// characters, and `\xNN` for each byte that is not UTF-8.
+pub fn escape_line(bytes: &[u8]) -> String {
+    let mut line = String::new();
+    for chunk in bytes.utf8_chunks() {
+        let text = chunk.valid().replace('\\', "\\\\");
+        line += &escape(text.as_bytes(), &[]);
+        line += &chunk.invalid().escape_ascii().to_string();
+    }
+    line
+}
+
+impl Printer {
+    pub fn new(output: Output) -> Self {
+        Printer { output, is_terminal: io::stdout().is_terminal(), out: Box::new(io::stdout().lock()), table: None }
+    }
+
+    #[cfg(test)]
+    pub fn with_writer(output: Output, out: impl Write + 'static) -> Self {
+        Printer { output, is_terminal: false, out: Box::new(out), table: None }
+    }
+
+    pub fn output(&self) -> Output {
+        self.output
+    }
+
+    pub fn is_terminal(&self) -> bool {
+        self.is_terminal
+    }
+
+    /// Prints JSON as one line. On a terminal, also escapes the control characters that JSON
+    /// allows.
+    pub fn json(&mut self, json: &impl ToString) -> io::Result<()> {
+        let line = json.to_string();
+        if !self.is_terminal {
+            return writeln!(self.out, "{line}");
+        }
+        let mut escaped = String::new();
+        for c in line.chars() {
+            if c.is_control() {
+                escaped += &format!("\\u{:04x}", u32::from(c));
+            } else {
+                escaped.push(c);
+            }
+        }
+        writeln!(self.out, "{escaped}")
+    }
+
+    /// Prints a result: as JSON, as a table of all its fields, or as the `plain` line unless it is
+    /// empty.
+    pub fn result(&mut self, json: &Value, plain: &str) -> Result<()> {
+        let columns: Vec<&str> = json.as_object().into_iter().flatten().map(|(name, _)| name.as_str()).collect();
+        self.row(json, &columns, plain)
+    }
+
+    /// Like [`Printer::result`], but a table shows only `columns`: field paths such as `status/id`.
+    pub fn row(&mut self, json: &Value, columns: &[&str], plain: &str) -> Result<()> {
+        ignore_closed_pipe(self.stream_row(json, columns, plain))
+    }
+
+    /// Like [`Printer::row`], but fails if the reader has closed the pipe.
+    pub fn stream_row(&mut self, json: &Value, columns: &[&str], plain: &str) -> io::Result<()> {
+        match self.output {
+            Output::Json => self.json(json)?,
+            Output::Table => {
+                self.table.get_or_insert_with(|| table(columns)).add_row(cells(json, columns));
+            }
+            Output::Plain if plain.is_empty() => {}
+            Output::Plain => writeln!(self.out, "{plain}")?,
+        }
+        Ok(())
+    }
+
+    /// Prints the value of one key, as raw bytes unless stdout is a terminal.
+    pub fn value(&mut self, key: &str, found: &Found) -> Result<()> {
+        if self.output != Output::Plain {
+            let mut json = json!({ "key": key, "mod_revision": found.revision });
+            set_bytes(&mut json, "value", &found.value);
+            return self.result(&json, "");
+        }
+        if self.is_terminal {
+            writeln!(self.out, "{}", escape(&found.value, &['\n', '\t']))?;
+        } else {
+            self.out.write_all(&found.value)?;
+        }
+        self.flush()
+    }
+
+    /// Prints one line of a list.
+    pub fn entry(&mut self, entry: &Entry, keys_only: bool) -> Result<()> {
+        let [key, value] = [&entry.key, &entry.value].map(|bytes| escape_line(bytes));
+        match self.output {
+            Output::Json if keys_only => self.json(&describe_key(entry))?,
+            Output::Json => self.json(&describe(entry))?,
+            Output::Table if keys_only => self.row(&describe(entry), &["key", "mod_revision", "version"], "")?,
+            Output::Table => self.row(&describe(entry), &["key", "mod_revision", "version", "value"], "")?,
+            Output::Plain if keys_only => writeln!(self.out, "{key}")?,
+            Output::Plain => writeln!(self.out, "{key}\t{value}")?,
+        }
+        Ok(())
+    }
+
+    /// Prints a watch event immediately. A watch has no last row, so it is never a table.
+    pub fn event(&mut self, event: &Event) -> Result<()> {
+        let kind = if event.is_delete { "delete" } else { "put" };
+        if self.output == Output::Json {
+            let mut json = describe(&event.entry);
+            json["type"] = kind.into();
+            json["revision"] = event.revision.into();
+            self.json(&json)?;
+        } else {
+            let [key, value] = [&event.entry.key, &event.entry.value].map(|bytes| escape_line(bytes));
+            let colored = self.is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
+            let color = if event.is_delete { RED } else { GREEN };
+            let kind = if colored { format!("{color}{kind}{RESET}") } else { kind.to_owned() };
+            writeln!(self.out, "{}\t{kind}\t{key}\t{value}", event.revision)?;
+        }
+        self.flush()
+    }
+
+    /// Returns stdout, for binary output.
+    pub fn raw(&mut self) -> &mut dyn Write {
+        &mut self.out
+    }
+
+    /// Prints the pending table, if any, and flushes stdout.
+    pub fn flush(&mut self) -> Result<()> {
+        if let Some(table) = self.table.take() {
+            ignore_closed_pipe(writeln!(self.out, "{table}"))?;
+        }
+        ignore_closed_pipe(self.out.flush())
+    }
+}
+
+/// Returns an empty table. The column `status/cluster_id` gets the header `CLUSTER ID`.
+fn table(columns: &[&str]) -> Table {
+    let names = columns.iter().filter_map(|path| path.rsplit('/').next());
+    let mut table = Table::new();
+    table.load_style(ASCII_FULL_CONDENSED).set_header(names.map(|name| name.replace('_', " ").to_uppercase()));
+    table
+}
+
+/// Returns a table row. A field whose bytes are not UTF-8 is found under `NAME_base64`.
+fn cells(json: &Value, columns: &[&str]) -> Vec<String> {
+    let field = |path: &&str| match json.get(format!("{path}_base64")) {
+        Some(encoded) => format!("base64:{}", cell(encoded)),
+        None => json.pointer(&format!("/{path}")).map(cell).unwrap_or_default(),
+    };
+    columns.iter().map(field).collect()
+}
+
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join("\n"),
+        Value::String(text) => match text.char_indices().nth(CELL_CHARS_MAX) {
+            Some((end, _)) => escape(&text.as_bytes()[..end], &[]) + "…",
+            None => escape(text.as_bytes(), &[]),
+        },
+        other => other.to_string(),
+    }
+}
+
+/// Returns a key with its value, as a line of `raftkv export`.
+pub fn describe(entry: &Entry) -> Value {
+    let mut json = describe_key(entry);
+    set_bytes(&mut json, "value", &entry.value);
+    json
+}
+
+fn describe_key(entry: &Entry) -> Value {
+    let mut json = json!({
+        "create_revision": entry.create_revision,
+        "mod_revision": entry.mod_revision,
+        "version": entry.version,
+        "lease": entry.lease,
+    });
+    set_bytes(&mut json, "key", &entry.key);
+    json
+}
+
+/// Returns an object that has only the name of a key.
+pub fn describe_name(key: &[u8]) -> Value {
+    json!(Field::new("key", key))
+}
+
+/// Adds a field as the server does: as text, or as base64 under another name.
+pub fn set_bytes(json: &mut Value, name: &str, bytes: &[u8]) {
+    let (name, text) = Field::new(name, bytes).encode();
+    json[name.as_ref()] = text.into();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_has_header_and_aligned_columns() {
+        let columns = ["key", "status/mod_revision"];
+        let mut printer = Printer::new(Output::Table);
+        for row in [json!({ "key": "greeting", "status": { "mod_revision": 7 } }), json!({ "key": "a" })] {
+            printer.row(&row, &columns, "").unwrap();
+        }
+        let lines: Vec<_> = printer.table.unwrap().lines().filter(|line| line.starts_with("| ")).collect();
+        assert_eq!(
+            lines,
+            ["| KEY      | MOD REVISION |", "| greeting | 7            |", "| a        |              |"]
+        );
+    }
+
+    #[test]
+    fn escaped_line_loses_nothing() {
+        assert_eq!(escape_line(b"\xfe\\xfe\t\xc3\xa9\n"), r"\xfe\\xfe\té\n");
+    }
+
+    #[test]
+    fn cells_are_escaped_and_truncated() {
+        let mut row = json!({ "key": "\x1b[2J\n", "long": "é".repeat(1000), "urls": ["a", "b"] });
+        set_bytes(&mut row, "value", b"\xff");
+        let truncated = "é".repeat(CELL_CHARS_MAX) + "…";
+        assert_eq!(cells(&row, &["key", "long", "urls", "value"]), [r"\u{1b}[2J\n", &truncated, "a\nb", "base64:/w=="]);
+    }
+}

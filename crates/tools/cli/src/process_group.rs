@@ -1,0 +1,90 @@
+//! Child processes that must not outlive `raftkv`: the command of `lock`, and the members of
+//! `demo`.
+
+use std::io::{self, PipeWriter, Write};
+use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::process::{self, Child, Command};
+use std::time::Duration;
+
+use raftkv_process::Watchdog;
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, waitpid};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use crate::error::warn;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Reads the ID of a process group, and kills it when stdin ends.
+const WATCHDOG: &str = "read group && { read _; kill -s KILL -- \"-$group\"; }";
+
+/// A command with its descendants. They are killed when this is dropped, or when this process dies.
+pub struct ProcessGroup {
+    id: Pid,
+    _watchdog: Option<Watchdog>,
+}
+
+impl ProcessGroup {
+    /// Starts a command as the leader of a new process group. If another process were the leader,
+    /// `timeout` and shells would escape into a group of their own.
+    pub fn spawn(mut command: Command) -> io::Result<(Self, Child)> {
+        let watchdog = Watchdog::spawn(WATCHDOG, &[]);
+        if let Some(watchdog) = &watchdog {
+            report_id_before_exec(&mut command, watchdog.stdin().as_fd().try_clone_to_owned()?.into());
+        }
+        let child = command.process_group(0).spawn()?;
+        Ok((ProcessGroup { id: Pid::from_child(&child), _watchdog: watchdog }, child))
+    }
+
+    /// Waits until the command exits, and returns its exit code as a shell would.
+    pub async fn wait(&self) -> io::Result<u8> {
+        let id = self.id;
+        loop {
+            let changed = spawn_blocking(move || retry_on_intr(|| waitpid(Some(id), WaitOptions::UNTRACED)));
+            let (_, status) = changed.await??.expect("the call blocks until there is a status");
+            if let Some(code) = status.exit_status() {
+                return Ok(code as u8);
+            }
+            if let Some(signal) = status.terminating_signal() {
+                return Ok(128 + signal as u8);
+            }
+            // A background process group would stay stopped forever, for example at a password
+            // prompt.
+            let stopped_by = status.stopping_signal();
+            if stopped_by == Some(Signal::TTIN.as_raw()) || stopped_by == Some(Signal::TTOU.as_raw()) {
+                warn(format_args!("killing the command, because it cannot use the terminal"));
+                self.signal(Signal::KILL);
+            }
+        }
+    }
+
+    /// Waits until all processes have exited, or for `grace`.
+    pub async fn wait_empty(&self, grace: Duration) {
+        let deadline = Instant::now() + grace;
+        while test_kill_process_group(self.id).is_ok() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Sends a signal to all processes, and resumes the stopped ones so that they can handle it.
+    pub fn signal(&self, signal: Signal) {
+        // All processes may have exited.
+        kill_process_group(self.id, signal).and_then(|()| kill_process_group(self.id, Signal::CONT)).ok();
+    }
+}
+
+/// Makes the child write its ID to `pipe`. If this process did that after the spawn, it could be
+/// killed in between, and the command would run unwatched.
+#[expect(unsafe_code, reason = "std has no safe hook between fork and exec")]
+fn report_id_before_exec(command: &mut Command, mut pipe: PipeWriter) {
+    // SAFETY: The closure only calls getpid and write, and neither allocates nor locks.
+    unsafe { command.pre_exec(move || writeln!(pipe, "{}", process::id())) };
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        self.signal(Signal::KILL);
+    }
+}

@@ -1,0 +1,134 @@
+//! Compares the keys of a source with those of the cluster.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_store::KEY_BYTES_MAX;
+use raftkv_store::store::KEY_OVERHEAD_BYTES;
+use serde_json::{Value, json};
+
+use crate::source;
+
+/// An estimate of what the history stores for a change, besides its key and its values.
+const CHANGE_BYTES: usize = 128;
+
+/// A key that differs between the source and the cluster. At least one of them has it.
+#[derive(Debug, Clone)]
+pub struct Difference<'s> {
+    /// The key in the source.
+    pub wanted: Option<&'s Entry>,
+    /// The key in the cluster.
+    pub found: Option<Entry>,
+}
+
+/// Returns the differences in key order, and the cluster's revision. `wanted` is in key order, too.
+pub async fn compare<'s>(
+    client: &Client,
+    ranges: &[Range],
+    wanted: &'s [Entry],
+) -> Result<(Vec<Difference<'s>>, u64), Error> {
+    let mut wanted = wanted.iter().peekable();
+    let mut differences = Vec::new();
+    let missing = |entry| Difference { wanted: Some(entry), found: None };
+    let compare_page = |page: Vec<Entry>| {
+        for found in page {
+            while let Some(entry) = wanted.next_if(|entry| entry.key < found.key) {
+                differences.push(missing(entry));
+            }
+            let same_key = wanted.next_if(|entry| entry.key == found.key);
+            if !same_key.is_some_and(|entry| is_equal(entry, &found)) {
+                differences.push(Difference { wanted: same_key, found: Some(found) });
+            }
+        }
+        Ok::<_, Error>(())
+    };
+    let revision = source::list(client, None, ranges, compare_page).await?;
+    differences.extend(wanted.map(missing));
+    Ok((differences, revision))
+}
+
+/// Returns whether a key needs no write. A write can remove a lease, but it cannot copy one, so a
+/// lease that only the source has is no difference.
+fn is_equal(wanted: &Entry, found: &Entry) -> bool {
+    let has_unwanted_lease = wanted.lease == 0 && found.lease != 0;
+    wanted.value == found.value && !has_unwanted_lease
+}
+
+impl Difference<'_> {
+    pub fn key(&self) -> &[u8] {
+        let entry = self.wanted.or(self.found.as_ref());
+        &entry.expect("one side has the key").key
+    }
+
+    /// Returns what removes the difference: `create`, `update` or `delete`.
+    pub fn action(&self) -> &'static str {
+        match (self.wanted, &self.found) {
+            (Some(_), None) => "create",
+            (Some(_), Some(_)) => "update",
+            (None, _) => "delete",
+        }
+    }
+
+    pub fn is_deletion(&self) -> bool {
+        self.wanted.is_none()
+    }
+
+    /// Whether the key has a lease or a TTL on either side.
+    pub fn has_lease(&self) -> bool {
+        let is_leased = |entry: &Entry| entry.lease != 0;
+        self.wanted.is_some_and(is_leased) || self.found.as_ref().is_some_and(is_leased)
+    }
+
+    /// Returns the revision of the key in the cluster, or 0 if it is missing there.
+    pub fn found_revision(&self) -> u64 {
+        self.found.as_ref().map_or(0, |found| found.mod_revision)
+    }
+
+    /// Returns how much the condition and the operation add to a transaction.
+    pub fn size_bytes(&self) -> usize {
+        // Both the condition and the operation contain the key.
+        2 * self.key().len() + self.wanted.map_or(0, |wanted| wanted.value.len())
+    }
+
+    /// Returns about how much the write adds to the history, which keeps both values.
+    pub fn history_bytes(&self) -> u64 {
+        (CHANGE_BYTES + self.size_bytes() + self.found.as_ref().map_or(0, |found| found.value.len())) as u64
+    }
+
+    /// Returns by how much the write makes the keys and values of the store grow.
+    pub fn growth_bytes(&self) -> i64 {
+        let size = |entry: &Entry| (entry.key.len() + entry.value.len()) as i64 + KEY_OVERHEAD_BYTES.cast_signed();
+        self.wanted.map_or(0, size) - self.found.as_ref().map_or(0, size)
+    }
+
+    /// Whether the cluster accepts the sizes of the key and the value.
+    pub fn fits(&self, value_bytes_max: usize) -> bool {
+        let value_fits = self.wanted.is_none_or(|wanted| wanted.value.len() <= value_bytes_max);
+        value_fits && (1..=KEY_BYTES_MAX).contains(&self.key().len())
+    }
+
+    /// Returns the condition that the key is still as it was found, for `/v1/txn`.
+    pub fn condition(&self) -> Value {
+        json!({ "key_base64": BASE64_STANDARD.encode(self.key()), "mod_revision": self.found_revision() })
+    }
+
+    /// Returns the operation that deletes the key, for `/v1/txn`.
+    pub fn deletion(&self) -> Value {
+        json!({ "delete": { "key_base64": BASE64_STANDARD.encode(self.key()) } })
+    }
+
+    /// Returns the operation that removes the difference, for `/v1/txn`. A put attaches the key to
+    /// `lease`, if there is one.
+    pub fn operation(&self, lease: Option<u64>) -> Value {
+        let Some(wanted) = self.wanted else { return self.deletion() };
+        // JSON escapes can make a value six times longer. In base64, it always fits into a request.
+        let mut fields = json!({ "key_base64": BASE64_STANDARD.encode(self.key()) });
+        fields["value_base64"] = BASE64_STANDARD.encode(&wanted.value).into();
+        match lease {
+            Some(lease) => fields["lease"] = lease.into(),
+            // The source's lease cannot be copied. If it has one, the key keeps the lease that it
+            // has in the cluster. Otherwise the put removes that lease.
+            None => fields["keep_ttl"] = (wanted.lease != 0).into(),
+        }
+        json!({ "put": fields })
+    }
+}

@@ -1,0 +1,244 @@
+//! The format of `raftkv export`: one JSON object per line, with a key and its value.
+//!
+//! Scripts expect a key on each line, so the end marker is a field of the last entry:
+//!
+//! ```text
+//! {"key":"app/a","value":"1"}
+//! {"export_end":{"checksum":"…","count":2,"ranges":[{"prefix":"app/"}]},"key":"app/b","value":"2"}
+//! ```
+//!
+//! A file is *complete* if the marker of its last entry matches the count and the checksum of all
+//! its keys. It then has all keys of the marker's ranges. White space and the order of an object's
+//! fields do not matter. See `docs/design/backups.md`.
+
+use std::io::{self, BufRead};
+
+use raftkv_client::{Entry, Range};
+use serde::{Deserialize, Serialize};
+use serde_json::{Deserializer, Value, json};
+use xxhash_rust::xxh3::Xxh3Default;
+
+use super::{Contents, Scope};
+use crate::printer::describe;
+
+const FORMATS_HINT: &str =
+    "; it must be the output of `raftkv export`, or a regular file with a backup or a snapshot of etcd";
+
+/// The field `export_end`.
+#[derive(Serialize, Deserialize)]
+struct EndMarker {
+    #[serde(rename = "count")]
+    count: u64,
+    #[serde(rename = "checksum")]
+    checksum: String,
+    #[serde(rename = "ranges")]
+    ranges: Vec<Range>,
+}
+
+/// The count and the checksum of keys, in order. It omits the values, so that a user can edit them.
+#[derive(Default)]
+struct KeyDigest {
+    count: u64,
+    hash: Xxh3Default,
+}
+
+impl KeyDigest {
+    fn add(&mut self, key: &[u8]) {
+        self.count += 1;
+        self.hash.update(&(key.len() as u64).to_le_bytes());
+        self.hash.update(key);
+    }
+
+    fn checksum(&self) -> String {
+        format!("{:016x}", self.hash.digest())
+    }
+
+    /// Compares the keys of a file with the marker of its last entry.
+    fn scope(&self, marker: Option<EndMarker>) -> Scope {
+        match marker {
+            None => Scope::Incomplete("its last entry has no end marker with a count and a checksum".to_owned()),
+            Some(EndMarker { count, .. }) if count != self.count => {
+                Scope::Incomplete(format!("the number of its keys is {}, but its end marker says {count}", self.count))
+            }
+            Some(EndMarker { checksum, .. }) if checksum != self.checksum() => {
+                Scope::Incomplete("its keys do not match the checksum in its end marker".to_owned())
+            }
+            Some(EndMarker { ranges, .. }) => Scope::Complete(ranges),
+        }
+    }
+}
+
+/// Turns entries into lines. It holds one entry back, because that may be the last one.
+#[derive(Default)]
+pub struct Encoder {
+    held: Option<Value>,
+    digest: KeyDigest,
+}
+
+impl Encoder {
+    /// Adds an entry, and returns the line of the previous one.
+    pub fn push(&mut self, entry: &Entry) -> Option<String> {
+        self.digest.add(&entry.key);
+        let previous = self.held.replace(describe(entry))?;
+        Some(previous.to_string())
+    }
+
+    /// Returns the last line, which says that the export has all keys of `ranges`.
+    pub fn finish(self, ranges: Vec<Range>) -> Option<String> {
+        let mut last = self.held?;
+        last["export_end"] = json!(EndMarker { count: self.digest.count, checksum: self.digest.checksum(), ranges });
+        Some(last.to_string())
+    }
+}
+
+/// Reads a sequence of JSON objects, and keeps the wanted keys.
+pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Contents> {
+    let mut entries = Vec::new();
+    let mut digest = KeyDigest::default();
+    let mut last_marker = None;
+    for (json, number) in Deserializer::from_reader(input).into_iter().zip(1_u64..) {
+        let invalid = |why: String| {
+            let hint = if number == 1 { FORMATS_HINT } else { "" };
+            io::Error::other(format!("entry {number} {why}{hint}"))
+        };
+        let (entry, marker) = match json {
+            Ok(json) => parse(json).map_err(invalid)?,
+            Err(error) if error.is_io() => return Err(error.into()),
+            Err(error) => return Err(invalid(format!("is not a complete JSON object: {error}"))),
+        };
+        digest.add(&entry.key);
+        last_marker = marker;
+        if is_wanted(&entry.key) {
+            entries.push(entry);
+        }
+    }
+
+    // An export that failed before its first byte, or a backup that was truncated to nothing.
+    if digest.count == 0 {
+        return Err(io::Error::other("it is empty"));
+    }
+    entries.sort_by(|one, other| one.key.cmp(&other.key));
+    if let Some(pair) = entries.windows(2).find(|pair| pair[0].key == pair[1].key) {
+        return Err(io::Error::other(format!("it has the key \"{}\" twice", pair[0].key.escape_ascii())));
+    }
+    Ok(Contents { entries, revision: 0, is_etcd: false, scope: digest.scope(last_marker) })
+}
+
+fn parse(json: Value) -> Result<(Entry, Option<EndMarker>), String> {
+    // A list without values would otherwise empty all keys.
+    for field in ["key", "value"] {
+        let has_text = !json[field].is_null();
+        let has_base64 = !json[format!("{field}_base64")].is_null();
+        if has_text == has_base64 {
+            return Err(format!("needs either {field} or {field}_base64"));
+        }
+    }
+    // A marker without all of its fields proves nothing, so the file counts as incomplete.
+    let marker = EndMarker::deserialize(&json["export_end"]).ok();
+    let entry = Entry::deserialize(json).map_err(|error| format!("is invalid: {error}"))?;
+    Ok((entry, marker))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn prefix(name: &str) -> Range {
+        Range::Prefix(name.into())
+    }
+
+    /// Returns the lines of an export, each with its newline.
+    fn export(name: &str, keys: u8) -> Vec<String> {
+        let mut encoder = Encoder::default();
+        let entry = |nth| Entry { key: [name.as_bytes(), &[nth * 60]].concat(), ..Entry::default() };
+        let mut lines = Vec::from_iter((0..keys).filter_map(|nth| encoder.push(&entry(nth))));
+        lines.extend(encoder.finish(vec![prefix(name)]));
+        lines.into_iter().map(|line| line + "\n").collect()
+    }
+
+    /// Returns the complete ranges, or why the file is incomplete.
+    fn judge(text: &str) -> Result<Vec<Range>, String> {
+        match read(text.as_bytes(), |_| false).unwrap().scope {
+            Scope::Complete(ranges) => Ok(ranges),
+            Scope::Incomplete(why) => Err(why),
+        }
+    }
+
+    #[test]
+    fn export_cut_at_any_byte_is_recognized() {
+        for keys in 1..=4 {
+            let whole = export("a", keys).concat();
+            // Without its last newline, as from `$(…)`, an export has lost nothing.
+            let whole = whole.trim_end();
+            assert_eq!(judge(whole), Ok(vec![prefix("a")]));
+            for length in 0..whole.len() {
+                if let Ok(contents) = read(&whole.as_bytes()[..length], |_| true) {
+                    assert!(matches!(contents.scope, Scope::Incomplete(_)), "{length}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn only_all_lines_are_complete_in_any_layout() {
+        let lines = export("a", 4);
+        let layouts: [fn(&str) -> String; 4] = [
+            |line| line.to_owned(),
+            |line| line.replace('\n', "\r\n"),
+            |line| line.trim_end().to_owned(),
+            |line| format!("{:#}\n\n", line.parse::<Value>().unwrap()),
+        ];
+        for layout in layouts {
+            for kept in 1..=0b1111 {
+                let text = String::from_iter((0..4).filter(|nth| kept >> nth & 1 == 1).map(|nth| layout(&lines[nth])));
+                assert_eq!(judge(&text).ok(), (kept == 0b1111).then(|| vec![prefix("a")]), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn changed_export_says_why_it_is_incomplete() {
+        let [a, b] = [export("a", 3), export("b", 3)];
+        for (text, why) in [
+            (a[..2].concat(), "no end marker"),
+            (a.concat() + &b[0], "no end marker"),
+            (String::from_iter(a.iter().rev().cloned()), "no end marker"),
+            (a.concat().replace("\"count\":3,", ""), "no end marker"),
+            (a[1..].concat(), "keys is 2, but its end marker says 3"),
+            (a.concat() + &b.concat(), "keys is 6, but its end marker says 3"),
+            (a[..2].concat() + &b[2], "checksum"),
+            (a.concat().replace("\"ax\"", "\"ay\""), "checksum"),
+        ] {
+            assert!(judge(&text).unwrap_err().contains(why), "{text}");
+        }
+        assert_eq!(judge(&a.concat().replace("\"value\":\"\"", "\"value\":\"edited\"")), Ok(vec![prefix("a")]));
+    }
+
+    #[test]
+    fn checksum_is_stable() {
+        let line = r#"{"key":"config/db","value":"",
+            "export_end":{"ranges":[{"key":"config/db"}],"count":1,"checksum":"7d86cf97e3502588"}}"#;
+        assert_eq!(judge(line), Ok(vec![Range::Key("config/db".into())]));
+    }
+
+    #[test]
+    fn invalid_or_ambiguous_file_is_rejected() {
+        let first = r#"{"key":"b","value_base64":"/w=="}"#;
+        let with = |second: &str| read(format!("{first}\n\n{second}").as_bytes(), |_| true);
+        assert_eq!(with(r#"{"key":"a","value":""}"#).unwrap().entries[1].value, b"\xff");
+        assert_eq!(read(&b"\n"[..], |_| true).unwrap_err().to_string(), "it is empty");
+        for (second, why) in [
+            (r#"{"key":"a"}"#, "entry 2 needs either value"),
+            (r#"{"key":"a","value":null}"#, "entry 2 needs either value"),
+            (
+                r#"{"key":"a","value":"cut"#,
+                "entry 2 is not a complete JSON object: EOF while parsing a string at line 3",
+            ),
+            (r#"{"key":"a","value":5}"#, "entry 2 is invalid"),
+            ("[]", "entry 2 needs either key"),
+            (first, "the key \"b\" twice"),
+        ] {
+            assert!(with(second).unwrap_err().to_string().contains(why), "{second}");
+        }
+    }
+}

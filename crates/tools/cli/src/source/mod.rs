@@ -1,0 +1,413 @@
+//! Reads keys from a source: the cluster or its history, backups, a data directory, a snapshot of
+//! etcd, or a file of JSON lines.
+//!
+//! `get`, `export`, `import`, `revert` and `undo` share this. A *moment* selects a past state by a
+//! revision, a time, or a duration ago.
+
+pub mod json_lines;
+pub mod revision;
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+
+use clap::Args;
+use futures_util::TryStreamExt;
+use raftkv_backup::fetch::{Archived, Fetch};
+use raftkv_backup::{Identities, LocalBackup, Location, TimelineId, etcd_snapshot, restore};
+use raftkv_base::rare_paths::Threshold;
+use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_config::kind::Declare;
+use raftkv_etcd_proto::mvccpb;
+use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
+use raftkv_store::backup::{State, Store};
+use raftkv_store::moment::{self, Time};
+use raftkv_store::{KeyValue, Moment, PastChange};
+
+use crate::error::{CommandError, Result, warn};
+use crate::keys;
+
+/// The number of keys that one request lists.
+pub const PAGE_KEYS: Threshold = Threshold { normal: 10_000, tiny: 2 };
+
+/// The keys of a source within some ranges.
+#[derive(Debug)]
+pub struct Contents {
+    /// In key order.
+    pub entries: Vec<Entry>,
+    /// The source's revision, or 0 if it has none.
+    pub revision: u64,
+    /// Whether the source is a snapshot of etcd.
+    pub is_etcd: bool,
+    pub scope: Scope,
+}
+
+/// Where a source provably has all keys. Elsewhere, a key that it lacks may have existed.
+#[derive(Debug)]
+pub enum Scope {
+    /// The source has all keys of these ranges.
+    Complete(Vec<Range>),
+    /// The source is JSON lines, but not a complete export, for this reason.
+    Incomplete(String),
+}
+
+impl Scope {
+    /// Returns the ranges of which the source has all keys.
+    pub fn ranges(&self) -> &[Range] {
+        match self {
+            Scope::Complete(ranges) => ranges,
+            Scope::Incomplete(_) => &[],
+        }
+    }
+
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.ranges().iter().any(|range| range.contains(key))
+    }
+}
+
+impl Contents {
+    /// Returns the contents of a source that is a whole store.
+    fn whole(entries: Vec<Entry>, revision: u64) -> Self {
+        Contents { entries, revision, is_etcd: false, scope: Scope::Complete(vec![Range::Prefix(Vec::new())]) }
+    }
+
+    /// Fails if the source is not complete.
+    pub fn reject_incomplete(self) -> Result<Self> {
+        match &self.scope {
+            Scope::Complete(_) => Ok(self),
+            Scope::Incomplete(why) => {
+                Err(CommandError::File(format!("the source is not a complete export: {why}; export the keys again")))
+            }
+        }
+    }
+
+    fn of(state: &State, is_wanted: impl Fn(&[u8]) -> bool) -> Self {
+        let entries = state.iter().filter(|(key, _)| is_wanted(key)).map(|(key, found)| entry(key, &found));
+        Contents::whole(entries.collect(), state.revision())
+    }
+}
+
+/// A moment as the user wrote it. A cluster resolves a duration with its own time.
+#[derive(Debug, Clone)]
+pub struct MomentArg {
+    pub text: String,
+    /// For backups, resolved with the local clock.
+    pub moment: Moment,
+}
+
+impl MomentArg {
+    fn revision(revision: u64) -> Self {
+        MomentArg { text: revision.to_string(), moment: Moment::Revision(revision) }
+    }
+
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let moment = moment::parse(text, Time::now()).ok_or_else(|| format!("use {}", moment::FORMS))?;
+        Ok(MomentArg { text: text.to_owned(), moment })
+    }
+}
+
+// The flag of the commands that write the keys of a source.
+#[derive(Debug, Args)]
+pub struct Completeness {
+    /// Accept JSON lines that are not a complete export, such as a filtered one. They delete no
+    /// keys
+    #[arg(long)]
+    allow_incomplete: bool,
+}
+
+impl Completeness {
+    /// Fails if the source is not complete, unless the flag is set.
+    pub fn check(&self, source: &Contents) -> Result<()> {
+        match &source.scope {
+            Scope::Incomplete(why) if !self.allow_incomplete => Err(CommandError::Usage(format!(
+                "the source is not a complete export: {why}. Export the keys again, or add --allow-incomplete to \
+                 write the keys that it has"
+            ))),
+            Scope::Incomplete(_) | Scope::Complete(_) => Ok(()),
+        }
+    }
+}
+
+// The flags of the commands that read backups.
+#[derive(Debug, Args)]
+pub struct BackupAccess {
+    /// Decrypt backups with the private keys in this file from `age-keygen`
+    #[arg(long, protective(), value_name = "FILE", env = "RAFTKV_IDENTITY")]
+    pub identity: Option<PathBuf>,
+
+    /// Accept files that are not encrypted, although --identity is set
+    #[arg(long)]
+    allow_plaintext: bool,
+
+    /// Use the backups of this cluster, if there are several
+    ///
+    /// For `revert` and `undo`, the default is the running cluster.
+    #[arg(long, value_name = "ID")]
+    #[arg(value_parser = |text: &str| ClusterId::parse(text).ok_or("use the 16 digits that `raftkv list-backups` shows"))]
+    cluster_id: Option<ClusterId>,
+
+    /// Use this history of the cluster, if a clone or a rollback has left several
+    #[arg(long, value_name = "ID")]
+    timeline: Option<TimelineId>,
+}
+
+impl BackupAccess {
+    /// Finds the files for a moment. Downloads and decrypted files go to `directory`.
+    pub async fn fetch(&self, location: &Location, until: Option<&MomentArg>, directory: &Path) -> Result<LocalBackup> {
+        Ok(self.prepare(until, directory)?.run(location).await?)
+    }
+
+    /// Returns a fetch with these flags.
+    pub fn prepare<'a>(&self, until: Option<&MomentArg>, directory: &'a Path) -> Result<Fetch<'a>> {
+        let until = until.map(|until| until.moment);
+        Ok(Fetch {
+            until,
+            cluster_id: self.cluster_id,
+            timeline: self.timeline,
+            identities: self.identities()?,
+            directory,
+            notify: warn,
+        })
+    }
+
+    /// Visits up to `limit` archived changes of the wanted keys after a moment, the newest first.
+    /// Returns whether the archive has a gap among them.
+    pub async fn visit_changes(
+        &self,
+        url: &OsStr,
+        since: Option<Moment>,
+        limit: usize,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        mut visit: impl FnMut(PastChange) -> Result<()>,
+    ) -> Result<bool> {
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        let directory = std::env::temp_dir();
+        let fetch = self.prepare(None, &directory)?;
+        let mut history = pin!(fetch.changes(&location, since, is_wanted));
+        let mut visited = 0;
+        let mut has_gap = false;
+        while visited < limit
+            && let Some(archived) = history.try_next().await?
+        {
+            match archived {
+                Archived::Change(change) => {
+                    visit(change)?;
+                    visited += 1;
+                }
+                Archived::Gap { first, last } => {
+                    warn(format_args!("the archive lacks revisions {first} to {last}; see `raftkv list-backups`"));
+                    has_gap = true;
+                }
+            }
+        }
+        Ok(has_gap)
+    }
+
+    fn identities(&self) -> Result<Identities> {
+        match &self.identity {
+            Some(path) => Ok(Identities::read(path, self.allow_plaintext)?),
+            None => Ok(Identities::default()),
+        }
+    }
+
+    /// Reads backups, a data directory, a snapshot of etcd or JSON lines. The URL `-` means JSON
+    /// lines on stdin.
+    pub async fn read(&self, url: &OsStr, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents> {
+        let is_wanted = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+        if url == "-" && at.is_none() {
+            let contents = json_lines::read(io::stdin().lock(), is_wanted);
+            return contents.map_err(|why| CommandError::File(format!("cannot read stdin: {why}")));
+        }
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        if let Some(state) = self.read_if_data_directory(&location, at)? {
+            return Ok(Contents::of(&state, is_wanted));
+        }
+
+        let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
+        let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
+        let mut file = File::open(local.path()).map_err(unreadable)?;
+        // The file may be a pipe, so its start can be read only once.
+        let mut start = Vec::new();
+        file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
+        // A backup of raftkv is recognized by its first bytes, or because it is *listed*: chosen
+        // from a directory or a prefix of backups.
+        if start == SNAPSHOT_MAGIC || local.is_listed() {
+            Ok(Contents::of(&load_backup(&local)?, is_wanted))
+        } else if etcd_snapshot::is_snapshot(local.path()) {
+            let etcd_snapshot::Keys { revision, keys, has_checksum } =
+                etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
+            if !has_checksum {
+                warn(format_args!(
+                    "warning: {} has no checksum, so corrupt values would go unnoticed; prefer a file from `etcdctl \
+                     snapshot save`",
+                    local.url()
+                ));
+            }
+            let entries = keys.into_iter().map(etcd_entry).collect();
+            Ok(Contents { is_etcd: true, ..Contents::whole(entries, revision) })
+        } else {
+            json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
+        }
+    }
+
+    /// Reads the whole state from backups or a data directory.
+    pub async fn read_state(&self, url: &OsStr, at: Option<&MomentArg>) -> Result<State> {
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        match self.read_if_data_directory(&location, at)? {
+            Some(state) => Ok(state),
+            None => load_backup(&self.fetch(&location, at, &std::env::temp_dir()).await?),
+        }
+    }
+
+    fn read_if_data_directory(&self, location: &Location, at: Option<&MomentArg>) -> Result<Option<State>> {
+        match location {
+            Location::Path(path) if path.join(offline::IDENTITY).exists() => {
+                self.identities()?.accept_plaintext(path)?;
+                read_data_directory(path, at).map(Some)
+            }
+            Location::Path(_) | Location::S3(_) => Ok(None),
+        }
+    }
+}
+
+fn load_backup(local: &LocalBackup) -> Result<State> {
+    let state = local.load().map_err(CommandError::File)?;
+    warn(restore::describe_reached(&state));
+    Ok(state)
+}
+
+/// Returns the state after all entries, committed or not. It ignores marks, and changes no file.
+fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State> {
+    let name = path.display();
+    if at.is_some() {
+        return Err(CommandError::Usage(format!("{name} is a data directory; omit the moment for its last state")));
+    }
+    let salvaged = offline::salvage::<Store>(path).map_err(|error| CommandError::File(error.to_string()))?;
+    // A revert to a partial state would delete the keys that are missing from it.
+    if let Some(error) = salvaged.corruption.first() {
+        return Err(CommandError::File(format!("{error}. For the readable keys, run: raftkv inspect --keys {name}")));
+    }
+    Ok(salvaged.state.state)
+}
+
+// The flags of the commands that read either the cluster or backups.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Backups")]
+pub struct SourceArgs {
+    /// Read from backups or a data directory instead of the cluster's history
+    ///
+    /// This is the directory or the s3://BUCKET/PREFIX of --backup-to, or one file: a backup, a
+    /// snapshot of etcd, or the output of `raftkv export`. A stopped member's data directory
+    /// yields all writes in its log, committed or not, and stays unchanged.
+    #[arg(long, value_name = "URL")]
+    pub from: Option<OsString>,
+
+    #[command(flatten)]
+    pub access: BackupAccess,
+}
+
+impl SourceArgs {
+    /// Selects the running cluster's own backups, unless `--cluster-id` names others.
+    pub async fn select_own_backups(&mut self, client: &Client) -> Result<()> {
+        if self.from.is_some() && self.access.cluster_id.is_none() {
+            self.access.cluster_id = ClusterId::parse(&client.cluster_id().await?);
+        }
+        Ok(())
+    }
+
+    /// Returns the keys at the moment `at`, or the latest keys if it is `None`.
+    pub async fn read(&self, client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents> {
+        if let Some(url) = &self.from {
+            return self.access.read(url, at, ranges).await;
+        }
+        collect(client, at, ranges).await.map_err(CommandError::suggest_backups)
+    }
+
+    /// Warns about each `empty` range. Fails if all of the `selected` ranges are empty.
+    pub async fn check_empty(
+        &self,
+        client: &Client,
+        at: Option<&MomentArg>,
+        empty: &[Range],
+        selected: usize,
+    ) -> Result<()> {
+        for range in empty {
+            match range {
+                Range::Key(key) => {
+                    // The user may have forgotten --prefix.
+                    let longer = self.read(client, at, &[Range::Prefix(key.clone())]).await;
+                    let was_prefix = longer.is_ok_and(|longer| !longer.entries.is_empty());
+                    let is_prefix = self.from.is_none() && keys::is_prefix(client, key).await;
+                    keys::warn_no_match(key, was_prefix || is_prefix);
+                }
+                Range::Prefix(prefix) if !prefix.is_empty() => keys::warn_no_match(prefix, false),
+                // An empty store is not a mistake in the selection.
+                Range::Prefix(_) | Range::Between { .. } => return Ok(()),
+            }
+        }
+        if empty.len() == selected { Err(CommandError::failed("the selection is empty")) } else { Ok(()) }
+    }
+}
+
+/// Like [`list`], but returns all keys at once.
+pub async fn collect(client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, Error> {
+    let mut entries = Vec::new();
+    let add = |page| {
+        entries.extend(page);
+        Ok::<_, Error>(())
+    };
+    let revision = list(client, at, ranges, add).await?;
+    Ok(Contents::whole(entries, revision))
+}
+
+/// Lists the keys of the cluster page by page, all at one revision, which it returns.
+pub async fn list<E: From<Error>>(
+    client: &Client,
+    at: Option<&MomentArg>,
+    ranges: &[Range],
+    mut on_page: impl FnMut(Vec<Entry>) -> Result<(), E>,
+) -> Result<u64, E> {
+    let mut at = at.map(|at| at.text.clone());
+    let mut revision = 0;
+    for range in ranges {
+        let mut cursor = None;
+        loop {
+            let page = client.list(range, false, at.as_deref(), PAGE_KEYS.get(), cursor.as_deref()).await?;
+            revision = page.revision;
+            // All further pages and ranges are read at the revision of the first page.
+            at = Some(revision.to_string());
+            on_page(page.kvs)?;
+            cursor = page.cursor;
+            if cursor.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(revision)
+}
+
+/// Converts a key of a store that was loaded into this process.
+pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> Entry {
+    Entry {
+        key: key.to_vec(),
+        value: value.to_vec(),
+        create_revision: revisions.create,
+        mod_revision: revisions.modify,
+        version: revisions.version,
+        lease: revisions.lease,
+    }
+}
+
+/// Converts a key of a snapshot of etcd.
+fn etcd_entry(kv: mvccpb::KeyValue) -> Entry {
+    Entry {
+        key: kv.key.into(),
+        value: kv.value.into(),
+        create_revision: kv.create_revision.cast_unsigned(),
+        mod_revision: kv.mod_revision.cast_unsigned(),
+        version: kv.version.cast_unsigned(),
+        lease: kv.lease.cast_unsigned(),
+    }
+}
