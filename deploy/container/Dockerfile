@@ -10,7 +10,7 @@ WORKDIR /source
 COPY . .
 RUN target=$(uname -m)-unknown-linux-musl \
     && rustup target add "$target" \
-    && cargo build --release --locked --bin raftkv --target "$target" \
+    && cargo build --release --locked --bin raftkv --bin raftkv-bench --target "$target" \
     && deploy/container/collect-files "target/$target/release/raftkv" /files
 
 FROM scratch AS files

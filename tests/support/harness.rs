@@ -231,7 +231,7 @@ pub fn must_run(args: &[&str]) -> String {
 }
 
 /// Returns the path of the `raftkv` binary that Cargo has built for this test.
-fn binary() -> String {
+pub fn binary() -> String {
     // Cargo sets this variable for a running test since version 1.94.
     if let Ok(path) = std::env::var("CARGO_BIN_EXE_raftkv") {
         return path;

@@ -2,7 +2,6 @@
 //! its exit code.
 
 mod accidents;
-mod bench;
 mod client;
 mod configuration;
 mod demo;

@@ -89,11 +89,11 @@ pub const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), D
 /// A context and sources for tests: writes in a closed loop, for at most an hour.
 #[cfg(test)]
 pub mod fixture {
-    use super::super::keys::{Distribution, KeyChooser};
-    use super::super::schedule::{Arrivals, Timeline};
+    use super::super::keys::KeyChooser;
+    use super::super::schedule::Timeline;
     use super::super::source::{Load, Remaining};
     use super::super::stats::Progress;
-    use super::super::{Consistency, Protocol};
+    use super::super::{Arrivals, Consistency, Distribution, Protocol};
     use super::*;
 
     /// Must be called on a `LocalSet`.

@@ -4,13 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How keys are chosen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Distribution {
-    Uniform,
-    /// All connections share one sequence, which starts again after the last key.
-    Sequential,
-}
+use super::Distribution;
 
 /// Chooses keys from 0 to `keys - 1`. Clones share the position in the sequence.
 #[derive(Debug, Clone)]

@@ -2,9 +2,11 @@
 //! up, and then measures. The generator knows servers by their protocol only, so it can put the
 //! same load on etcd or on a plain HTTP server.
 //!
-//! Each `worker` thread runs many connections. `source` says which operation comes next, and when.
-//! `http1` and `etcd` send it. `stats` counts the outcomes, and `report` presents them.
+//! `command` turns the flags into a run. Each `worker` thread runs many connections. `source` says
+//! which operation comes next, and when. `http1` and `etcd` send it. `stats` counts the outcomes,
+//! and `report` presents them.
 
+pub mod command;
 mod context;
 mod etcd;
 mod http1;
@@ -28,19 +30,17 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use raftkv_base::counted;
+use raftkv_cli::load_generator::{Arrivals, Consistency, Distribution, Protocol};
 use rustix::time::{ClockId, clock_gettime};
-use serde::Serialize;
 
-pub use self::keys::Distribution;
 use self::keys::KeyChooser;
 pub use self::report::{Report, failures_line};
-pub use self::schedule::Arrivals;
 use self::schedule::Timeline;
 use self::server::Server;
 use self::source::{Load, Remaining};
 use self::stats::{Progress, Stats};
+pub use self::template::KEY_PREFIX;
 use self::template::Templates;
-pub use self::template::{KEY_PREFIX, KEYS_MAX};
 use self::worker::Worker;
 
 /// Longer than any run. Used when only the number of operations ends the run.
@@ -82,26 +82,6 @@ pub struct Settings {
     pub seed: u64,
     /// Ends the load early when it is set. The report of such a run is meaningless.
     pub interrupted: Arc<AtomicBool>,
-}
-
-/// The protocol of the servers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum Protocol {
-    /// raftkv's HTTP API.
-    Http,
-    /// etcd's gRPC API.
-    Etcd,
-    /// Any HTTP server that responds to raftkv's requests with 2xx. Only `scripts/bench` needs it.
-    #[value(hide = true)]
-    Plain,
-}
-
-/// The consistency of reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Consistency {
-    Linearizable,
-    Stale,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 
-use super::Settings;
+use super::{Arrivals, Settings};
 
 /// The instants that all clients of a run share.
 #[derive(Debug, Clone, Copy)]
@@ -17,15 +17,6 @@ pub struct Timeline {
     pub measured_from: Instant,
     /// No request becomes due at or after this instant.
     pub end: Instant,
-}
-
-/// How the requests of an open loop are spaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Arrivals {
-    /// Random, as from many independent users.
-    Poisson,
-    /// At equal intervals.
-    Fixed,
 }
 
 /// When the requests of one source are due in an open loop.

@@ -161,10 +161,9 @@ impl Remaining {
 
 #[cfg(test)]
 mod tests {
-    use super::super::keys::Distribution;
     use super::*;
-    use crate::Arrivals;
     use crate::context::fixture;
+    use crate::{Arrivals, Distribution};
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use raftkv_cli::load_generator::KEYS_MAX;
 use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 
 use super::source::{Operation, OperationKind};
@@ -16,8 +17,7 @@ const KEY_BYTES: usize = 18;
 const PREFIX: &[u8] = KEY_PREFIX.as_bytes();
 const DIGITS: usize = KEY_BYTES - PREFIX.len();
 
-/// The number of keys that fit into the digits.
-pub const KEYS_MAX: u64 = 10_u64.pow(DIGITS as u32);
+const _: () = assert!(KEYS_MAX == 10_u64.pow(DIGITS as u32), "each key must fit into the digits");
 
 /// A gRPC message follows a compression flag of one byte and a length of four.
 pub const GRPC_PREFIX_BYTES: usize = 5;

@@ -9,6 +9,7 @@ mod demo;
 mod error;
 mod etcd;
 mod keys;
+pub mod load_generator;
 mod password;
 mod printer;
 mod process_group;
@@ -88,15 +89,19 @@ pub fn run(args: impl Iterator<Item = OsString>) -> Next {
             Err(problem) => Err(CommandError::Usage(problem)),
         },
         Ok(Invocation::Command(command)) => command.run(Cli::command),
-        // clap also returns the help and the version as errors.
-        Err(help) if !help.use_stderr() => error::printed(help.print()),
-        Err(invalid) => {
-            // If stderr is closed, the exit code still reports the failure.
-            invalid.print().ok();
-            Err(CommandError::Reported(error::USAGE))
-        }
+        Err(error) => print_parse_error(&error),
     };
     Next::Exit(exit_code(outcome))
+}
+
+/// Prints what clap has returned as an error. That includes the help and the version.
+fn print_parse_error(error: &clap::Error) -> Result<(), CommandError> {
+    if !error.use_stderr() {
+        return error::printed(error.print());
+    }
+    // If stderr is closed, the exit code still reports the failure.
+    error.print().ok();
+    Err(CommandError::Reported(error::USAGE))
 }
 
 /// Prints the failure, unless the command has done so, and returns the exit code.

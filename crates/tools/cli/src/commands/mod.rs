@@ -2,7 +2,7 @@
 
 mod auth;
 mod backup;
-mod bench;
+pub mod bench;
 mod cert;
 mod compact;
 mod completions;

@@ -1,11 +1,15 @@
 //! Runs `raftkv bench` against real nodes. Checks the figures in its report and its exit code.
+//!
+//! This target has the name of the server's process tests, some of which run the load generator,
+//! too. So `cargo test --test cluster` builds both programs.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::BTreeMap;
 use std::process::{Output, Stdio};
 
+use raftkv_test_support::harness::{Cluster, binary, command, free_port, raftkv, request, wait_for};
 use serde_json::Value;
-
-use crate::harness::{Cluster, command, free_port, raftkv, request, wait_for};
 
 fn bench(args: &[&str]) -> Output {
     raftkv(&["bench"]).args(args).output().unwrap()
@@ -94,7 +98,7 @@ fn bench_raises_soft_limit_on_open_files() {
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
     let limited = |limit: &str| {
         let mut command = command("sh");
-        command.args(["-c", &format!("ulimit {limit} && exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_raftkv"), "bench"]);
+        command.args(["-c", &format!("ulimit {limit} && exec \"$0\" \"$@\""), &binary(), "bench"]);
         command.args(["--connections", "100", "--rate", "500", "--duration", "300ms", "--warm-up", "0s", &url]);
         command.output().unwrap()
     };
