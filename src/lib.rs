@@ -23,13 +23,12 @@
 //!
 //! # Where to start reading
 //!
-//! [`raftkv_http`] and [`raftkv_redis`] translate the protocols, [`raftkv_store`] implements the
-//! operations, [`raftkv_log`] replicates them, and [`raftkv_backup`] takes and restores backups.
-//! This crate has the rest:
+//! [`raftkv_http`], [`raftkv_etcd`] and [`raftkv_redis`] translate the protocols, and
+//! [`raftkv_store`] implements the operations. [`raftkv_log`] replicates them, with a node, a WAL
+//! and a transport. [`raftkv_backup`] takes and restores backups. This crate is the server:
 //!
 //! - [`server`] starts and stops a member, with the settings in [`config`].
 //! - [`daemon`] adds what belongs to the process: signals, [`logging`], limits and systemd.
-//! - [`cli`] parses the command line, and has a file for each other command.
 
 pub mod daemon;
 pub mod logging;

@@ -12,6 +12,8 @@ use sd_notify::NotifyState;
 use tokio::sync::watch;
 use tracing::warn;
 
+use crate::Server;
+
 /// The longest wait before `READY=1`. Invalid settings and port conflicts show earlier, and so fail
 /// `systemctl start`.
 const READY_DELAY_MAX: Duration = Duration::from_secs(2);
@@ -24,7 +26,11 @@ pub async fn report_slow_start() -> Infallible {
 }
 
 /// Reports readiness, and then each change of the leader, for `systemctl status`.
-pub async fn report_running(id: u64, mut leadership: watch::Receiver<Leadership>) {
+pub fn report_running(server: &Server) -> impl Future<Output = ()> + use<> {
+    report_leadership(server.id(), server.watch_leadership())
+}
+
+async fn report_leadership(id: u64, mut leadership: watch::Receiver<Leadership>) {
     loop {
         let Leadership { leader, term, .. } = *leadership.borrow_and_update();
         let status = match leader {

@@ -72,16 +72,15 @@ impl Server {
     /// the cluster rejects this member.
     pub async fn start(config: Config) -> Result<Server, Error> {
         let start = Supervisor::start(config, |setup| async move {
-            // The log: a raft node with its WAL and its peers. It reads writes from the propose
-            // channel, and sends each committed one into the commit channel, to the store. `wire`
-            // in crates/log/src/wiring.rs creates both channels.
+            // The log: a raft node with its WAL and its transport. It reads writes from the propose
+            // channel, and sends each committed one into the commit channel, to the store. `start`
+            // creates both channels, in crates/log/src/wiring.rs.
             let (log, ports, advertised) = setup.open().await?;
             let log = log.start()?;
-            let proposals = log.handle();
 
             // The store: it changes only through the commit channel. Its service serves reads, and
-            // turns writes into proposals.
-            let store = setup.start_store(proposals);
+            // sends writes into the propose channel, through the handle.
+            let store = setup.start_store(log.handle());
 
             // The backups: the leader copies the store and its changes to the target.
             let backups = setup.start_backups(&store)?;

@@ -111,10 +111,10 @@ impl Setup {
     }
 
     /// Starts the store's service with its background work, such as expiring leases.
-    pub fn start_store(&self, proposals: Handle<Store>) -> Service {
+    pub fn start_store(&self, log: Handle<Store>) -> Service {
         let Setup { config, shares, .. } = self;
-        tokio::spawn(settings::log_changes(proposals.watch_settings()));
-        let service = Service::new(proposals.id(), proposals, config.max_value_bytes as usize)
+        tokio::spawn(settings::log_changes(log.watch_settings()));
+        let service = Service::new(log.id(), log, config.max_value_bytes as usize)
             // Password hashes must fit into the headroom. They allocate memory faster than closing
             // connections can free it.
             .password_hashing(shares.memory_bytes / memory::HEADROOM_DIVISOR)
