@@ -10,7 +10,7 @@ use raftkv_wal::writer::ManualWriter;
 use tokio::sync::mpsc;
 
 use crate::core::{Core, Effects, Start, bootstrap};
-use crate::durable_log::DurableLog;
+use crate::disk::durable_log::DurableLog;
 pub use crate::fake_peers::{FakePeers, agree, member};
 
 /// Returns member 1 of a new cluster.

@@ -14,8 +14,8 @@ use raftkv_wal::Append;
 use tracing::{info, warn};
 
 use crate::core::Effects;
-use crate::logged_change::LoggedChange;
-use crate::memory_log::entry_writes;
+use crate::core::memory_log::entry_writes;
+use crate::formats::logged_change::LoggedChange;
 use crate::{Node, Stopped};
 
 impl<A: Send + 'static> Node<A> {

@@ -5,85 +5,57 @@
 //! *service* is the replicated application, such as the key-value store. A `now` is a count of
 //! *ticks*, the heartbeat intervals since startup. As a leader ID, 0 means that no leader is known.
 //!
-//! `Node::serve` is the event loop. Each concern has its own file:
+//! `Node::serve` is the event loop, and `iteration` has the steps that follow each event. Each job
+//! has a module:
 //!
-//! | file | owns |
+//! | module | job |
 //! |---|---|
-//! | `iteration` | the steps that follow each event, and their order |
-//! | `invariants` | what holds between two iterations, which the simulation checks |
 //! | `core` | raft and its `Ready`, and which message must wait for which write |
-//! | `election`, `failure_detector` | the current leader, early elections |
-//! | `peer_table` | which members are up, their health, and for how long they have been silent |
-//! | `durable_log` | in-flight appends, free disk space |
-//! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
-//! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
-//! | `log_comparison`, `integrity_report` | when two logs contradict each other, and what peers report |
-//! | `messages`, `call` | requests and messages from peers |
-//! | `memory_log` | the recent entries, for raft |
-//! | `proposals`, `pending`, `group_commit` | pending writes, group commit, forwarding to the leader |
-//! | `attempts` | whether a failed write or change is rejected, or has an unknown outcome |
-//! | `commits` | the commit channel, commit notifications |
+//! | `writes` | pending writes, group commit, forwarding to the leader |
 //! | `reads` | linearizable reads |
-//! | `members` | the membership, directory IDs and profiles |
-//! | `replaced` | whether a replaced member may rejoin |
-//! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
-//! | `catch_up` | when a learner may be promoted |
-//! | `logged_change`, `notice` | the log entries other than writes |
+//! | `commits` | the commit channel, commit notifications |
+//! | `messages` | what peers send, and its validation |
+//! | `disk` | appends in flight, free space, hung disks |
+//! | `snapshots` | taking, sending and installing them, and how much of the log is kept |
+//! | `membership` | the members, and which of them are up |
+//! | `reconfiguration` | membership changes and their validation |
+//! | `leadership` | early elections, and which member should lead |
+//! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
+//! | `formats` | the log entries other than writes, and the calls between nodes |
+//! | `replay` | reads the log at startup |
 //! | `report`, `stopped` | status requests, and the errors that stop the node |
-//! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
+//! | `invariants` | what holds between two iterations, which the simulation checks |
 //!
-//! Every peer message passes `admit` first. `replay` reads the log at startup. `rules` asks the
-//! service about its commands. `ARCHITECTURE.md` follows a write through these files.
+//! `ARCHITECTURE.md` follows a write through these files.
 
 #![warn(clippy::disallowed_types)]
 
-mod admit;
-mod attempts;
-pub mod call;
-mod catch_up;
-mod changes;
-mod commit_notifier;
 mod commits;
 pub mod core;
-mod decision;
-mod durable_log;
-mod election;
-mod failure_detector;
+mod disk;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/fake_peers.rs"]
 pub mod fake_peers;
 #[cfg(test)]
 mod fixtures;
+pub mod formats;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/fuzzing.rs"]
 pub mod fuzzing;
-mod group_commit;
-mod hung_disk;
 mod integrity;
-pub mod integrity_report;
 mod invariants;
 mod iteration;
-mod liveness_check;
-mod log_comparison;
-pub mod logged_change;
-mod logger;
-mod members;
-pub mod memory_log;
+mod leadership;
+mod membership;
 mod messages;
-pub mod notice;
-mod peer_table;
-mod pending;
-mod proposals;
 mod reads;
-mod replaced;
+mod reconfiguration;
 mod replay;
 mod report;
-mod retention;
-mod rules;
-pub mod snapshotter;
+pub mod snapshots;
 mod stopped;
-mod succession;
 mod timer;
+mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -114,25 +86,25 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use self::changes::Changes;
 use self::commits::Commits;
 use self::core::Core;
-use self::durable_log::DurableLog;
-use self::election::Election;
-use self::hung_disk::HungDisk;
+use self::disk::durable_log::DurableLog;
+use self::disk::hung_disk::HungDisk;
+use self::formats::notice::Notice;
 use self::integrity::Integrity;
-use self::members::Members;
-use self::notice::Notice;
-use self::peer_table::PeerTable;
-use self::proposals::Proposals;
+use self::leadership::election::Election;
+use self::leadership::succession::Succession;
+use self::membership::members::Members;
+use self::membership::peer_table::PeerTable;
 use self::reads::Reads;
+use self::reconfiguration::changes::Changes;
 pub use self::replay::Replay;
 use self::replay::Replayed;
-pub use self::retention::{Policy, SMALL_STATE_BYTES};
-pub use self::rules::Rules;
-use self::snapshotter::{Finished, Snapshotter};
+pub use self::snapshots::retention::{Policy, SMALL_STATE_BYTES};
+use self::snapshots::{Finished, Snapshotter};
 pub use self::stopped::Stopped;
-use self::succession::Succession;
+use self::writes::proposals::Proposals;
+pub use self::writes::rules::Rules;
 
 /// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };

@@ -18,14 +18,14 @@ use raftkv_wal::record::entry_bytes;
 use raftkv_wal::snapshot::Meta;
 use tokio::sync::watch;
 
-use crate::changes::AppliedChanges;
 use crate::commits::commit;
+use crate::core::memory_log::{entry_memory_bytes, entry_writes, extend_hash};
 use crate::core::{Core, Start};
-use crate::logged_change::{LoggedChange, members_with};
-use crate::members::Members;
-use crate::memory_log::{entry_memory_bytes, entry_writes, extend_hash};
-use crate::retention::{Growth, Retention};
-use crate::snapshotter::{Origin, metadata};
+use crate::formats::logged_change::{LoggedChange, members_with};
+use crate::membership::members::Members;
+use crate::reconfiguration::changes::AppliedChanges;
+use crate::snapshots::retention::{Growth, Retention};
+use crate::snapshots::{Origin, metadata};
 use crate::{Policy, Settings, Stopped};
 
 /// The state of a log replay.
@@ -239,7 +239,7 @@ mod tests {
 
     use super::*;
     use crate::core::Effects;
-    use crate::notice::Notice;
+    use crate::formats::notice::Notice;
 
     const ID: u64 = 1;
 

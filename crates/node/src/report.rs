@@ -13,7 +13,7 @@ use raftkv_cluster::{ClusterId, LogPosition};
 use tokio::sync::oneshot;
 
 use crate::Node;
-use crate::call::{Call, call_all, to_json};
+use crate::formats::call::{Call, call_all, to_json};
 use crate::timer::ticks;
 
 /// How long to wait for the positions. A member that does not respond is left out.

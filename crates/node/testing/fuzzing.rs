@@ -18,13 +18,13 @@ use raftkv_wal::Append;
 use raftkv_wal::snapshot::Meta;
 
 use self::choices::{any_change, any_message};
-use crate::admit::{AdmitError, admit};
 use crate::core::{Core, Effects, Start};
-use crate::decision::Decision;
-use crate::logged_change::LoggedChange;
-use crate::members::Members;
-use crate::notice::Notice;
-use crate::snapshotter::{conf_state, metadata};
+use crate::formats::logged_change::LoggedChange;
+use crate::formats::notice::Notice;
+use crate::membership::members::Members;
+use crate::messages::admit::{AdmitError, admit};
+use crate::reconfiguration::decision::Decision;
+use crate::snapshots::{conf_state, metadata};
 
 const ID: u64 = 1;
 

@@ -7,7 +7,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use raftkv_channels::Writes;
 use raftkv_cluster::{BOOTSTRAP, LogPosition};
-use raftkv_node::notice::Notice;
+use raftkv_node::formats::notice::Notice;
 use raftkv_wal as wal;
 use raftkv_wal::Recovered;
 use raftkv_wal::disk::RealDisk;

@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use raft::eraftpb::{ConfChangeV2, ConfState, Message, MessageType, SnapshotMetadata};
 use raft::{Config, INVALID_ID, Progress, RawNode, Ready, SnapshotStatus, StateRole, Unstable};
 
-use crate::logger;
-use crate::memory_log::MemoryLog;
+use super::logger;
+use super::memory_log::MemoryLog;
 
 /// The context of an append response from a follower with watchers. Part of the peer protocol.
 const WATCHERS_CONTEXT: &[u8] = b"w";

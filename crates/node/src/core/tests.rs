@@ -15,8 +15,8 @@ use raftkv_cluster::BOOTSTRAP;
 use raftkv_wal::Append;
 
 use super::*;
-use crate::admit::admit;
 use crate::fixtures::{new_core, settle};
+use crate::messages::admit::admit;
 
 /// Returns the synthetic snapshot that every initial member starts from.
 pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {

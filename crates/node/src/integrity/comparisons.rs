@@ -11,10 +11,10 @@ use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::status::FindingKind;
 use raftkv_transport::{Hashes, Header};
 
+use super::log_comparison::{LogComparison, PeerEntry, compare_logs};
 use crate::core::Core;
-use crate::integrity_report::{Comparison, is_quorum};
-use crate::log_comparison::{LogComparison, PeerEntry, compare_logs};
-use crate::memory_log::extend_hash;
+use crate::core::memory_log::extend_hash;
+use crate::formats::integrity_report::{Comparison, is_quorum};
 
 /// How a peer differs from this member.
 #[derive(Debug, Clone, Copy)]

@@ -11,7 +11,7 @@ use raftkv_cluster::metrics::{Kind, Metrics};
 use raftkv_cluster::status::{Finding, FindingKind};
 use tracing::{error, info};
 
-use crate::integrity_report::Faults;
+use crate::formats::integrity_report::Faults;
 
 /// The last finding of each member and kind.
 pub struct Findings {

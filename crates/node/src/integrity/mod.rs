@@ -17,6 +17,7 @@
 
 mod comparisons;
 mod findings;
+pub mod log_comparison;
 mod reports;
 mod verifier;
 
@@ -34,10 +35,10 @@ use self::comparisons::{Comparisons, Difference};
 use self::findings::Findings;
 use self::reports::Reports;
 use self::verifier::Verifier;
-use crate::call::{Call, to_json};
 use crate::core::Core;
-use crate::integrity_report::{Faults, IntegrityReport};
-use crate::members::Members;
+use crate::formats::call::{Call, to_json};
+use crate::formats::integrity_report::{Faults, IntegrityReport};
+use crate::membership::members::Members;
 use crate::{NodeIo, Settings, Stopped};
 
 /// Election timeouts to wait for the reports that show which of two differing members is wrong.

@@ -10,7 +10,7 @@ use raftkv_base::blocking;
 use raftkv_transport::Peers;
 use tokio::task::JoinSet;
 
-use crate::integrity_report::IntegrityReport;
+use crate::formats::integrity_report::IntegrityReport;
 
 /// The last report of each peer, and the calls that ask for the next ones.
 #[derive(Default)]

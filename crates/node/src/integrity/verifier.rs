@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use crate::commits::Commits;
-use crate::integrity_report::Faults;
+use crate::formats::integrity_report::Faults;
 use crate::timer::ticks;
 
 /// Backoff before files that were bad or unreadable are verified again. The regular verification

@@ -2,8 +2,8 @@
 
 use raftkv_channels::{Conflict, Directory, JoinRequest};
 use raftkv_cluster::Process;
-use raftkv_node::call::{Call, to_json};
-use raftkv_node::logged_change::LoggedChange;
+use raftkv_node::formats::call::{Call, to_json};
+use raftkv_node::formats::logged_change::LoggedChange;
 
 use super::leader::Leader;
 use super::*;

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use raftkv_cluster::status::FindingKind;
 use raftkv_cluster::status::FindingKind::{File, Log, Memory, State};
-use raftkv_node::call::{Call, to_json};
-use raftkv_node::integrity_report::IntegrityReport;
+use raftkv_node::formats::call::{Call, to_json};
+use raftkv_node::formats::integrity_report::IntegrityReport;
 use raftkv_transport::Hashes;
 use raftkv_wal as wal;
 use raftkv_wal::disk::Disk;

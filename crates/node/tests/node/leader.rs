@@ -1,7 +1,7 @@
 //! A fake leader that the test controls.
 
 use raft::eraftpb::Entry;
-use raftkv_node::snapshotter::metadata;
+use raftkv_node::snapshots::metadata;
 
 use super::*;
 

@@ -31,7 +31,7 @@ use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, Peer
 use raftkv_log::testing::{DataDir, WireOptions, Wired, wire};
 use raftkv_log::{Error, Handle, StateMachine};
 use raftkv_node::fake_peers::{FakePeers, Forwarded, member, response_to};
-use raftkv_node::notice::Notice;
+use raftkv_node::formats::notice::Notice;
 use raftkv_node::{Policy, Stopped};
 use raftkv_transport::{Event, ForwardError, Header, Packet};
 use raftkv_wal::disk_memory::MemoryDisk;

@@ -1,6 +1,6 @@
 //! Tests of peer events that the node must reject, ignore or stop for.
 
-use raftkv_node::snapshotter::metadata;
+use raftkv_node::snapshots::metadata;
 
 use super::*;
 

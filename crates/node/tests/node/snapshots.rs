@@ -1,7 +1,7 @@
 //! Tests of snapshot timing and log retention, across restarts.
 
 use raftkv_channels::{RequestId, Writes};
-use raftkv_node::memory_log;
+use raftkv_node::core::memory_log;
 
 use super::*;
 

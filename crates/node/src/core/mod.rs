@@ -1,0 +1,573 @@
+//! The core: one node's raft state machine, built on raft-rs (see [`raft_rs`]).
+//!
+//! The core holds each message until the state that it depends on is durable. For that purpose it
+//! numbers its *writes*: the appends to the write-ahead log that it asks the caller for.
+//!
+//! The core is pure: it has no clock, no I/O and no channels. The node's task drives it.
+//!
+//! The caller alternates between two steps:
+//!
+//! 1. Feed in events with [`Core::tick`], [`Core::step`], [`Core::propose`] and the like.
+//! 2. Call [`Core::handle_ready`] and do what it asks for. Make the writes durable in their order,
+//!    and report each by its number to [`Core::persisted`].
+
+mod flow_control;
+mod logger;
+pub mod memory_log;
+pub mod raft_rs;
+mod read_index;
+mod ready;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, SnapshotMetadata};
+use raft::{Config, ReadOnlyOption, SnapshotStatus, StateRole};
+use raftkv_channels::{Rejection, Writes};
+use raftkv_cluster::LogPosition;
+use raftkv_cluster::status::{Progress, ProgressState, Role};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use self::flow_control::APPENDS_MAX;
+use self::memory_log::MemoryLog;
+use self::raft_rs::RaftRs;
+pub use self::ready::Effects;
+#[cfg(test)]
+pub use self::tests::bootstrap;
+use crate::formats::notice::Notice;
+
+/// Maximum size of the writes in flight, however much memory the log has. More would only add
+/// latency.
+///
+/// The other limits on writes in flight derive from this constant. Raft uses it for its uncommitted
+/// entries. The pending writes, the WAL's queue, the commit backlog and the service's large writes
+/// use `Policy::in_flight_bytes_max`.
+pub const IN_FLIGHT_BYTES_MAX: u64 = 64 << 20;
+
+/// The raft state machine of one node.
+pub struct Core {
+    raft: RaftRs,
+    /// The minimum election timeout.
+    election_ticks: usize,
+    /// See [`Start::message_bytes_max`].
+    message_bytes_max: u64,
+    /// Seeds this node's election timeouts.
+    seed: u64,
+    /// Whether this node lets the other voters campaign first.
+    campaigns_late: bool,
+    waiting_messages: VecDeque<WaitingMessages>,
+    /// Number of the last write issued.
+    last_write: u64,
+    /// Number of the last write that was reported durable.
+    durable_write: u64,
+    /// Index of the last entry issued for writing.
+    last_written_index: u64,
+    /// Number of the last write that replaced written entries, by other entries or by a snapshot.
+    replacing_write: u64,
+    /// Term and vote in the last write.
+    written_vote: Vote,
+    /// Number of the write that last changed term or vote.
+    vote_write: u64,
+    /// The commit index sent with the last entries or by [`Core::send_commit`]. Other raft messages
+    /// may have carried a newer one.
+    sent_commit: u64,
+    /// For each follower being probed, the index that precedes the entries of its last
+    /// unacknowledged append. A leader *probes* a follower to find out where their logs match.
+    unacked_probes: BTreeMap<u64, u64>,
+    /// The last read-index request of each follower, until this leader has committed in its term.
+    early_reads: BTreeMap<u64, Message>,
+    /// The last *notice* that this node has proposed: an entry that no client has requested.
+    last_notice: LogPosition,
+    /// The followers that have helped to confirm a read since the last [`Core::read_index`].
+    read_quorum: BTreeSet<u64>,
+    /// Whether the hard state changed since the last write. If only the commit index changed, it
+    /// goes into the next write: a crash may lose it.
+    has_unwritten_hard_state: bool,
+    /// The target of the last leadership transfer, or 0.
+    last_successor: u64,
+    restoring: Option<Restoring>,
+}
+
+/// Messages that wait until the write with this number is durable.
+#[derive(Debug)]
+struct WaitingMessages {
+    write: u64,
+    messages: Vec<Message>,
+}
+
+/// A received snapshot that is being made durable, and the number of its write.
+struct Restoring {
+    write: u64,
+    snapshot: SnapshotMetadata,
+}
+
+#[derive(PartialEq)]
+struct Vote {
+    term: u64,
+    candidate: u64,
+}
+
+/// The state from which a core starts.
+#[derive(Debug)]
+pub struct Start {
+    pub id: u64,
+    /// The position just before `entries`.
+    pub base: LogPosition,
+    /// Index, term and membership of the last applied entry.
+    pub applied: SnapshotMetadata,
+    pub hard_state: HardState,
+    /// Contiguous entries that extend at least to the last applied one.
+    pub entries: Vec<Entry>,
+    /// The minimum election timeout.
+    pub election_ticks: usize,
+    /// Seeds the randomized election timeouts.
+    pub seed: u64,
+    /// Maximum size of the entries in one message, unless a single entry is larger.
+    pub message_bytes_max: u64,
+}
+
+/// Term, leader and log positions of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CoreStatus {
+    pub id: u64,
+    pub term: u64,
+    /// 0 if no leader is known.
+    pub leader: u64,
+    /// Index of the last committed entry.
+    pub commit: u64,
+    /// Index of the last entry.
+    pub last: u64,
+}
+
+impl Core {
+    pub fn new(start: Start) -> Self {
+        let Start { id, base, applied, mut hard_state, entries, election_ticks, seed, message_bytes_max } = start;
+        // The stored hard state may be older than the applied entry, which is committed.
+        hard_state.term = hard_state.term.max(applied.term);
+        hard_state.commit = hard_state.commit.max(applied.index);
+
+        let config = Config {
+            id,
+            election_tick: election_ticks,
+            // Leaves room for the timeout of a node that campaigns late.
+            max_election_tick: 3 * election_ticks,
+            heartbeat_tick: 1,
+            applied: applied.index,
+            check_quorum: true,
+            pre_vote: true,
+            read_only_option: ReadOnlyOption::Safe,
+            max_size_per_msg: message_bytes_max,
+            max_inflight_msgs: APPENDS_MAX,
+            max_uncommitted_size: IN_FLIGHT_BYTES_MAX,
+            max_committed_size_per_ready: 8 << 20,
+            skip_bcast_commit: true,
+            ..Config::default()
+        };
+
+        let written_vote = Vote { term: hard_state.term, candidate: hard_state.vote };
+        let last_written_index = base.index + entries.len() as u64;
+        let log = MemoryLog::new(base, applied.get_conf_state().clone(), hard_state, entries);
+        Core {
+            raft: RaftRs::new(&config, log),
+            election_ticks,
+            message_bytes_max,
+            seed: xxh3_64_with_seed(&id.to_le_bytes(), seed),
+            campaigns_late: false,
+            waiting_messages: VecDeque::new(),
+            last_write: 0,
+            durable_write: 0,
+            last_written_index,
+            replacing_write: 0,
+            written_vote,
+            vote_write: 0,
+            sent_commit: 0,
+            unacked_probes: BTreeMap::new(),
+            early_reads: BTreeMap::new(),
+            last_notice: LogPosition::default(),
+            read_quorum: BTreeSet::new(),
+            has_unwritten_hard_state: false,
+            last_successor: 0,
+            restoring: None,
+        }
+    }
+
+    pub fn status(&self) -> CoreStatus {
+        CoreStatus {
+            id: self.raft.id(),
+            term: self.raft.term(),
+            leader: self.raft.leader(),
+            commit: self.raft.commit_index(),
+            last: self.raft.last_index(),
+        }
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.raft.role() == StateRole::Leader
+    }
+
+    pub fn role(&self) -> Role {
+        match self.raft.role() {
+            StateRole::Leader => Role::Leader,
+            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            StateRole::Follower if self.raft.is_voter() => Role::Follower,
+            StateRole::Follower => Role::Learner,
+        }
+    }
+
+    /// Returns the voters and learners as of the last applied entry.
+    pub fn conf_state(&self) -> &ConfState {
+        &self.raft.store().conf_state
+    }
+
+    pub fn is_member(&self, id: u64) -> bool {
+        self.raft.progress(id).is_some()
+    }
+
+    /// Whether this node is the only voter, so that its own vote wins an election.
+    ///
+    /// In a joint configuration, this holds for both halves.
+    fn is_only_voter(&self) -> bool {
+        let id = self.raft.id();
+        let members = self.conf_state();
+        members.voters.iter().chain(&members.voters_outgoing).all(|voter| *voter == id)
+    }
+
+    /// Returns the term of the entry at `index` if the entry, or at least its term, is in memory.
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        self.raft.term_at(index)
+    }
+
+    /// Returns the hash of the log through `index`, if that entry has reached the in-memory log and
+    /// is still there.
+    pub fn log_hash(&self, index: u64) -> Option<u64> {
+        let is_stored = index < self.raft.unstable().offset && !self.is_restoring();
+        if is_stored { self.raft.store().hash(index) } else { None }
+    }
+
+    /// Sets the hash of the log through `index`, at startup or after a snapshot is installed.
+    pub fn set_log_hash(&mut self, index: u64, hash: u64) {
+        self.raft.mut_store().set_hash(index, hash);
+    }
+
+    /// Returns the index of the last entry in the log.
+    pub fn last_index(&self) -> u64 {
+        self.raft.last_index()
+    }
+
+    /// Returns the index of the last committed entry.
+    pub fn commit_index(&self) -> u64 {
+        self.raft.commit_index()
+    }
+
+    /// Returns the index up to which this node's entries are durable.
+    pub fn durable_index(&self) -> u64 {
+        self.raft.durable_index()
+    }
+
+    /// Whether every entry is durable, including those not yet issued for writing.
+    pub fn log_is_durable(&self) -> bool {
+        self.durable_index() == self.last_index()
+    }
+
+    /// Advances the clock for elections and heartbeats.
+    pub fn tick(&mut self) {
+        // A sole voter wins immediately, and raft asserts that a new leader's log is durable.
+        let would_win_too_early = self.is_only_voter() && !self.log_is_durable();
+        // Raft has restarted the timeout, but a vote or a request for votes leaves only after its
+        // fsync. On slow disks, each candidate would give up before it could get a response.
+        let is_writing_vote = self.durable_write < self.vote_write;
+        // Before an election, raft reads the entries that it has not applied. A snapshot that is
+        // being restored has replaced them.
+        let is_restoring = self.is_restoring();
+        let must_not_campaign = would_win_too_early || is_writing_vote || is_restoring;
+        if self.is_leader() || !must_not_campaign {
+            self.replace_election_timeout();
+            self.raft.tick();
+        }
+
+        // A learner never campaigns, so raft would remember a silent leader forever.
+        let knows_leader = self.raft.leader() != raft::INVALID_ID;
+        if self.role() == Role::Learner && knows_leader && self.raft.has_election_timed_out() {
+            self.raft.become_leaderless_follower();
+        }
+    }
+
+    /// Replaces raft's random election timeout with one derived from the seed, node ID and term.
+    ///
+    /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
+    /// timeout is also between one and two times the minimum (Raft paper, §5.2).
+    ///
+    /// A follower that campaigns late waits one minimum timeout longer. As a candidate, it retries
+    /// as early as any other, because no other voter has won by then.
+    fn replace_election_timeout(&mut self) {
+        let delay = if self.campaigns_late() && self.role() == Role::Follower { self.election_ticks } else { 0 };
+        let random = xxh3_64_with_seed(&self.raft.term().to_le_bytes(), self.seed) % self.election_ticks as u64;
+        self.raft.set_election_timeout(delay + self.election_ticks + random as usize);
+    }
+
+    /// Makes this node campaign later than the other voters. It votes as early as before.
+    pub fn delay_campaigns(&mut self) {
+        self.campaigns_late = true;
+    }
+
+    /// Whether this node lets other voters campaign first.
+    pub fn campaigns_late(&self) -> bool {
+        self.campaigns_late && !self.is_only_voter()
+    }
+
+    /// Ends the lease of a leader that is presumed dead.
+    ///
+    /// The *lease* is the minimum election timeout after the leader's last message, during which a
+    /// follower ignores candidates. Afterwards, only the random part of its own timeout remains.
+    pub fn end_lease(&mut self) {
+        self.raft.end_lease();
+    }
+
+    /// Starts an election, provided that all writes so far are durable.
+    pub fn campaign(&mut self) {
+        if self.durable_write != self.last_write || !self.log_is_durable() {
+            return;
+        }
+        if let Err(error) = self.raft.campaign() {
+            tracing::debug!(%error, "raft did not start an election");
+        }
+    }
+
+    /// Steps raft with a message that `admit` has accepted.
+    pub fn step(&mut self, message: Message) {
+        let from = message.from;
+        let kind = message.get_msg_type();
+        if kind == MessageType::MsgReadIndex && self.is_leader() {
+            return self.on_read_index(message);
+        }
+        if kind == MessageType::MsgHeartbeatResponse && self.raft.is_read_pending(&message.context) {
+            self.read_quorum.insert(from);
+        }
+
+        let is_empty = message.entries.is_empty();
+        let committed = self.raft.commit_index();
+        if let Err(error) = self.raft.step(message) {
+            tracing::debug!(%error, "raft ignored a message");
+        }
+
+        match kind {
+            // A commit notification needs no response, because the follower acknowledges the entries
+            // anyway. If that acknowledgement is lost, the leader sends another empty append, which
+            // commits nothing new and therefore gets a response.
+            MessageType::MsgAppend if is_empty && self.raft.commit_index() > committed => {
+                self.raft.drop_append_response();
+            }
+            MessageType::MsgAppendResponse => {
+                self.unacked_probes.remove(&from);
+            }
+            MessageType::MsgHeartbeatResponse if self.is_leader() => self.probe_for_losses(from),
+            _ => {}
+        }
+    }
+
+    /// Appends one entry per element, all or nothing.
+    ///
+    /// Fails with `NoLeader` if this node is not the leader, even if another node is.
+    pub fn propose(&mut self, writes: Vec<Writes>) -> Result<(), Rejection> {
+        if !self.is_leader() || self.is_transferring() {
+            return Err(Rejection::NoLeader);
+        }
+        if writes.is_empty() {
+            return Ok(());
+        }
+
+        let entries = writes.into_iter().map(|writes| {
+            let (context, data) = writes.into_entry();
+            Entry { context, data, ..Entry::default() }
+        });
+        let mut message = Message { from: self.raft.id(), entries: entries.collect(), ..Message::default() };
+        message.set_msg_type(MessageType::MsgPropose);
+        // A leader drops a proposal only if too much is uncommitted. Then it has appended nothing.
+        self.raft.step(message).map_err(|_| Rejection::Busy)?;
+        self.sent_commit = self.raft.commit_index();
+        Ok(())
+    }
+
+    /// Returns the entries whose commit this leader has not sent to its followers.
+    ///
+    /// They learn of it with the next entries, a heartbeat, or [`Core::send_commit`].
+    pub fn unsent_commits(&self) -> Range<u64> {
+        let leads_others = self.is_leader() && self.raft.member_count() > 1;
+        let sent = if leads_others { self.sent_commit } else { self.raft.commit_index() };
+        sent + 1..self.raft.commit_index() + 1
+    }
+
+    /// Sends the commit index to all followers.
+    pub fn send_commit(&mut self) {
+        self.sent_commit = self.raft.commit_index();
+        self.raft.broadcast_append();
+    }
+
+    /// Proposes a membership change.
+    ///
+    /// This node must be the leader, and no other change may be pending.
+    pub fn propose_change(&mut self, change: ConfChangeV2) -> raft::Result<()> {
+        // While another change is pending, raft would silently append an empty entry instead.
+        if !self.may_change() {
+            return Err(raft::Error::ProposalDropped);
+        }
+        self.raft.propose_conf_change(change)
+    }
+
+    /// Whether a membership change can be proposed now.
+    pub fn may_change(&self) -> bool {
+        self.is_leader() && !self.is_transferring() && !self.raft.has_pending_change()
+    }
+
+    /// Proposes a notice. Fails unless this node is the leader and is not transferring leadership.
+    pub fn propose_notice(&mut self, notice: &Notice) -> raft::Result<()> {
+        self.raft.propose(notice.to_bytes())?;
+        self.last_notice = LogPosition { term: self.raft.term(), index: self.last_index() };
+        Ok(())
+    }
+
+    /// Whether this leader [may change](Core::may_change) the membership, and has also applied all
+    /// notices in its log.
+    pub fn is_settled(&self) -> bool {
+        let applied = LogPosition { term: self.raft.term(), index: self.raft.applied_index() };
+        self.may_change() && self.last_notice <= applied
+    }
+
+    /// Whether this node has applied an entry of its current term. A leader then knows everything
+    /// committed in earlier terms.
+    pub fn has_applied_own_term(&self) -> bool {
+        self.term_at(self.raft.applied_index()) == Some(self.raft.term())
+    }
+
+    /// Sends heartbeats ahead of the next tick, if this node is the leader. A follower's response
+    /// resumes its replication.
+    pub fn send_heartbeats(&mut self) {
+        self.raft.ping();
+    }
+
+    /// Sends a heartbeat to every peer. The responses echo `number` as their context.
+    pub fn send_liveness_probes(&mut self, number: u64) {
+        self.raft.send_liveness_probes(number);
+    }
+
+    /// Starts a leadership transfer to the voter with the longest log among the candidates. Ties
+    /// rotate from the highest ID to the lowest, because a voter may reject the transfer.
+    ///
+    /// Returns that voter, or `None` if there is none.
+    pub fn transfer_leadership(&mut self, is_candidate: impl Fn(u64) -> bool) -> Option<u64> {
+        if !self.is_leader() {
+            return None;
+        }
+        let voters = &self.conf_state().voters;
+        let candidates = self.raft.peers().filter(|(id, _)| is_candidate(*id) && voters.contains(id));
+        let (successor, _) = candidates.max_by_key(|(id, progress)| {
+            let is_next_in_rotation = *id < self.last_successor;
+            (progress.matched, is_next_in_rotation, *id)
+        })?;
+
+        self.last_successor = successor;
+        self.raft.transfer_leader(successor);
+        Some(successor)
+    }
+
+    /// Whether this leader has begun a leadership transfer, and has not given up on it.
+    pub fn is_transferring(&self) -> bool {
+        self.raft.transferee().is_some()
+    }
+
+    /// Returns a member's replication progress, if this node is the leader.
+    pub fn progress(&self, id: u64) -> Option<Progress> {
+        if !self.is_leader() {
+            return None;
+        }
+        let progress = self.raft.progress(id)?;
+        Some(Progress {
+            matched: progress.matched,
+            next: progress.next_idx,
+            state: match progress.state {
+                raft::ProgressState::Probe => ProgressState::Probe,
+                raft::ProgressState::Replicate => ProgressState::Replicate,
+                raft::ProgressState::Snapshot => ProgressState::Snapshot,
+            },
+            active: progress.recent_active || id == self.raft.id(),
+        })
+    }
+
+    /// Returns the index that a member's log has reached.
+    ///
+    /// If this leader is sending a snapshot, the index is at least that of the snapshot.
+    pub fn reached(&self, id: u64) -> Option<u64> {
+        if !self.is_leader() {
+            return None;
+        }
+        let progress = self.raft.progress(id)?;
+        Some(progress.matched.max(progress.pending_snapshot))
+    }
+
+    /// Whether a snapshot is being sent to this member.
+    pub fn is_sending_snapshot(&self, id: u64) -> bool {
+        self.raft.progress(id).is_some_and(|progress| progress.pending_snapshot > 0)
+    }
+
+    /// Records the index of the snapshot that the node sends for raft's `message`. Returns false if
+    /// raft no longer waits for that transfer.
+    pub fn begin_snapshot_transfer(&mut self, message: &Message, index: u64) -> bool {
+        let is_wanted = self.is_leader() && message.term == self.raft.term() && self.is_sending_snapshot(message.to);
+        if is_wanted {
+            self.raft.set_snapshot_index(message.to, index);
+        }
+        is_wanted
+    }
+
+    /// Reports the result of a snapshot transfer.
+    ///
+    /// Until then, raft sends no entries to that member.
+    pub fn report_snapshot(&mut self, id: u64, delivered: bool) {
+        if self.is_member(id) {
+            let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+            self.raft.report_snapshot(id, status);
+        }
+    }
+
+    /// Reports that messages to a member may have been lost.
+    pub fn report_unreachable(&mut self, id: u64) {
+        self.unacked_probes.remove(&id);
+        if self.is_member(id) {
+            self.raft.report_unreachable(id);
+        }
+    }
+
+    /// Whether a received snapshot is being made durable, or will be from the next iteration on.
+    pub fn is_restoring(&self) -> bool {
+        self.restoring.is_some() || self.raft.unstable().snapshot.is_some()
+    }
+
+    /// Returns the position of the last entry dropped from memory.
+    pub fn compacted_to(&self) -> LogPosition {
+        self.raft.store().start()
+    }
+
+    /// Returns the size of the in-memory log.
+    pub fn log_memory_bytes(&self) -> u64 {
+        self.raft.store().memory_bytes()
+    }
+
+    /// Estimates the memory of the entries after `index`.
+    pub fn log_memory_bytes_after(&self, index: u64) -> u64 {
+        self.raft.store().memory_bytes_between(index, self.last_index())
+    }
+
+    /// Drops the oldest entries, up to `index`, until the in-memory log fits in `bytes_max`. The
+    /// entries must be applied.
+    pub fn shrink(&mut self, index: u64, bytes_max: u64) {
+        self.raft.mut_store().shrink(index, bytes_max);
+    }
+
+    /// Returns the total size of the entries appended since startup.
+    pub fn appended_bytes(&self) -> u64 {
+        self.raft.store().appended_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,201 @@
+//! Detects a hung disk, whose writes neither complete nor fail, as on a stalled network volume.
+//!
+//! A write is *late* once it exceeds an election timeout. That also happens on a slow disk, and the
+//! other members' disks may be just as slow. So a disk counts as hung in only two cases:
+//!
+//! - The other members commit an entry without this one, and are faster by more than an election
+//!   timeout. This member is *left behind*. If it is the leader, it transfers leadership.
+//! - The write exceeds the request timeout.
+//!
+//! A write's time counts from when the WAL thread begins it, not from when the node queues it.
+
+use std::sync::Arc;
+
+use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::metrics::Metrics;
+use tracing::{info, warn};
+
+use super::durable_log::DurableLog;
+use crate::core::{Core, CoreStatus};
+use crate::formats::notice::Notice;
+
+/// The hung disk detector. Times are in ticks.
+pub struct HungDisk {
+    /// The minimum election timeout.
+    timeout: u64,
+    request_timeout: u64,
+    metrics: Arc<Metrics>,
+    /// The entry whose commit is being timed.
+    timed_index: u64,
+    /// A tick before that entry was appended.
+    timed_since: u64,
+    write: Write,
+}
+
+/// The write in progress.
+#[derive(Default)]
+struct Write {
+    /// The WAL thread's number for this write, or 0 if the disk is idle.
+    number: u64,
+    began: u64,
+    /// The shortest time in which others committed an entry that this disk does not have yet.
+    others_took: Option<u64>,
+    is_late: bool,
+    is_left_behind: bool,
+    hangs: bool,
+}
+
+impl HungDisk {
+    pub fn new(timeout: u64, request_timeout: u64, metrics: Arc<Metrics>) -> Self {
+        HungDisk { timeout, request_timeout, metrics, timed_index: 0, timed_since: 0, write: Write::default() }
+    }
+
+    /// Whether a write has exceeded an election timeout, so this member cannot vote in time.
+    pub fn is_late(&self) -> bool {
+        self.write.is_late
+    }
+
+    /// Whether other members commit entries without this one.
+    pub fn is_left_behind(&self) -> bool {
+        self.write.is_left_behind
+    }
+
+    /// Whether the disk is hung, so this member must reject writes.
+    pub fn hangs(&self) -> bool {
+        self.write.hangs
+    }
+
+    /// Checks the write in progress.
+    pub fn tick(&mut self, wal: &DurableLog, core: &mut Core, now: u64) {
+        let number = wal.current_write();
+        if number != self.write.number {
+            if self.write.is_late {
+                count_reached("node: a hung disk recovers");
+                info!("the disk is responding again");
+            }
+            self.write = Write { number, began: now, ..Write::default() };
+        }
+        self.time_others(core, now);
+
+        let write = &mut self.write;
+        let ticks = now - write.began;
+        if number != 0 && ticks >= self.timeout {
+            if !write.is_late {
+                warn!(
+                    directory = %wal.directory().display(),
+                    "the disk is not responding: a write has exceeded the election timeout. If other members are \
+                     faster, this one rejects writes and leadership until the disk recovers"
+                );
+            }
+            write.is_late = true;
+            write.is_left_behind = write.others_took.is_some_and(|took| ticks >= took + self.timeout);
+            write.hangs = write.is_left_behind || ticks >= self.request_timeout;
+        }
+        self.metrics.wal_disk_hung.set(write.hangs.into());
+
+        // Client writes are rejected, so only a no-op entry can show whether the other disks work.
+        // If the log has an entry that is not durable here, that entry already serves the purpose.
+        if write.hangs && core.is_leader() && core.log_is_durable() {
+            // The next tick retries on failure.
+            core.propose_notice(&Notice::Probe).ok();
+        }
+    }
+
+    /// Measures how long the others take to commit an entry that is not durable here.
+    fn time_others(&mut self, core: &Core, now: u64) {
+        let CoreStatus { commit, last, .. } = core.status();
+        let index = self.timed_index;
+        if index <= commit && core.durable_index() < index {
+            let took = now - self.timed_since;
+            self.write.others_took = Some(self.write.others_took.map_or(took, |least| least.min(took)));
+        }
+        // Time the next entry once this one is committed. If it does not exist yet, restart the
+        // clock.
+        if index <= commit || last < index {
+            self.timed_index = last + 1;
+            self.timed_since = now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raftkv_channels::{RequestId, Writes};
+
+    use super::*;
+    use crate::fixtures::{agree, new_core, new_log, settle};
+
+    /// The leader writes an entry, and its disk stalls for `ticks`. The others commit the entry
+    /// just before tick `committed`.
+    async fn write(committed: Option<u64>, ticks: u64) -> HungDisk {
+        let (mut wal, mut disk) = new_log(64 << 10, 0);
+        let mut core = new_core(&[1, 2, 3], &[]);
+        core.campaign();
+        settle(&mut core, &[2, 3]);
+        let mut hung_disk = HungDisk::new(10, 50, Arc::default());
+        hung_disk.tick(&wal, &mut core, 0);
+        let request = RequestId { node: 1, boot: 1, counter: 1 };
+        core.propose(vec![Writes::one(request, Bytes::from_static(b"x"))]).unwrap();
+        let effects = core.handle_ready();
+        wal.write(effects.writes);
+        disk.work().await;
+        for now in 1..=ticks {
+            if committed == Some(now) {
+                effects.messages.iter().filter_map(agree).for_each(|response| core.step(response));
+            }
+            hung_disk.tick(&wal, &mut core, now);
+        }
+        hung_disk
+    }
+
+    #[tokio::test]
+    async fn disk_hangs_if_others_are_faster_by_a_timeout() {
+        for (committed, ticks, late, left_behind, hangs) in [
+            (Some(1), 10, false, false, false),
+            (Some(1), 11, true, false, false),
+            (Some(1), 12, true, true, true),
+            (Some(20), 30, true, false, false),
+            (Some(20), 31, true, true, true),
+            (None, 50, true, false, false),
+            (None, 51, true, false, true),
+        ] {
+            let disk = write(committed, ticks).await;
+            let found = (disk.is_late(), disk.is_left_behind(), disk.hangs());
+            assert_eq!(found, (late, left_behind, hangs), "{committed:?}, {ticks} ticks");
+        }
+    }
+
+    /// The disk hangs in a compaction, so no entry shows whether the other disks work.
+    #[tokio::test]
+    async fn idle_leader_with_hung_disk_proposes_one_probe() {
+        let (wal, mut disk) = new_log(64 << 10, 0);
+        let mut core = new_core(&[1, 2, 3], &[]);
+        core.campaign();
+        settle(&mut core, &[2, 3]);
+        let last = core.status().last;
+        let mut hung_disk = HungDisk::new(10, 50, Arc::default());
+        wal.compact(1, 1);
+        disk.work().await;
+        for now in 0..60 {
+            hung_disk.tick(&wal, &mut core, now);
+            assert_eq!(core.status().last, last + u64::from(now >= 50), "tick {now}");
+        }
+    }
+
+    /// Each write is timed on its own, however long the queue is.
+    #[tokio::test]
+    async fn time_of_finished_write_does_not_count() {
+        let (wal, mut disk) = new_log(64 << 10, 0);
+        let mut core = new_core(&[1], &[]);
+        let mut hung_disk = HungDisk::new(10, 50, Arc::default());
+        for now in 0..100 {
+            if now % 9 == 0 {
+                wal.compact(now, 1);
+                disk.work().await;
+            }
+            hung_disk.tick(&wal, &mut core, now);
+            assert!(!hung_disk.is_late(), "tick {now}");
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Who leads.
+//!
+//! `election` tracks the leader, and starts an election early if the `failure_detector` finds it
+//! silent. `succession` decides when a leader transfers leadership, and to which voter.
+
+pub mod election;
+pub mod failure_detector;
+pub mod succession;

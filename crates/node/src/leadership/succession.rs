@@ -1,0 +1,507 @@
+//! Decides when the leader transfers leadership, and to which voter.
+//!
+//! There is one rule: a leader transfers leadership to a fitter voter that has caught up. Each
+//! message reports its sender's health, from which the leader derives the sender's [`Fitness`].
+//! Elections ignore fitness, because the least fit voter may have the only up-to-date log.
+//!
+//! One backoff per member prevents flapping. For example, member 1 has a disk that stalls under a
+//! leader's load, and the other members are last resorts. Member 2 takes over, and sees that member
+//! 1 was unfit. Although that disk recovers at once, member 2 passes member 1 over for one minute,
+//! the next time for two, and so on up to an hour. The same applies to a leader that was
+//! unreachable, and to the target of a failed transfer.
+//!
+//! Each member keeps its own record of the others, because a member that crashes forgets it.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::{Conflict, Fitness};
+use raftkv_transport::Health;
+use tracing::{info, warn};
+
+use super::failure_detector::SILENCE_TICKS_MIN;
+use crate::core::Core;
+use crate::membership::peer_table::PeerTable;
+
+/// A disk is slow if its median append takes this many times as long as the slowest appends of a
+/// majority, and at least [`SLOW_MILLIS_MIN`] longer.
+const SLOW_FACTOR: u32 = 5;
+const SLOW_MILLIS_MIN: u32 = 50;
+
+/// A leader that can store writes stays unless its successor and a majority append within this
+/// time. An election pauses writes for several fsyncs, and may never end if one exceeds its
+/// timeout.
+const ELECTABLE_MILLIS_MAX: u32 = 250;
+
+/// The length of a backoff, in election timeouts.
+const BACKOFF_TIMEOUTS_MIN: u64 = 60;
+const BACKOFF_TIMEOUTS_MAX: u64 = 3600;
+
+/// The state of the rule. Times are in ticks.
+#[derive(Default)]
+pub struct Succession {
+    /// The commit index, sampled once per election timeout.
+    sampled_commit: u64,
+    /// The sample before that. A member that has this entry counts as caught up.
+    caught_up_index: u64,
+    /// Whether this member's disk was slow at the last tick.
+    is_slow: bool,
+    /// Since when a fitter voter could have taken over from this leader.
+    outranked_since: Option<u64>,
+    /// When this leader may follow a failed transfer with another one.
+    retry_at: u64,
+    /// The fitter voter to which this member is transferring leadership.
+    successor: Option<u64>,
+    /// The last known leader, or 0.
+    last_leader: u64,
+    /// Whether that leader was still reachable when its leadership ended, or during the election.
+    was_reachable: bool,
+    backoffs: BTreeMap<u64, Backoff>,
+}
+
+/// The last period for which a member was passed over.
+struct Backoff {
+    timeouts: u64,
+    until: u64,
+}
+
+impl Succession {
+    /// Starts a leadership transfer if one is due.
+    pub fn tick(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+        let status = core.status();
+        if now.is_multiple_of(table.timeout_ticks()) {
+            self.caught_up_index = self.sampled_commit;
+            self.sampled_commit = status.commit;
+        }
+        self.is_slow = has_slow_disk(status.id, core, table, now);
+
+        if !core.is_leader() {
+            self.outranked_since = None;
+            self.retry_at = 0;
+        } else if !core.is_transferring() {
+            self.end_transfer(core, table, now);
+            self.transfer_if_outranked(core, table, now);
+        }
+    }
+
+    fn transfer_if_outranked(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+        let id = core.status().id;
+        let fitter = self.fitter_voters(id, core, table, now);
+        if fitter.is_empty() {
+            self.outranked_since = None;
+            return;
+        }
+
+        let fitness = fitness(id, core, table, now);
+        let since = *self.outranked_since.get_or_insert(now);
+        let due_at = since + delay_timeouts(fitness) * table.timeout_ticks();
+        if now < due_at.max(self.retry_at) {
+            return;
+        }
+        count_reached("node: an outranked leader transfers leadership");
+        warn!(?fitter, "transferring leadership to a fitter voter, because this member {fitness}");
+        self.successor = self.transfer_among(&fitter, core, table, now);
+    }
+
+    /// Starts a transfer to the best other voter, because this leader is leaving. Returns false if
+    /// no other voter is up.
+    pub fn transfer_to_best(&self, core: &mut Core, table: &PeerTable, now: u64) -> bool {
+        let mut others = table.live_voters(core, now);
+        others.retain(|id| *id != core.status().id);
+        self.transfer_among(&others, core, table, now).is_some()
+    }
+
+    /// Starts an operator's transfer, unless `member` is down or would not keep the leadership.
+    pub fn transfer_to(&self, member: u64, core: &mut Core, table: &PeerTable, now: u64) -> Result<(), Conflict> {
+        if !table.is_up(member, now) {
+            return Err(Conflict::DoesNotTakeOver(member));
+        }
+        if let Some(&fitter) = self.fitter_voters(member, core, table, now).first() {
+            return Err(Conflict::LessFit { member, fitness: fitness(member, core, table, now), fitter });
+        }
+        match core.transfer_leadership(|id| id == member) {
+            Some(_) => Ok(()),
+            None => Err(Conflict::DoesNotTakeOver(member)),
+        }
+    }
+
+    /// Starts a transfer to the best of `voters`, and returns that one.
+    fn transfer_among(&self, voters: &[u64], core: &mut Core, table: &PeerTable, now: u64) -> Option<u64> {
+        // A lagging voter would not take over in time, but one that cannot store writes is worse.
+        let rank = |id| {
+            let fitness = self.fitness_as_successor(id, core, table, now);
+            (fitness > Fitness::FullDisk, self.has_caught_up(id, core, table), fitness)
+        };
+        let best_rank = voters.iter().copied().map(rank).max()?;
+        let best = Vec::from_iter(voters.iter().copied().filter(|id| rank(*id) == best_rank));
+        core.transfer_leadership(|id| best.contains(&id))
+    }
+
+    /// Returns the voters to which `leader` would transfer leadership.
+    fn fitter_voters(&self, leader: u64, core: &Core, table: &PeerTable, now: u64) -> Vec<u64> {
+        let fitness = fitness(leader, core, table, now);
+        let stores_writes = fitness > Fitness::FullDisk;
+        let mut voters = table.live_voters(core, now);
+        voters.retain(|&id| {
+            self.fitness_as_successor(id, core, table, now) > fitness
+                && self.has_caught_up(id, core, table)
+                && (!stores_writes || would_win_quickly(id, core, table, now))
+        });
+        voters
+    }
+
+    /// During its backoff, a member counts as slow. So a leader that works passes it over, but one
+    /// with a hung disk, a full disk or a finding can still use it.
+    fn fitness_as_successor(&self, member: u64, core: &Core, table: &PeerTable, now: u64) -> Fitness {
+        let fitness = fitness(member, core, table, now);
+        let is_backing_off = self.backoffs.get(&member).is_some_and(|backoff| now < backoff.until);
+        if is_backing_off { fitness.min(Fitness::SlowDisk) } else { fitness }
+    }
+
+    fn has_caught_up(&self, member: u64, core: &Core, table: &PeerTable) -> bool {
+        let has_entries = core.progress(member).is_some_and(|progress| progress.matched >= self.caught_up_index);
+        has_entries && !table.get(member).health.is_congested
+    }
+
+    /// Records a new term or leader, and starts the backoff of a predecessor that has failed.
+    pub fn leader_changed(&mut self, leader: u64, core: &Core, table: &PeerTable, now: u64) {
+        // A leader that shuts down gracefully exits as soon as it has a successor, which may be
+        // before this member hears from that successor. So the start of the election counts, too.
+        let previous = self.last_leader;
+        self.was_reachable |= table.is_up(previous, now) && table.silent_ticks(previous, now) < SILENCE_TICKS_MIN;
+        if leader == 0 {
+            return;
+        }
+
+        self.backoffs.retain(|id, _| core.conf_state().voters.contains(id));
+        self.end_transfer(core, table, now);
+        self.last_leader = leader;
+        let was_reachable = mem::take(&mut self.was_reachable);
+        if previous == 0 || previous == leader {
+            return;
+        }
+        if !was_reachable {
+            self.back_off(previous, "was unreachable as the leader", core, table, now);
+        } else if fitness(previous, core, table, now) < Fitness::LastResort {
+            self.back_off(previous, "was unfit as the leader", core, table, now);
+        }
+    }
+
+    /// Starts the backoff of the last transfer's target, unless that member has become the leader.
+    fn end_transfer(&mut self, core: &Core, table: &PeerTable, now: u64) {
+        if let Some(successor) = self.successor.take()
+            && successor != core.status().leader
+        {
+            self.back_off(successor, "did not take over", core, table, now);
+            // Raft accepts no writes during a transfer. So even a leader that must use this member
+            // again first serves for one election timeout, and twice as long after each failure.
+            let pause_timeouts = self.backoffs[&successor].timeouts / BACKOFF_TIMEOUTS_MIN;
+            self.retry_at = now + pause_timeouts * table.timeout_ticks();
+        }
+    }
+
+    /// Passes `member` over for twice as long as the last time. The backoff starts over once its
+    /// maximum has passed without a failure.
+    fn back_off(&mut self, member: u64, reason: &str, core: &Core, table: &PeerTable, now: u64) {
+        let timeouts = match self.backoffs.get(&member) {
+            Some(last) if now <= last.until + BACKOFF_TIMEOUTS_MAX * table.timeout_ticks() => {
+                BACKOFF_TIMEOUTS_MAX.min(2 * last.timeouts)
+            }
+            Some(_) | None => BACKOFF_TIMEOUTS_MIN,
+        };
+        if core.is_leader() {
+            info!("member {member} {reason}, and is passed over for {timeouts} election timeouts");
+        }
+        self.backoffs.insert(member, Backoff { timeouts, until: now + timeouts * table.timeout_ticks() });
+    }
+
+    /// Whether this member has found its own disk slow.
+    pub fn is_slow(&self) -> bool {
+        self.is_slow
+    }
+}
+
+/// Returns the election timeouts for which a leader must be outranked before its transfer.
+fn delay_timeouts(fitness: Fitness) -> u64 {
+    match fitness {
+        Fitness::HungDisk | Fitness::FullDisk | Fitness::Finding => 0,
+        // A short stall is not worth an election.
+        Fitness::SlowDisk => 5,
+        // This is enough to hear from all voters that are up.
+        Fitness::LastResort | Fitness::Fit => 1,
+    }
+}
+
+fn fitness(member: u64, core: &Core, table: &PeerTable, now: u64) -> Fitness {
+    match table.get(member).health {
+        Health { is_hung: true, .. } => Fitness::HungDisk,
+        Health { is_full: true, .. } => Fitness::FullDisk,
+        Health { is_corrupt: true, .. } => Fitness::Finding,
+        Health { is_slow, .. } if is_slow || has_slow_disk(member, core, table, now) => Fitness::SlowDisk,
+        Health { is_last_resort: true, .. } => Fitness::LastResort,
+        Health { .. } => Fitness::Fit,
+    }
+}
+
+/// Whether a majority of the voters has much faster disks than `member`.
+fn has_slow_disk(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
+    let latency = |id| table.get(id).health.disk_latency;
+    let median_millis = latency(member).map_or(0, |latency| latency.median_millis);
+    // Another disk is much faster if even its slowest appends take less than this. A median of
+    // 300 ms gives 60 ms (a fifth), and a median of 60 ms gives 10 ms (50 ms less).
+    let fast_millis = (median_millis / SLOW_FACTOR).min(median_millis.saturating_sub(SLOW_MILLIS_MIN));
+    let latencies = table.live_voters(core, now).into_iter().filter_map(latency);
+    let much_faster = latencies.filter(|latency| latency.slowest_millis < fast_millis).count();
+    much_faster > core.conf_state().voters.len() / 2
+}
+
+/// Whether the disks allow a quick election of `member`. See [`ELECTABLE_MILLIS_MAX`].
+fn would_win_quickly(member: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
+    let latency = |id| table.get(id).health.disk_latency;
+    let is_fast = |id| latency(id).is_none_or(|latency| latency.median_millis <= ELECTABLE_MILLIS_MAX);
+    let fast_voters = table.live_voters(core, now).into_iter().filter(|id| is_fast(*id)).count();
+    is_fast(member) && fast_voters > core.conf_state().voters.len() / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use raft::eraftpb::MessageType;
+    use raftkv_transport::DiskLatency;
+
+    use super::*;
+    use crate::fixtures::{agree, new_core, settle};
+
+    const ALL: [u64; 3] = [1, 2, 3];
+
+    const FIT: Health = disk(1, 1);
+    const LAST_RESORT: Health = Health { is_last_resort: true, ..FIT };
+    const SLOW: Health = disk(200, 200);
+    const CORRUPT: Health = Health { is_corrupt: true, ..FIT };
+    const FULL: Health = Health { is_full: true, ..FIT };
+    const HUNG: Health = Health { is_hung: true, ..FIT };
+    const CONGESTED: Health = Health { is_congested: true, ..FIT };
+
+    const fn disk(median_millis: u32, slowest_millis: u32) -> Health {
+        Health {
+            is_hung: false,
+            is_full: false,
+            is_congested: false,
+            is_corrupt: false,
+            is_slow: false,
+            is_last_resort: false,
+            disk_latency: Some(DiskLatency { median_millis, slowest_millis }),
+        }
+    }
+
+    struct Cluster {
+        succession: Succession,
+        core: Core,
+        table: PeerTable,
+    }
+
+    impl Cluster {
+        /// Elects member 1. Only the `followers` have its entries.
+        fn new(health: [Health; 3], followers: &[u64]) -> Cluster {
+            let mut core = new_core(&ALL, &[]);
+            core.campaign();
+            settle(&mut core, followers);
+            let mut table = PeerTable::new(1, 10);
+            for (id, health) in ALL.into_iter().zip(health) {
+                table.note_health(id, health);
+                table.note_message(id, 0);
+            }
+            let commit = core.status().commit;
+            let succession = Succession { sampled_commit: commit, caught_up_index: commit, ..Succession::default() };
+            Cluster { succession, core, table }
+        }
+
+        /// Returns the tick and the target of each transfer. No target takes over.
+        fn transfers(&mut self, ticks: Range<u64>) -> Vec<(u64, u64)> {
+            let mut transfers = Vec::new();
+            for now in ticks {
+                self.core.tick();
+                ALL.into_iter().for_each(|id| self.table.note_message(id, now));
+                self.succession.tick(&mut self.core, &self.table, now);
+                transfers.extend(self.targets().into_iter().map(|to| (now, to)));
+            }
+            transfers
+        }
+
+        /// Responds to the heartbeats, and returns the members that are told to take over.
+        fn targets(&mut self) -> Vec<u64> {
+            let mut targets = Vec::new();
+            for message in self.core.handle_ready().messages {
+                match message.get_msg_type() {
+                    MessageType::MsgTimeoutNow => targets.push(message.to),
+                    MessageType::MsgHeartbeat => self.core.step(agree(&message).unwrap()),
+                    _ => {}
+                }
+            }
+            targets
+        }
+
+        /// Member 1 succeeds member 2, whose last message had this health. Then member 2 is fit.
+        fn succeed(&mut self, health: Health, heard_at: u64, now: u64) {
+            self.table.note_health(2, health);
+            self.table.note_message(2, heard_at);
+            for leader in [2, 1] {
+                self.succession.leader_changed(leader, &self.core, &self.table, now);
+            }
+            self.table.note_health(2, FIT);
+        }
+    }
+
+    #[test]
+    fn leader_gives_way_only_to_a_fitter_voter() {
+        for (health, expected) in [
+            ([FIT, FIT, FIT], None),
+            ([HUNG, FULL, HUNG], Some((0, 2))),
+            ([HUNG, CORRUPT, FULL], Some((0, 2))),
+            ([FULL, FULL, HUNG], None),
+            ([FULL, LAST_RESORT, CONGESTED], Some((0, 2))),
+            ([FULL, FIT, LAST_RESORT], Some((0, 2))),
+            ([CORRUPT, SLOW, FULL], Some((0, 2))),
+            ([CORRUPT, CORRUPT, FULL], None),
+            ([CORRUPT, disk(251, 251), FULL], None),
+            ([FULL, disk(251, 251), FULL], Some((0, 2))),
+            ([SLOW, LAST_RESORT, FULL], Some((50, 2))),
+            ([LAST_RESORT, FIT, LAST_RESORT], Some((10, 2))),
+            ([LAST_RESORT, SLOW, CONGESTED], None),
+            ([LAST_RESORT; 3], None),
+        ] {
+            assert_eq!(Cluster::new(health, &ALL).transfers(0..60).first().copied(), expected, "{health:?}");
+        }
+    }
+
+    #[test]
+    fn disk_is_slow_only_if_a_majority_is_much_faster() {
+        for (health, is_slow) in [
+            ([disk(52, 52), disk(1, 1), disk(1, 1)], true),
+            ([disk(51, 900), disk(1, 1), disk(1, 1)], false),
+            ([disk(500, 500), disk(1, 99), disk(1, 99)], true),
+            ([disk(500, 500), disk(1, 99), disk(1, 100)], false),
+            ([disk(500, 500), disk(1, 1), Health::default()], false),
+            ([disk(500, 500); 3], false),
+        ] {
+            let mut cluster = Cluster::new(health, &ALL);
+            assert_eq!(cluster.transfers(0..60).len(), usize::from(is_slow), "{health:?}");
+            assert_eq!(cluster.succession.is_slow(), is_slow, "{health:?}");
+        }
+    }
+
+    #[test]
+    fn lagging_voter_is_passed_over() {
+        let health = [FULL, LAST_RESORT, FIT];
+        assert_eq!(Cluster::new(health, &ALL).transfers(0..5), [(0, 3)]);
+        assert_eq!(Cluster::new(health, &[2]).transfers(0..5), [(0, 2)]);
+    }
+
+    #[test]
+    fn leaving_leader_picks_the_best_caught_up_voter() {
+        for (health, followers, expected) in [
+            ([FIT, SLOW, LAST_RESORT], &ALL[..], 3),
+            ([FIT, SLOW, LAST_RESORT], &[2], 2),
+            ([FIT, CONGESTED, FULL], &ALL, 2),
+        ] {
+            let mut cluster = Cluster::new(health, followers);
+            assert!(cluster.succession.transfer_to_best(&mut cluster.core, &cluster.table, 0));
+            assert_eq!(cluster.targets(), [expected]);
+        }
+    }
+
+    #[test]
+    fn interrupted_advantage_restarts_the_wait() {
+        let mut cluster = Cluster::new([FIT, FIT, LAST_RESORT], &ALL);
+        for (health, ticks) in [(SLOW, 0..49), (FIT, 49..50), (SLOW, 50..100)] {
+            cluster.table.note_health(1, health);
+            assert_eq!(cluster.transfers(ticks), []);
+        }
+        assert_eq!(cluster.transfers(100..101), [(100, 2)]);
+    }
+
+    #[test]
+    fn only_unfit_or_unreachable_leader_is_passed_over() {
+        let slow = Health { is_slow: true, ..FIT };
+        for (health, heard_at, expected) in
+            [(FIT, 96, 110), (LAST_RESORT, 100, 110), (FIT, 95, 710), (slow, 100, 710), (FULL, 100, 710)]
+        {
+            let mut cluster = Cluster::new([LAST_RESORT; 3], &ALL);
+            cluster.succeed(health, heard_at, 100);
+            assert_eq!(cluster.transfers(100..711)[0], (expected, 2), "{health:?}, heard at {heard_at}");
+        }
+    }
+
+    #[test]
+    fn leader_that_exits_during_its_transfer_has_not_failed() {
+        for (exits_first, expected) in [(false, 10), (true, 610)] {
+            let mut cluster = Cluster::new([LAST_RESORT, FIT, LAST_RESORT], &ALL);
+            for leader in [2, 0, 3] {
+                if leader == 3 || (leader == 0 && exits_first) {
+                    cluster.table.note_unreachable(2);
+                }
+                cluster.succession.leader_changed(leader, &cluster.core, &cluster.table, 0);
+            }
+            assert_eq!(cluster.transfers(0..611)[0], (expected, 2));
+        }
+    }
+
+    #[test]
+    fn backoff_doubles_until_a_quiet_hour() {
+        let mut cluster = Cluster::new([LAST_RESORT; 3], &ALL);
+        let capped = [4800, 9600, 19_200, 36_000, 36_000].map(|ticks| (40_000, ticks));
+        let periods = [(0, 600), (1000, 1200), (38_200, 2400)].into_iter().chain(capped).chain([(112_001, 600)]);
+        for (start, ticks) in periods {
+            cluster.succeed(FULL, start, start);
+            assert_eq!(cluster.succession.backoffs[&2].until, start + ticks, "from {start}");
+        }
+    }
+
+    #[test]
+    fn backoff_does_not_keep_a_failing_leader() {
+        for (own, expected) in [(FULL, Some((0, 2))), (CORRUPT, Some((0, 2))), (SLOW, None)] {
+            let mut cluster = Cluster::new([own, FIT, FULL], &ALL);
+            cluster.succeed(FULL, 0, 0);
+            assert_eq!(cluster.transfers(0..60).first().copied(), expected, "{own:?}");
+        }
+    }
+
+    #[test]
+    fn target_of_a_failed_transfer_is_passed_over() {
+        let mut cluster = Cluster::new([LAST_RESORT, FIT, LAST_RESORT], &ALL);
+        assert_eq!(cluster.transfers(0..2000), [(10, 2), (630, 2), (1850, 2)]);
+        let mut cluster = Cluster::new([FULL, FIT, LAST_RESORT], &ALL);
+        assert_eq!(cluster.transfers(0..40), [(0, 2), (20, 3)]);
+    }
+
+    #[test]
+    fn failing_leader_retries_less_and_less_often() {
+        let mut cluster = Cluster::new([CORRUPT, FIT, FULL], &ALL);
+        assert_eq!(cluster.transfers(0..1000), [0, 20, 50, 100, 190, 360, 690].map(|tick| (tick, 2)));
+    }
+
+    #[test]
+    fn operators_transfer_to_less_fit_voter_is_refused() {
+        let refusal = |fitness, fitter| Err(Conflict::LessFit { member: 2, fitness, fitter });
+        for (health, expected) in [
+            ([FIT, FIT, FIT], Ok(())),
+            ([LAST_RESORT, LAST_RESORT, FULL], Ok(())),
+            ([FIT, LAST_RESORT, LAST_RESORT], refusal(Fitness::LastResort, 1)),
+            ([FIT, SLOW, FIT], refusal(Fitness::SlowDisk, 1)),
+            ([FULL, FULL, FIT], refusal(Fitness::FullDisk, 3)),
+        ] {
+            let mut cluster = Cluster::new(health, &ALL);
+            assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, 0), expected);
+            assert_eq!(cluster.core.is_transferring(), expected.is_ok(), "{health:?}");
+        }
+    }
+
+    #[test]
+    fn operators_transfer_ignores_the_targets_backoff() {
+        let mut cluster = Cluster::new([FIT; 3], &ALL);
+        cluster.succeed(FULL, 0, 0);
+        assert_eq!(cluster.succession.transfer_to(2, &mut cluster.core, &cluster.table, 0), Ok(()));
+    }
+}

@@ -1,0 +1,276 @@
+//! The table of peers: what this member has observed about each member. Times are in ticks.
+//!
+//! The table decides nothing. Elections, leadership transfers, membership changes and snapshots
+//! each apply their own policy to it.
+//!
+//! Four terms describe a member:
+//!
+//! - *Up*, or *live*: its last message is at most an election timeout old, and its connection has
+//!   not failed since.
+//! - *Down*: not up. A failed connection makes a member down at once.
+//! - *Silent*: it has sent no message for a whole tick or more. The connection does not matter, and
+//!   a briefly silent member can still be up.
+//! - *Stalled*: it is up and lacks committed entries, but its log does not advance, and it is not
+//!   receiving a snapshot. Only the leader sees this.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::Message;
+use raftkv_transport::Health;
+
+use super::members::Members;
+use crate::core::{Core, raft_rs};
+
+/// One row per member, including this one, which is always up.
+pub struct PeerTable {
+    id: u64,
+    timeout_ticks: u64,
+    rows: BTreeMap<u64, Peer>,
+}
+
+/// What is known about one member.
+#[derive(Clone, Copy, Default)]
+pub struct Peer {
+    /// The health in its last message.
+    pub health: Health,
+    /// Whether it has opened the stream on which it receives this member's messages.
+    pub is_attached: bool,
+    /// Whether it knew no leader when it accepted the last handshake.
+    pub is_leaderless: bool,
+    /// When it last responded to an append.
+    pub append_response_at: u64,
+    /// The number of the newest liveness check to which it has responded.
+    pub last_check: u64,
+    /// Whether it had *watchers*, clients that wait for changes of its state, when it last
+    /// responded to an append.
+    has_watchers: bool,
+    /// When its last message arrived, unless the connection has failed since.
+    heard_at: Option<u64>,
+    /// The first whole tick without a message.
+    silent_since: Option<u64>,
+    /// The last tick at which it was up, or else its first tick under the current leader.
+    last_up_at: Option<u64>,
+    stall: Option<Stall>,
+}
+
+/// The last index of a live member that lacks entries, and the tick at which it got there.
+#[derive(Clone, Copy)]
+struct Stall {
+    reached: u64,
+    since: u64,
+}
+
+impl PeerTable {
+    pub fn new(id: u64, timeout_ticks: u64) -> Self {
+        PeerTable { id, timeout_ticks, rows: BTreeMap::new() }
+    }
+
+    pub fn get(&self, id: u64) -> Peer {
+        self.rows.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Returns the minimum election timeout.
+    pub fn timeout_ticks(&self) -> u64 {
+        self.timeout_ticks
+    }
+
+    /// Whether a member sent a message within the last election timeout, and is still connected.
+    pub fn is_up(&self, id: u64, now: u64) -> bool {
+        self.was_up_within(1, id, now)
+    }
+
+    /// Like [`PeerTable::is_up`], for this many election timeouts.
+    pub fn was_up_within(&self, timeouts: u64, id: u64, now: u64) -> bool {
+        id == self.id || self.get(id).heard_at.is_some_and(|tick| now - tick <= timeouts * self.timeout_ticks)
+    }
+
+    /// Returns the voters that are up.
+    pub fn live_voters(&self, core: &Core, now: u64) -> Vec<u64> {
+        core.conf_state().voters.iter().copied().filter(|id| self.is_up(*id, now)).collect()
+    }
+
+    /// Whether a follower that is up has watchers.
+    pub fn any_has_watchers(&self, now: u64) -> bool {
+        self.rows.iter().any(|(id, peer)| peer.has_watchers && self.is_up(*id, now))
+    }
+
+    /// Whether a member could serve as leader immediately: it is up, and has no large backlog of
+    /// entries to apply.
+    pub fn may_lead(&self, id: u64, now: u64) -> bool {
+        self.is_up(id, now) && !self.get(id).health.is_congested
+    }
+
+    /// Returns the whole ticks since a member's last message.
+    pub fn silent_ticks(&self, id: u64, now: u64) -> u64 {
+        if id == self.id {
+            return 0;
+        }
+        self.get(id).silent_since.map_or(0, |since| now.saturating_sub(since))
+    }
+
+    /// Returns for how long a member has not been up.
+    ///
+    /// Followers exchange no messages, so the count restarts with each leader and term. For a new
+    /// member, it starts with the addition.
+    pub fn down_ticks(&self, id: u64, now: u64) -> u64 {
+        if self.is_up(id, now) {
+            return 0;
+        }
+        self.get(id).last_up_at.map_or(0, |tick| now - tick)
+    }
+
+    /// Returns for how long a live member that lacks entries has accepted none from this leader.
+    pub fn stalled_ticks(&self, id: u64, now: u64) -> u64 {
+        self.get(id).stall.map_or(0, |stall| now - stall.since)
+    }
+
+    /// Drops the rows of removed members, and records which members are down or stalled.
+    ///
+    /// `published` is the index of the last entry that this node has passed to its state machine.
+    pub fn tick(&mut self, core: &Core, members: &Members, published: u64, now: u64) {
+        self.rows.retain(|id, _| !members.is_removed(*id));
+        for id in members.iter().map(|member| member.id) {
+            let is_up = self.is_up(id, now);
+            let peer = self.row(id);
+            if is_up || peer.last_up_at.is_none() {
+                peer.last_up_at = Some(now);
+            }
+
+            let should_advance = is_up && !core.is_sending_snapshot(id);
+            match core.reached(id) {
+                Some(reached) if should_advance && reached < published => {
+                    if peer.stall.is_none_or(|stall| stall.reached != reached) {
+                        peer.stall = Some(Stall { reached, since: now });
+                    }
+                }
+                Some(_) | None => peer.stall = None,
+            }
+        }
+    }
+
+    /// Restarts [`PeerTable::down_ticks`] for all members.
+    pub fn leader_changed(&mut self) {
+        for peer in self.rows.values_mut() {
+            peer.last_up_at = None;
+        }
+    }
+
+    pub fn note_message(&mut self, id: u64, now: u64) {
+        let peer = self.row(id);
+        peer.heard_at = Some(now);
+        peer.silent_since = Some(now + 1);
+    }
+
+    pub fn note_health(&mut self, id: u64, health: Health) {
+        self.row(id).health = health;
+    }
+
+    pub fn note_append_response(&mut self, id: u64, now: u64) {
+        self.row(id).append_response_at = now;
+    }
+
+    pub fn note_watchers(&mut self, id: u64, has_watchers: bool) {
+        self.row(id).has_watchers = has_watchers;
+    }
+
+    /// Records a heartbeat response from the current term, if it belongs to a liveness check.
+    pub fn note_heartbeat_response(&mut self, response: &Message) {
+        if let Some(number) = raft_rs::liveness_probe_number(response) {
+            let peer = self.row(response.from);
+            peer.last_check = peer.last_check.max(number);
+        }
+    }
+
+    /// Records that a peer accepted this member's handshake, and its leader (0 for none).
+    pub fn note_accepted(&mut self, id: u64, leader: u64) {
+        self.row(id).is_leaderless = leader == 0;
+    }
+
+    pub fn note_attached(&mut self, id: u64) {
+        self.row(id).is_attached = true;
+    }
+
+    /// Records a refused connection. The peer is down until its next message.
+    pub fn note_refused(&mut self, id: u64) {
+        self.row(id).heard_at = None;
+    }
+
+    /// Records a broken connection or lost messages. The peer is down until its next message.
+    pub fn note_unreachable(&mut self, id: u64) {
+        let peer = self.row(id);
+        peer.heard_at = None;
+        peer.is_attached = false;
+        peer.is_leaderless = false;
+    }
+
+    /// Restarts [`PeerTable::stalled_ticks`].
+    pub fn reset_stall(&mut self, id: u64) {
+        self.row(id).stall = None;
+    }
+
+    fn row(&mut self, id: u64) -> &mut Peer {
+        self.rows.entry(id).or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_wal::snapshot::Meta;
+
+    use super::*;
+    use crate::fixtures::{member, new_core, settle};
+
+    /// Runs one tick on member 1, which leads. Member 3 has none of its entries.
+    fn tick(table: &mut PeerTable, ids: &[u64], now: u64) {
+        let mut core = new_core(ids, &[]);
+        core.campaign();
+        settle(&mut core, &[2]);
+        let meta = Meta::bootstrap(&Vec::from_iter(ids.iter().copied().map(member)));
+        table.tick(&core, &Members::new(1, &meta, BTreeMap::new(), false), core.last_index(), now);
+    }
+
+    #[test]
+    fn silent_member_is_down_after_timeout() {
+        let mut table = PeerTable::new(1, 10);
+        assert!(table.is_up(1, 99) && !table.is_up(2, 0), "member 2 was never heard");
+        table.note_message(2, 5);
+        assert_eq!([15, 16].map(|now| table.is_up(2, now)), [true, false]);
+        assert_eq!([35, 36].map(|now| table.was_up_within(3, 2, now)), [true, false]);
+        assert!(table.may_lead(2, 15));
+        table.note_health(2, Health { is_congested: true, ..Health::default() });
+        assert!(table.is_up(2, 15) && !table.may_lead(2, 15), "its service would respond late");
+    }
+
+    #[test]
+    fn downtime_counts_from_election_or_addition() {
+        let mut table = PeerTable::new(1, 10);
+        table.note_message(2, 5);
+        table.leader_changed();
+        tick(&mut table, &[1, 2], 100);
+        assert_eq!([1, 2, 3].map(|id| table.down_ticks(id, 150)), [0, 50, 0]);
+        tick(&mut table, &[1, 2, 3], 150);
+        assert_eq!([1, 2, 3].map(|id| table.down_ticks(id, 170)), [0, 70, 20]);
+    }
+
+    #[test]
+    fn message_between_ticks_ends_the_silence() {
+        let mut table = PeerTable::new(1, 10);
+        tick(&mut table, &[1, 2], 100);
+        table.note_message(2, 150);
+        table.note_unreachable(2);
+        tick(&mut table, &[1, 2], 151);
+        assert_eq!([150, 151, 152].map(|now| table.silent_ticks(2, now)), [0, 0, 1]);
+        assert_eq!(table.down_ticks(2, 152), 52);
+    }
+
+    /// Otherwise a member would get a snapshot as soon as it returns.
+    #[test]
+    fn downtime_does_not_count_as_a_stall() {
+        let mut table = PeerTable::new(1, 10);
+        tick(&mut table, &[1, 2, 3], 100);
+        table.note_message(3, 500);
+        tick(&mut table, &[1, 2, 3], 500);
+        tick(&mut table, &[1, 2, 3], 505);
+        assert_eq!(table.stalled_ticks(3, 505), 5);
+    }
+}

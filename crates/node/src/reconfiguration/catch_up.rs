@@ -1,0 +1,76 @@
+//! Decides when a learner has caught up, so that the leader (`changes`) may promote it.
+//!
+//! The leader measures *rounds*. In each round, the learner receives everything that was committed
+//! when the round began. The rounds get shorter, because fewer entries were written during the
+//! previous one. Once a round takes less than an election timeout, the learner has caught up (Raft
+//! dissertation, 4.2.1).
+
+use std::collections::BTreeMap;
+
+use raftkv_cluster::status::{Progress, ProgressState};
+
+use crate::core::Core;
+use crate::membership::peer_table::PeerTable;
+
+/// Election timeouts after which a round counts as stuck, for example on a full disk.
+const ROUND_TIMEOUTS_MAX: u64 = 120;
+
+/// The current round of each learner, in this leader's term.
+#[derive(Default)]
+pub struct CatchUp {
+    rounds: BTreeMap<u64, Round>,
+}
+
+struct Round {
+    /// The commit index when the round began.
+    target: u64,
+    /// The tick at which the round began.
+    since: u64,
+    /// Whether the learner has finished a round in time, and has not fallen behind since.
+    has_caught_up: bool,
+}
+
+impl CatchUp {
+    /// Forgets the members that are no longer learners.
+    pub fn retain(&mut self, learners: &[u64]) {
+        self.rounds.retain(|id, _| learners.contains(id));
+    }
+
+    /// Updates the round of learner `id`. Returns whether the learner has finished it in time.
+    pub fn advance(&mut self, id: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
+        let commit = core.status().commit;
+        let round = self.rounds.entry(id).or_insert(Round { target: commit, since: now, has_caught_up: false });
+
+        // Probing counts too: if no writes arrive, raft may keep probing a learner that has
+        // everything.
+        let has_target =
+            |progress: Progress| progress.matched >= round.target && progress.state != ProgressState::Snapshot;
+        // For a learner, `may_lead` means that it is up and not congested.
+        let is_finished = table.may_lead(id, now) && core.progress(id).is_some_and(has_target);
+        let is_in_time = now - round.since < table.timeout_ticks();
+
+        if is_finished && is_in_time {
+            round.has_caught_up = true;
+            return true;
+        }
+        if is_finished {
+            // Begin the next round.
+            round.target = commit;
+            round.since = now;
+        } else if !is_in_time {
+            round.has_caught_up = false;
+        }
+        false
+    }
+
+    /// Whether learner `id` keeps up with the log, so that an operator may promote it.
+    pub fn has_caught_up(&self, id: u64) -> bool {
+        self.rounds.get(&id).is_some_and(|round| round.has_caught_up)
+    }
+
+    /// Whether the round of learner `id` has lasted so long that it may never end.
+    pub fn is_stuck(&self, id: u64, table: &PeerTable, now: u64) -> bool {
+        let ticks_max = ROUND_TIMEOUTS_MAX * table.timeout_ticks();
+        self.rounds.get(&id).is_some_and(|round| now - round.since >= ticks_max)
+    }
+}

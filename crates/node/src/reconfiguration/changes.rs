@@ -1,0 +1,584 @@
+//! Tracks membership changes from request to commit.
+//!
+//! A client may send a change to any member, which forwards it to the leader. The leader validates
+//! and proposes one change at a time. The client gets its response once its member learns of the
+//! commit. The leader also promotes learners that have caught up.
+//!
+//! Like a write, a change is retried under the same request ID, and `attempts` decides how it may
+//! fail. A duplicate write is skipped when it is applied. But raft applies every change in the log,
+//! so the leader must recognize a duplicate change before it proposes it.
+//!
+//! A leadership transfer takes the same path, but leaves no log entry. Only the new leader confirms
+//! it, because a transfer that has begun may still fail.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raft::eraftpb::ConfState;
+use raftkv_base::blocking;
+use raftkv_channels as channel;
+use raftkv_channels::{Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
+use raftkv_transport::{ForwardError, Peers};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+use tokio::task::{JoinError, JoinSet};
+use tracing::{debug, info};
+
+use super::catch_up::CatchUp;
+use super::decision::{Decision, voters_after};
+use super::liveness_check::{Liveness, LivenessCheck};
+use crate::core::Core;
+use crate::formats::call::{Call, to_json};
+use crate::formats::logged_change::LoggedChange;
+use crate::formats::notice::Notice;
+use crate::leadership::succession::Succession;
+use crate::membership::members::Members;
+use crate::membership::peer_table::PeerTable;
+use crate::writes::attempts::Attempts;
+
+/// Maximum number of pending changes per member.
+const CHANGES_MAX: usize = 64;
+
+/// Number of applied changes that are remembered to make retries idempotent.
+const APPLIED_MAX: usize = 256;
+
+/// Ticks before a follower retries a change that the leader accepted but has not committed.
+const RETRY_TICKS: u64 = 10;
+
+/// Timeout of the *liveness check*, which tests that a quorum would be alive after a change. The
+/// forwarding member must receive a rejection before it retries, or the outcome of its request
+/// would be unknown.
+const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
+
+/// Election timeouts for which a silent learner delays the replacement of a voter. A new learner
+/// needs some time to start.
+const LEARNER_SILENCE_TIMEOUTS: u64 = 10;
+
+/// The origin of a change request.
+enum Requester {
+    /// A client of this member.
+    Client(ChangeReply),
+    /// Another member, which only needs to know whether the leader accepts the change. That member
+    /// sees the commit in its own log.
+    Member(oneshot::Sender<Bytes>),
+}
+
+/// A pending change.
+struct Waiting {
+    logged: LoggedChange,
+    requester: Requester,
+    /// The tick at which the request times out.
+    deadline: u64,
+    /// A leadership transfer that has begun also counts as an open attempt.
+    attempts: Attempts,
+    /// The earliest tick for the next forwarding attempt.
+    retry_at: u64,
+}
+
+impl Waiting {
+    /// Rejects the change, unless an earlier attempt may still take effect. In that case, returns
+    /// the change, which keeps waiting for its commit or its deadline.
+    fn reject(self, failure: ChangeFailure) -> Option<Waiting> {
+        if self.attempts.may_take_effect() {
+            debug!(%failure, "retried membership change rejected");
+            return Some(self);
+        }
+        self.requester.reject(failure);
+        None
+    }
+
+    /// Tells a forwarding member that the leader has accepted the change. Returns a local client's
+    /// change, which keeps waiting until it takes effect.
+    fn acknowledge(self) -> Option<Waiting> {
+        match self.requester {
+            Requester::Client(_) => Some(self),
+            Requester::Member(reply) => {
+                respond(reply, &LeaderResponse::Accepted);
+                None
+            }
+        }
+    }
+}
+
+/// The leader's response to a forwarded change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum LeaderResponse {
+    /// The change is in the log, or the leadership transfer has begun.
+    Accepted,
+    /// The change is already in effect. Holds the member ID.
+    Applied(u64),
+    Rejected(ChangeFailure),
+    /// The receiver is no longer the leader.
+    NotLeader,
+}
+
+/// A forwarded change and the leader's response.
+pub struct Forwarded {
+    request: RequestId,
+    response: Result<Bytes, ForwardError>,
+}
+
+/// The pending membership changes of this member.
+#[derive(Default)]
+pub struct Changes {
+    id: u64,
+    boot: u64,
+    last_counter: u64,
+    waiting: VecDeque<Waiting>,
+    /// The requested change that this leader has proposed but not applied yet.
+    in_flight: Option<RequestId>,
+    applied: AppliedChanges,
+    catch_up: CatchUp,
+    liveness_check: LivenessCheck,
+    /// The calls to the leader that have no response yet.
+    pub forwards: JoinSet<Forwarded>,
+}
+
+impl Changes {
+    /// `applied` holds the changes that were replayed at startup.
+    pub fn new(id: u64, boot: u64, applied: AppliedChanges) -> Self {
+        Changes { id, boot, applied, ..Changes::default() }
+    }
+
+    /// Accepts a change from a local client.
+    pub fn accept(&mut self, change: Change, reply: ChangeReply, deadline: u64) {
+        let logged = LoggedChange { request: self.next_request(), change };
+        self.wait(logged, Requester::Client(reply), deadline);
+    }
+
+    /// Accepts a change that another member forwards. `leads` says whether this member leads and is
+    /// not stopping.
+    pub fn accept_forwarded(
+        &mut self,
+        logged: LoggedChange,
+        reply: oneshot::Sender<Bytes>,
+        leads: bool,
+        deadline: u64,
+    ) {
+        if !leads {
+            return respond(reply, &LeaderResponse::NotLeader);
+        }
+        self.wait(logged, Requester::Member(reply), deadline);
+    }
+
+    fn next_request(&mut self) -> RequestId {
+        self.last_counter += 1;
+        RequestId { node: self.id, boot: self.boot, counter: self.last_counter }
+    }
+
+    fn wait(&mut self, logged: LoggedChange, requester: Requester, deadline: u64) {
+        if self.waiting.len() >= CHANGES_MAX {
+            return requester.reject(ChangeFailure::Rejected(Rejection::Busy));
+        }
+        self.waiting.push_back(Waiting { logged, requester, deadline, attempts: Attempts::default(), retry_at: 0 });
+    }
+
+    /// Proposes waiting changes and promotions if this member leads, or forwards changes to the
+    /// leader.
+    pub fn propose(
+        &mut self,
+        core: &mut Core,
+        members: &Members,
+        table: &PeerTable,
+        succession: &Succession,
+        peers: &dyn Peers,
+        now: u64,
+    ) {
+        if !core.is_leader() {
+            self.return_forwarded();
+            self.forward(core.status().leader, peers, now);
+            return;
+        }
+
+        // Each change gets one try. The changes that keep waiting stay in their order.
+        for _ in 0..self.waiting.len() {
+            let Some(waiting) = self.waiting.pop_front() else { return };
+            let still_waiting = self.propose_one(waiting, core, members, table, succession, now);
+            self.waiting.extend(still_waiting);
+        }
+
+        if !core.conf_state().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
+            self.promote_learner(core, members, table, now);
+        }
+    }
+
+    /// Tells the members whose changes wait here that this member no longer leads. They retry with
+    /// the next leader.
+    fn return_forwarded(&mut self) {
+        for _ in 0..self.waiting.len() {
+            let Some(waiting) = self.waiting.pop_front() else { return };
+            match waiting.requester {
+                Requester::Member(reply) => respond(reply, &LeaderResponse::NotLeader),
+                Requester::Client(_) => self.waiting.push_back(waiting),
+            }
+        }
+    }
+
+    /// Sends the changes whose next attempt is due to `leader`, which is 0 if no leader is known.
+    fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
+        for waiting in &mut self.waiting {
+            if leader == 0 || waiting.retry_at > now {
+                continue;
+            }
+            waiting.retry_at = now + RETRY_TICKS;
+            waiting.attempts.open();
+            let request = waiting.logged.request;
+            let response = peers.call(leader, to_json(&Call::Change(waiting.logged.clone())));
+            self.forwards.spawn(async move { Forwarded { request, response: response.await } });
+        }
+    }
+
+    /// Proposes a change if possible. Returns the change if it is still waiting to be proposed or
+    /// committed.
+    fn propose_one(
+        &mut self,
+        mut waiting: Waiting,
+        core: &mut Core,
+        members: &Members,
+        table: &PeerTable,
+        succession: &Succession,
+        now: u64,
+    ) -> Option<Waiting> {
+        let request = waiting.logged.request;
+        if let Some(member) = self.applied.find(request) {
+            waiting.requester.confirm(member);
+            return None;
+        }
+        if self.in_flight == Some(request) {
+            return waiting.acknowledge();
+        }
+
+        // A transfer to this member is confirmed even while another change is in flight. Otherwise
+        // two opposite transfers could keep undoing each other.
+        if waiting.logged.change == Change::Lead(self.id) && !core.is_transferring() {
+            waiting.requester.confirm(self.id);
+            return None;
+        }
+        // Another change or a leadership transfer is in progress.
+        if self.in_flight.is_some() || !core.may_change() {
+            return Some(waiting);
+        }
+
+        let decision = match self.validate(&waiting.logged, core, members, table, now) {
+            Ok(decision) => decision,
+            Err(failure) => return waiting.reject(failure),
+        };
+        if !matches!(decision, Decision::AlreadyApplied(_)) {
+            match self.check_liveness(&waiting.logged.change, core, table, now) {
+                Liveness::Majority => {}
+                Liveness::Unknown => return Some(waiting),
+                Liveness::Silent(silent) => {
+                    let change = Box::new(waiting.logged.change.clone());
+                    return waiting.reject(Conflict::NoQuorum { change, silent }.into());
+                }
+            }
+        }
+
+        match decision {
+            Decision::AlreadyApplied(member) => {
+                waiting.requester.confirm(member);
+                None
+            }
+            Decision::LeadershipTransfer(Some(to)) => {
+                if let Err(conflict) = succession.transfer_to(to, core, table, now) {
+                    return waiting.reject(conflict.into());
+                }
+                waiting.attempts.open();
+                waiting.acknowledge()
+            }
+            // The change removes this member, so the next leader must propose it.
+            Decision::LeadershipTransfer(None) => {
+                succession.transfer_to_best(core, table, now);
+                Some(waiting)
+            }
+            Decision::Propose(change) => {
+                if core.propose_change(change).is_err() {
+                    return Some(waiting);
+                }
+                info!(change = %waiting.logged.change, "membership change proposed");
+                self.in_flight = Some(request);
+                waiting.attempts.open();
+                waiting.acknowledge()
+            }
+        }
+    }
+
+    /// Validates a change against the membership, and against what this leader has observed.
+    fn validate(
+        &self,
+        logged: &LoggedChange,
+        core: &Core,
+        members: &Members,
+        table: &PeerTable,
+        now: u64,
+    ) -> Result<Decision, ChangeFailure> {
+        let decision = members.validate(logged, core.conf_state())?;
+        if let Decision::Propose(_) = decision {
+            if let Change::Join(JoinRequest { replaces: Some(old), .. }) = logged.change {
+                self.check_replacement(old, core, members, table, now)?;
+            }
+            if let Change::Promote(id) = logged.change
+                && !self.catch_up.has_caught_up(id)
+            {
+                return Err(Conflict::Behind(id).into());
+            }
+        }
+        Ok(decision)
+    }
+
+    /// Handles the leader's response to a forwarded change.
+    pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
+        let Some(Forwarded { request, response }) = blocking::outcome(done) else { return };
+        let Some(mut waiting) = self.remove(request) else {
+            return;
+        };
+
+        match response.map(|body| serde_json::from_slice(&body)) {
+            Ok(Ok(LeaderResponse::Accepted)) => {}
+            Ok(Ok(LeaderResponse::Applied(member))) => return waiting.requester.confirm(member),
+            Ok(Ok(LeaderResponse::Rejected(failure))) => {
+                waiting.attempts.close();
+                let still_waiting = waiting.reject(failure);
+                self.waiting.extend(still_waiting);
+                return;
+            }
+            Ok(Ok(LeaderResponse::NotLeader)) => {
+                waiting.attempts.close();
+                waiting.retry_at = now + 1;
+            }
+            Err(ForwardError::NotSent(why)) => {
+                debug!(why, "change not forwarded");
+                waiting.attempts.close();
+                waiting.retry_at = now + 1;
+            }
+            // The response is unreadable or lost, so the attempt stays open.
+            Ok(Err(_)) | Err(ForwardError::Unknown(_)) => waiting.retry_at = now + 1,
+        }
+        self.waiting.push_back(waiting);
+    }
+
+    /// Records an applied change and responds to its requester.
+    pub fn on_applied(&mut self, applied: &LoggedChange) {
+        self.applied.record(applied);
+        if self.in_flight == Some(applied.request) {
+            self.in_flight = None;
+        }
+        if let Some(waiting) = self.remove(applied.request) {
+            waiting.requester.confirm(applied.change.member());
+        }
+    }
+
+    /// Records that a committed change had no effect, so the next one can be proposed.
+    pub fn on_change_ignored(&mut self) {
+        self.in_flight = None;
+    }
+
+    /// Responds to the clients that requested this member's removal, and drops all other changes.
+    pub fn on_own_removal(&mut self) {
+        for Waiting { logged, requester, .. } in self.waiting.drain(..) {
+            if logged.change == Change::Remove(self.id) {
+                requester.confirm(self.id);
+            }
+        }
+    }
+
+    /// Resets the per-leader state. The previous leader's changes may or may not commit.
+    pub fn leader_changed(&mut self) {
+        self.in_flight = None;
+        self.liveness_check.leader_changed();
+        self.catch_up = CatchUp::default();
+        for waiting in &mut self.waiting {
+            waiting.retry_at = 0;
+        }
+    }
+
+    /// Fails changes that have timed out. The leader also proposes its own address and profiles.
+    pub fn tick(&mut self, core: &mut Core, members: &Members, now: u64) {
+        self.expire(now);
+        self.request_own_move(core, members, now);
+        self.propose_profile(core, members);
+    }
+
+    fn expire(&mut self, now: u64) {
+        while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
+            let waiting = self.waiting.remove(index).expect("the index is valid");
+            let failure = match waiting.attempts.failure(Rejection::NoLeader) {
+                Failure::Rejected(rejection) => ChangeFailure::Rejected(rejection),
+                Failure::Unknown => ChangeFailure::Unknown,
+            };
+            waiting.requester.reject(failure);
+        }
+    }
+
+    /// Requests that the log lists this member at its new URLs, if it is the only voter.
+    fn request_own_move(&mut self, core: &Core, members: &Members, now: u64) {
+        // With other voters, one of them must first reach this member at its new URL.
+        let is_only_voter = core.conf_state().voters == [self.id];
+        if is_only_voter
+            && self.waiting.is_empty()
+            && let Some(own) = members.pending_move()
+        {
+            // The result is ignored, because a later tick retries on failure.
+            let (reply, _) = oneshot::channel();
+            self.accept(Change::Move(own), reply, now + RETRY_TICKS);
+        }
+    }
+
+    /// Replicates the directory ID and profile of a member if the log lacks them. All members can
+    /// then detect a wiped member, even if they never connected to it.
+    fn propose_profile(&self, core: &mut Core, members: &Members) {
+        if !core.is_settled() || self.in_flight.is_some() {
+            return;
+        }
+        let Some((id, process)) = members.pending_update() else { return };
+        if let Err(error) = core.propose_notice(&Notice::Member { id, process }) {
+            debug!(%error, "cannot propose a member profile; retrying on the next tick");
+        }
+    }
+
+    /// Checks that member `old` has been silent for an election timeout, and that no earlier
+    /// replacement has left the cluster short of a voter.
+    fn check_replacement(
+        &self,
+        old: u64,
+        core: &Core,
+        members: &Members,
+        table: &PeerTable,
+        now: u64,
+    ) -> Result<(), Conflict> {
+        let is_silent = |id, timeouts| table.down_ticks(id, now) >= timeouts * table.timeout_ticks();
+        let url = members.get(old).ok_or(Conflict::NoMember(old))?.urls[0].clone();
+        if !is_silent(old, 1) {
+            return Err(Conflict::AddressInUse { url, id: old });
+        }
+
+        let ConfState { voters, learners, .. } = core.conf_state();
+        // Only a learner that will soon vote delays the replacement. That excludes one that waits
+        // for an operator, has too little memory, is silent, or is stuck.
+        let is_catching_up = |id: &&u64| {
+            !members.awaits_operator(**id)
+                && members.check_memory(**id).is_ok()
+                && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
+                && !self.catch_up.is_stuck(**id, table, now)
+        };
+        match learners.iter().find(is_catching_up) {
+            Some(learner) if voters.contains(&old) => Err(Conflict::ReplacementInProgress(*learner)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Proposes to promote the first learner that has caught up and does not wait for an operator.
+    fn promote_learner(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
+        let learners = core.conf_state().learners.clone();
+        self.catch_up.retain(&learners);
+        for id in learners {
+            let has_caught_up = self.catch_up.advance(id, core, table, now);
+            if !has_caught_up || members.awaits_operator(id) {
+                continue;
+            }
+
+            let logged = LoggedChange { request: self.next_request(), change: Change::Promote(id) };
+            let Ok(Decision::Propose(change)) = members.validate(&logged, core.conf_state()) else { continue };
+            let liveness = self.check_liveness(&logged.change, core, table, now);
+            if liveness != Liveness::Majority {
+                continue;
+            }
+            if core.propose_change(change).is_ok() {
+                info!(id, "the learner has caught up: promoting it to voter");
+                return;
+            }
+        }
+    }
+
+    /// Checks that a quorum of voters would be alive after a change.
+    fn check_liveness(&mut self, change: &Change, core: &mut Core, table: &PeerTable, now: u64) -> Liveness {
+        match voters_after(change, core.conf_state()) {
+            Some(voters) => self.liveness_check.poll(change, &voters, core, table, now, LIVENESS_TICKS),
+            None => Liveness::Majority,
+        }
+    }
+
+    fn remove(&mut self, request: RequestId) -> Option<Waiting> {
+        let index = self.waiting.iter().position(|waiting| waiting.logged.request == request)?;
+        self.waiting.remove(index)
+    }
+
+    /// Panics if a change is overdue, could be rejected although it is in the log, or is left over
+    /// from this member's time as leader.
+    pub fn check_invariants(&self, core: &Core, now: u64) {
+        if let Some(request) = self.in_flight {
+            assert!(core.is_leader(), "{request:?} is in flight on a member that does not lead");
+        }
+        for waiting in &self.waiting {
+            let request = waiting.logged.request;
+            assert!(waiting.deadline > now, "{request:?} is overdue at tick {now}");
+            match waiting.requester {
+                Requester::Member(_) => assert!(core.is_leader(), "{request:?} waits on a former leader"),
+                Requester::Client(_) if self.in_flight == Some(request) => {
+                    assert!(waiting.attempts.may_take_effect(), "{request:?} is in the log without an open attempt");
+                }
+                Requester::Client(_) => {}
+            }
+        }
+    }
+}
+
+/// The last [`APPLIED_MAX`] applied changes, oldest first. With them, a leader recognizes a retry.
+#[derive(Default)]
+pub struct AppliedChanges(VecDeque<AppliedChange>);
+
+struct AppliedChange {
+    request: RequestId,
+    /// The member that the change has affected.
+    member: u64,
+}
+
+impl AppliedChanges {
+    pub fn record(&mut self, logged: &LoggedChange) {
+        self.0.push_back(AppliedChange { request: logged.request, member: logged.change.member() });
+        if self.0.len() > APPLIED_MAX {
+            self.0.pop_front();
+        }
+    }
+
+    /// Returns the affected member if the change with this request ID was applied recently.
+    fn find(&self, request: RequestId) -> Option<u64> {
+        let applied = self.0.iter().find(|applied| applied.request == request)?;
+        Some(applied.member)
+    }
+}
+
+impl Requester {
+    fn reject(self, failure: ChangeFailure) {
+        match self {
+            Requester::Client(reply) => channel::respond(reply, Err(failure)),
+            Requester::Member(reply) => respond(reply, &LeaderResponse::Rejected(failure)),
+        }
+    }
+
+    fn confirm(self, member: u64) {
+        match self {
+            Requester::Client(reply) => channel::respond(reply, Ok(member)),
+            Requester::Member(reply) => respond(reply, &LeaderResponse::Applied(member)),
+        }
+    }
+}
+
+fn respond(reply: oneshot::Sender<Bytes>, response: &LeaderResponse) {
+    channel::respond(reply, to_json(response));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn applied_change_beyond_limit_drops_the_oldest() {
+        let mut applied = AppliedChanges::default();
+        for counter in 0..=APPLIED_MAX as u64 {
+            let request = RequestId { node: 1, boot: 1, counter };
+            applied.record(&LoggedChange { request, change: Change::Remove(2) });
+        }
+        assert_eq!((applied.0.len(), applied.0[0].request.counter), (APPLIED_MAX, 1));
+    }
+}

@@ -1,0 +1,223 @@
+//! Validates a membership change against the current members. The leader (`changes`) does so
+//! before it proposes the change. Nothing here changes any state.
+
+use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
+use raftkv_channels::{Change, ChangeFailure, Conflict, JoinRequest};
+use raftkv_cluster::{Member, PeerUrl, URLS_MAX, separation};
+
+use crate::formats::logged_change::LoggedChange;
+use crate::membership::members::Members;
+
+/// What the leader does with a valid change.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Decision {
+    /// The change is already in effect. Holds the member ID.
+    AlreadyApplied(u64),
+    /// The leader transfers leadership. With `Some`, that is the requested change. With `None`, the
+    /// change removes the leader, so any other voter must take over and propose it.
+    LeadershipTransfer(Option<u64>),
+    Propose(ConfChangeV2),
+}
+
+impl Members {
+    /// Decides what the leader does with a change. `conf_state` has the voters and learners.
+    pub fn validate(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
+        match &logged.change {
+            Change::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
+            Change::Add(member) | Change::Move(member) => self.validate_addition(member, logged, conf_state),
+            Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
+            Change::Remove(id) => Ok(self.validate_removal(*id, logged, conf_state)?),
+            Change::Promote(id) => Ok(self.validate_promotion(*id, logged, conf_state)?),
+            Change::Lead(id) => Ok(self.validate_transfer(*id, conf_state)?),
+        }
+    }
+
+    fn validate_removal(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
+        // A replaced member is already removed, but its machine may rejoin. Raft has
+        // nothing to remove, but the entry keeps the machine from rejoining.
+        if self.replaced(id).is_some() {
+            return Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, id)));
+        }
+        // Removal is idempotent, because the response to an earlier request may have been lost.
+        if self.is_removed(id) {
+            return Ok(Decision::AlreadyApplied(id));
+        }
+        if self.get(id).is_none() {
+            return Err(Conflict::NoMember(id));
+        }
+        if conf_state.voters == [id] {
+            return Err(Conflict::LastVoter(id));
+        }
+        if id == self.own_id() {
+            return Ok(Decision::LeadershipTransfer(None));
+        }
+        Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, id)))
+    }
+
+    fn validate_promotion(&self, id: u64, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, Conflict> {
+        if conf_state.voters.contains(&id) {
+            return Ok(Decision::AlreadyApplied(id));
+        }
+        if !conf_state.learners.contains(&id) {
+            return Err(Conflict::NotALearner(id));
+        }
+        if let Err(why) = self.check_memory(id) {
+            return Err(Conflict::TooSmall { id, why });
+        }
+        Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, id)))
+    }
+
+    fn validate_transfer(&self, id: u64, conf_state: &ConfState) -> Result<Decision, Conflict> {
+        if id == self.own_id() {
+            return Ok(Decision::AlreadyApplied(id));
+        }
+        if self.get(id).is_none() {
+            return Err(Conflict::NoMember(id));
+        }
+        if !conf_state.voters.contains(&id) {
+            return Err(Conflict::CannotLead(id));
+        }
+        Ok(Decision::LeadershipTransfer(Some(id)))
+    }
+
+    /// Validates a new member, or new URLs for an existing one.
+    fn validate_addition(
+        &self,
+        member: &Member,
+        logged: &LoggedChange,
+        conf_state: &ConfState,
+    ) -> Result<Decision, ChangeFailure> {
+        let id = member.id;
+        // The API checks this too, but another version may not. Such a member could not be stored
+        // in a snapshot, or no peer would connect to it.
+        if id == 0 || !(1..=URLS_MAX).contains(&member.urls.len()) {
+            let reason = format!("a member needs an ID of at least 1, and 1 to {URLS_MAX} URLs");
+            return Err(ChangeFailure::Invalid(reason));
+        }
+        if self.is_removed(id) {
+            return Err(Conflict::RemovedId(id).into());
+        }
+
+        // Machines can swap their addresses, and a replacement has the address of the old member.
+        let may_share_url = matches!(logged.change, Change::Move(_)) || logged.change.removed().is_some();
+        if !may_share_url {
+            self.check_urls_unused(member)?;
+        }
+        self.check_reachable(member)?;
+
+        // A join needs an entry even for a listed member, to record its data directory.
+        if self.get(id) == Some(member) && !matches!(logged.change, Change::Join(_)) {
+            return Ok(Decision::AlreadyApplied(id));
+        }
+        Ok(Decision::Propose(addition(logged, id, conf_state)))
+    }
+
+    /// Checks that no other member has one of the URLs of `member`.
+    fn check_urls_unused(&self, member: &Member) -> Result<(), Conflict> {
+        for other in self.iter().filter(|other| other.id != member.id) {
+            if let Some(url) = other.urls.iter().find(|url| member.urls.contains(url)) {
+                return Err(Conflict::AddressInUse { url: url.clone(), id: other.id });
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the other members can reach the URLs of `member`.
+    pub fn check_reachable(&self, member: &Member) -> Result<(), Conflict> {
+        // A cluster moves from loopback to network addresses one member at a time. So an existing
+        // member may take a network address while the others still have loopback addresses.
+        let leaves_loopback = self.get(member.id).is_some() && !member.urls.iter().all(PeerUrl::is_loopback);
+        if leaves_loopback {
+            return Ok(());
+        }
+        for other in self.iter().filter(|other| other.id != member.id) {
+            if let Some(reason) = separation(other, member) {
+                return Err(Conflict::Separated(reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Chooses the ID of a new member.
+    ///
+    /// A retry from the same data directory gets the same ID. If an operator added the member by
+    /// URL before starting it, the first directory that joins with this URL gets that ID.
+    fn validate_join(
+        &self,
+        join_request: &JoinRequest,
+        logged: &LoggedChange,
+        conf_state: &ConfState,
+    ) -> Result<Decision, ChangeFailure> {
+        if let Some(directory) = join_request.directory {
+            let newest = directory.command_format;
+            let used = self.command_format();
+            if newest < used {
+                return Err(Conflict::TooOld { newest, used }.into());
+            }
+            if let Some(id) = self.id_of_directory(directory.directory_id) {
+                let member = Member { id, urls: join_request.urls.clone() };
+                let moved = LoggedChange { change: Change::Add(member.clone()), ..logged.clone() };
+                return self.validate_addition(&member, &moved, conf_state);
+            }
+        }
+
+        let at_address: Vec<_> = self.iter().filter(|member| member.is_at(&join_request.urls)).collect();
+        let mut stays_learner = join_request.stays_learner;
+        let id = match (&at_address[..], join_request.replaces) {
+            (_, Some(old)) => {
+                let old = at_address.iter().find(|member| member.id == old).ok_or(Conflict::NoMember(old))?;
+                // Several members have the same URLs if one has moved to the address of a dead one.
+                if let Some(other) = at_address.iter().find(|other| other.urls != old.urls) {
+                    return Err(Conflict::AddressInUse { url: other.urls[0].clone(), id: other.id }.into());
+                }
+                // If the old member waited for an operator to promote it, so does the new one.
+                stays_learner |= self.awaits_operator(old.id);
+                self.unused_id(join_request.id)
+            }
+            // An operator adds the same URLs a second time.
+            ([member], None) if !self.has_started(member.id) && join_request.directory.is_none() => {
+                return Ok(Decision::AlreadyApplied(member.id));
+            }
+            // A listed member starts for the first time. It gets a voter's ID only if it asks for
+            // it.
+            ([member], None)
+                if !self.has_started(member.id)
+                    && (member.id == join_request.id || !conf_state.voters.contains(&member.id)) =>
+            {
+                member.id
+            }
+            _ => self.unused_id(join_request.id),
+        };
+
+        let chosen = LoggedChange {
+            change: Change::Join(JoinRequest { id, stays_learner, ..join_request.clone() }),
+            ..logged.clone()
+        };
+        self.validate_addition(&Member { id, urls: join_request.urls.clone() }, &chosen, conf_state)
+    }
+}
+
+/// Builds the raft change that adds a learner, or updates the URLs of an existing member.
+fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChangeV2 {
+    let is_voter = conf_state.voters.contains(&id);
+    let kind = if is_voter { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode };
+    logged.to_raft(kind, id)
+}
+
+/// Returns the voters after a change, or `None` if it does not affect them.
+pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>> {
+    let mut voters = conf_state.voters.clone();
+    match change {
+        Change::Promote(id) if voters.contains(id) => return None,
+        Change::Promote(id) => voters.push(*id),
+        Change::Remove(_) | Change::Join(_) => {
+            let removed = change.removed()?;
+            if !voters.contains(&removed) {
+                return None;
+            }
+            voters.retain(|voter| *voter != removed);
+        }
+        Change::Add(_) | Change::Move(_) | Change::Lead(_) => return None,
+    }
+    Some(voters)
+}

@@ -1,0 +1,176 @@
+//! Checks that a quorum is alive before a membership change depends on it.
+//!
+//! The leader's view can be an election timeout old, and a member may have died since. For example,
+//! member 3 of three has just died, and an operator removes member 2. The quorum would then need
+//! member 3, so no write could succeed. The leader therefore sends heartbeats first, and proceeds
+//! only if a majority of the new voters respond.
+
+use raftkv_channels::Change;
+
+use crate::core::Core;
+use crate::membership::peer_table::PeerTable;
+
+/// Runs the leader's liveness checks, one change at a time.
+#[derive(Debug, Default)]
+pub struct LivenessCheck {
+    last_number: u64,
+    current: Option<Check>,
+}
+
+#[derive(Debug)]
+struct Check {
+    change: Change,
+    /// Tags the heartbeats, so that responses to earlier ones are ignored.
+    number: u64,
+    /// The tick of the last heartbeats.
+    sent_at: Option<u64>,
+    deadline: u64,
+}
+
+/// The result of a liveness check.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// A majority has responded.
+    Majority,
+    /// Poll again after the next event.
+    Unknown,
+    /// These members did not respond in time, and there is no quorum without them.
+    Silent(Vec<u64>),
+}
+
+impl LivenessCheck {
+    /// Returns whether a majority of `voters` is alive, and sends heartbeats until that is known.
+    ///
+    /// They have `timeout` ticks to respond. Returns `Unknown` while another change is being
+    /// checked.
+    pub fn poll(
+        &mut self,
+        change: &Change,
+        voters: &[u64],
+        core: &mut Core,
+        table: &PeerTable,
+        now: u64,
+        timeout: u64,
+    ) -> Liveness {
+        // The responses to an abandoned check prove nothing about the present.
+        if self.current.as_ref().is_some_and(|check| check.deadline < now) {
+            self.current = None;
+        }
+        let check = self.current.get_or_insert_with(|| {
+            self.last_number += 1;
+            Check { change: change.clone(), number: self.last_number, sent_at: None, deadline: now + timeout }
+        });
+        if check.change != *change {
+            return Liveness::Unknown;
+        }
+
+        let own = core.status().id;
+        let is_silent = |id: &&u64| **id != own && table.get(**id).last_check != check.number;
+        let silent: Vec<u64> = voters.iter().filter(is_silent).copied().collect();
+        let alive = voters.len() - silent.len();
+        if alive > voters.len() / 2 {
+            self.current = None;
+            return Liveness::Majority;
+        }
+        if check.deadline <= now {
+            self.current = None;
+            return Liveness::Silent(silent);
+        }
+
+        // The network may lose a heartbeat, so each tick sends another one.
+        if check.sent_at != Some(now) {
+            check.sent_at = Some(now);
+            core.send_liveness_probes(check.number);
+        }
+        Liveness::Unknown
+    }
+
+    /// Cancels the check after a leader change.
+    pub fn leader_changed(&mut self) {
+        self.current = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::eraftpb::MessageType;
+
+    use super::*;
+    use crate::fixtures::{agree, new_core, settle};
+
+    const TIMEOUT: u64 = 10;
+
+    /// Returns the leader of three members. Both followers have just responded.
+    fn leader() -> Core {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        core.campaign();
+        settle(&mut core, &[2, 3]);
+        assert!(core.is_leader());
+        core
+    }
+
+    /// Polls once per tick until the check completes. Only the members in `up` respond.
+    fn poll(
+        liveness_check: &mut LivenessCheck,
+        core: &mut Core,
+        change: &Change,
+        voters: &[u64],
+        up: &[u64],
+    ) -> Liveness {
+        let mut table = PeerTable::new(1, TIMEOUT);
+        for now in 1.. {
+            let liveness = liveness_check.poll(change, voters, core, &table, now, TIMEOUT);
+            if liveness != Liveness::Unknown {
+                return liveness;
+            }
+            let heartbeats = core.handle_ready().messages.into_iter().filter(|message| up.contains(&message.to));
+            heartbeats
+                .filter_map(|heartbeat| agree(&heartbeat))
+                .for_each(|response| table.note_heartbeat_response(&response));
+        }
+        unreachable!("the check ends after {TIMEOUT} ticks")
+    }
+
+    #[test]
+    fn only_responding_members_count() {
+        let mut core = leader();
+        let mut liveness_check = LivenessCheck::default();
+        let without_two = Change::Remove(2);
+        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), Liveness::Silent(vec![3]));
+        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
+        let four = Change::Promote(4);
+        assert_eq!(poll(&mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), Liveness::Silent(vec![3, 4]));
+        assert_eq!(
+            poll(&mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
+            Liveness::Majority,
+            "it is alone"
+        );
+    }
+
+    #[test]
+    fn abandoned_check_blocks_others_until_deadline() {
+        let table = PeerTable::new(1, TIMEOUT);
+        let mut core = leader();
+        let mut liveness_check = LivenessCheck::default();
+        assert_eq!(liveness_check.poll(&Change::Remove(2), &[1, 3], &mut core, &table, 0, TIMEOUT), Liveness::Unknown);
+        let mut poll_next = |now| liveness_check.poll(&Change::Remove(3), &[1], &mut core, &table, now, TIMEOUT);
+        assert_eq!(poll_next(TIMEOUT), Liveness::Unknown);
+        assert_eq!(poll_next(TIMEOUT + 1), Liveness::Majority);
+    }
+
+    /// Member 3 responded to the heartbeats for an earlier change, and then died.
+    #[test]
+    fn response_to_earlier_check_is_ignored() {
+        let mut table = PeerTable::new(1, TIMEOUT);
+        let mut core = leader();
+        let mut liveness_check = LivenessCheck::default();
+        let change = Change::Remove(2);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 1, TIMEOUT), Liveness::Unknown);
+        let heartbeat = core.handle_ready().messages.into_iter().find(|message| message.to == 3).unwrap();
+        assert_eq!(heartbeat.get_msg_type(), MessageType::MsgHeartbeat);
+        liveness_check.leader_changed();
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 2, TIMEOUT), Liveness::Unknown);
+        table.note_heartbeat_response(&agree(&heartbeat).unwrap());
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, &table, 3, TIMEOUT), Liveness::Unknown);
+    }
+}

@@ -1,0 +1,52 @@
+//! Snapshot metadata: the log position of a snapshot, and the membership at that position.
+//!
+//! A snapshot file stores it as [`Meta`]. Raft needs only a part of it, in its own types.
+
+use raft::eraftpb::{ConfState, SnapshotMetadata};
+use raftkv_channels::WriteSnapshot;
+use raftkv_wal::snapshot::Meta;
+use tokio::sync::oneshot;
+
+use crate::commits::Commits;
+use crate::core::Core;
+use crate::membership::members::Members;
+
+/// Asks the service for its state at the published index, and adds the metadata of that index.
+///
+/// The *published* index is that of the last committed entry passed to the service.
+pub fn copy_state<A>(
+    core: &Core,
+    members: &Members,
+    commits: &mut Commits<A>,
+) -> impl Future<Output = (Meta, WriteSnapshot)> + use<A> {
+    let index = commits.published();
+    let term = core.term_at(index).expect("the last entry applied is held");
+    let log_hash = core.log_hash(index).expect("the last entry applied is held");
+    let meta = members.meta(index, term, log_hash, core.conf_state());
+    let (reply, data) = oneshot::channel();
+    commits.request_snapshot(reply);
+    async move {
+        // The service only drops the request when the process exits.
+        let Ok(data) = data.await else { return std::future::pending().await };
+        (meta, data)
+    }
+}
+
+/// Converts snapshot metadata to raft's type.
+pub fn metadata(meta: &Meta) -> SnapshotMetadata {
+    let mut metadata = SnapshotMetadata { index: meta.index, term: meta.term, ..SnapshotMetadata::default() };
+    metadata.set_conf_state(conf_state(meta));
+    metadata
+}
+
+/// Converts a snapshot's voters and learners to raft's type.
+pub fn conf_state(meta: &Meta) -> ConfState {
+    ConfState {
+        voters: meta.voters.clone(),
+        learners: meta.learners.clone(),
+        voters_outgoing: meta.voters_outgoing.clone(),
+        learners_next: meta.learners_next.clone(),
+        auto_leave: meta.auto_leave,
+        ..ConfState::default()
+    }
+}

@@ -1,0 +1,190 @@
+//! Takes, sends and installs snapshots, and compacts the log behind them.
+//!
+//! The service returns a function that serializes its state. That function runs on another thread,
+//! so writes continue. A snapshot is always of the *published* index: the last committed entry that
+//! the node has passed to the service.
+//!
+//! | file | job |
+//! |---|---|
+//! | `taking` | takes this member's own snapshots, and compacts the WAL |
+//! | `repair` | replaces corrupt files with a new snapshot |
+//! | `sending` | retries the leader's transfers |
+//! | `receiving` | installs a snapshot from the leader, or deletes it |
+//! | `tasks`, `meta` | the background tasks and the metadata that these jobs share |
+//!
+//! This file has the steps that involve several of these parts.
+
+mod meta;
+mod receiving;
+mod repair;
+pub mod retention;
+mod sending;
+mod taking;
+mod tasks;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft::eraftpb::{Message, SnapshotMetadata};
+use raftkv_base::rare_paths::count_reached;
+use raftkv_wal as wal;
+use raftkv_wal::snapshot::Snapshots;
+use tokio::task::JoinError;
+use tracing::info;
+
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub use self::meta::conf_state;
+use self::meta::copy_state;
+pub use self::meta::metadata;
+use self::receiving::Receiver;
+use self::retention::{Policy, SLOW_BYTES_MAX};
+use self::sending::Sender;
+pub use self::taking::Origin;
+use self::taking::Taker;
+pub use self::tasks::{Finished, Received};
+use self::tasks::{Taken, Tasks};
+use crate::commits::Commits;
+use crate::core::Core;
+use crate::disk::durable_log::DurableLog;
+use crate::membership::members::Members;
+use crate::membership::peer_table::PeerTable;
+
+/// Election timeouts for which a silent member counts as slow rather than down.
+const SLOW_TIMEOUTS: u64 = 10;
+
+/// The parts of the node that handle snapshots.
+pub struct Snapshotter {
+    pub taker: Taker,
+    pub sender: Sender,
+    pub receiver: Receiver,
+    tasks: Tasks,
+}
+
+impl Snapshotter {
+    pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin, tick: Duration) -> Self {
+        Snapshotter {
+            taker: Taker::new(id, origin),
+            sender: Sender::new(tick),
+            receiver: Receiver::default(),
+            tasks: Tasks::new(files),
+        }
+    }
+
+    /// Returns the limits for snapshots and for the log's memory.
+    pub fn policy(&self) -> &Policy {
+        self.taker.retention.policy()
+    }
+
+    /// Waits for the next background task to finish.
+    pub async fn done(&mut self) -> Option<Result<Finished, JoinError>> {
+        self.tasks.next().await
+    }
+
+    /// Starts a snapshot of this member's state if one is due.
+    pub fn take_if_due<A: 'static>(
+        &mut self,
+        core: &Core,
+        members: &Members,
+        commits: &mut Commits<A>,
+        wal: &DurableLog,
+        now: u64,
+    ) {
+        self.taker.take_if_due(core, members, commits, wal, &mut self.tasks, now);
+    }
+
+    /// Handles the result of [`Snapshotter::take_if_due`].
+    pub fn on_taken(&mut self, result: Result<Taken, wal::Error>, core: &Core, wal: &DurableLog, now: u64) {
+        match result {
+            Ok(taken) => {
+                let is_newest = self.taker.on_success(taken, core, wal, now);
+                if !is_newest {
+                    self.receiver.note_overtaken(taken.position);
+                }
+            }
+            Err(error) => self.taker.on_failure(&error, wal, now),
+        }
+    }
+
+    /// Copies the state for the follower to which raft's snapshot `message` is addressed.
+    ///
+    /// The follower gets the current state, not the newest file. So a leader with a full, hung or
+    /// corrupt disk can still bring it up to date.
+    pub fn copy_for<A: 'static>(
+        &mut self,
+        message: Message,
+        core: &mut Core,
+        members: &Members,
+        commits: &mut Commits<A>,
+    ) {
+        let has_begun = core.begin_snapshot_transfer(&message, commits.published());
+        if has_begun {
+            let state = copy_state(core, members, commits);
+            self.tasks.copy(state, message, self.taker.retention.file_bytes());
+        }
+    }
+
+    /// Opens a snapshot from the leader, whose file is verified and durable.
+    pub fn open(&mut self, message: Message) {
+        self.receiver.open(message, &mut self.tasks);
+    }
+
+    /// Deletes the snapshot files that were received or written, but never came into use.
+    pub fn drop_unused(&mut self, core: &Core) {
+        self.receiver.drop_unused(self.taker.retention.index(), core, &mut self.tasks);
+    }
+
+    /// Restores the membership and the service's state from the received snapshot, now durable.
+    pub fn restore<A>(
+        &mut self,
+        metadata: &SnapshotMetadata,
+        core: &mut Core,
+        members: &mut Members,
+        commits: &mut Commits<A>,
+    ) {
+        let Received { meta, size_bytes, data } = self.receiver.finish(metadata);
+        count_reached("snapshot: a received one is installed");
+        info!(index = meta.index, "snapshot installed");
+
+        members.restore(&meta);
+        core.set_log_hash(meta.index, meta.log_hash);
+        self.taker.on_installed(meta.position(), size_bytes, core);
+        self.tasks.purge(self.policy().files, meta.index);
+        commits.restore(meta.index, meta.cluster_id, data);
+    }
+
+    /// Trims the in-memory log. Each step drops entries up to an index, but only while the log
+    /// exceeds that step's size limit.
+    pub fn shrink_memory(&self, core: &mut Core, members: &Members, table: &PeerTable, published: u64, now: u64) {
+        let policy = self.policy();
+        if core.log_memory_bytes() <= policy.tail_bytes() || core.is_restoring() {
+            return;
+        }
+
+        // First drop the entries that all live followers have.
+        let replicated = slowest_follower(core, members, table, now).unwrap_or(published);
+        core.shrink(published.min(replicated), policy.tail_bytes());
+        // Then drop the entries up to the newest snapshot. A slow follower gets a snapshot instead.
+        core.shrink(self.taker.retention.index(), SLOW_BYTES_MAX);
+        // At the limit, drop any applied entry. A slow follower must wait until the writes slow
+        // down.
+        core.shrink(published, policy.memory_bytes_max);
+    }
+
+    /// Panics if the snapshots do not fit the log, or a job waits for a task that does not exist.
+    pub fn check_invariants(&self, core: &Core, published: u64) {
+        self.taker.check_invariants(published, &self.tasks);
+        self.receiver.check_invariants(core, &self.tasks);
+    }
+}
+
+/// Returns the lowest index reached by a member that was recently up or is receiving a snapshot.
+/// Returns `None` unless this member leads.
+///
+/// The entries after that snapshot must be retained, or the member would need another one.
+fn slowest_follower(core: &Core, members: &Members, table: &PeerTable, now: u64) -> Option<u64> {
+    let ids = members.iter().map(|member| member.id);
+    let followers = ids.filter(|id| table.was_up_within(SLOW_TIMEOUTS, *id, now) || core.is_sending_snapshot(*id));
+    followers.filter_map(|id| core.reached(id)).min()
+}

@@ -1,0 +1,265 @@
+//! Decides when to take a snapshot and how much log to retain, without any I/O.
+//!
+//! Three rules decide everything:
+//!
+//! 1. A snapshot is due after a number of writes or log bytes ([`Policy`]). A large state waits
+//!    until the log has grown by four times its size, to limit write amplification. It waits less
+//!    if replaying that log at startup would take too long.
+//! 2. Memory holds the log tail: [`Policy::tail_bytes`], or more while a live member needs it.
+//! 3. The disk holds what a restart needs, which is everything after the newest snapshot, and what
+//!    memory holds.
+//!
+//! The in-memory log has three size limits. Above each one, it drops more of its applied entries:
+//!
+//! | limit | default | entries dropped above it |
+//! |---|---|---|
+//! | `Policy::tail_bytes` | 8 MiB | those that all live followers have |
+//! | `SLOW_BYTES_MAX` | 256 MiB | those that the newest snapshot covers |
+//! | `Policy::memory_bytes_max` | 1 GiB | any |
+
+use raftkv_base::rare_paths::{Threshold, count_reached};
+
+use crate::core::IN_FLIGHT_BYTES_MAX;
+
+/// A state up to this size is cheap to write.
+pub const SMALL_STATE_BYTES: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 8 << 10 };
+
+/// Minimum log growth between snapshots of a larger state, unless [`Policy::log_bytes`] is lower.
+const GROWTH_BYTES_MIN: u64 = 32 << 20;
+
+/// For a larger state, a snapshot is due when the log has grown by this many times its size.
+///
+/// For example, a 1 GiB state gets a snapshot after 4 GiB of log. If many small writes would make
+/// the replay exceed [`REPLAY_MILLIS_MAX`], it gets one after 1 GiB.
+const GROWTH_FACTOR: u64 = 4;
+const REPLAY_MILLIS_MAX: u64 = 5000;
+
+/// Replay throughput per millisecond. This is half the rate measured with a release build, because
+/// the machine may be busy and the log may not be cached.
+const REPLAY_BYTES_PER_MILLI: u64 = 256 << 10;
+const REPLAY_WRITES_PER_MILLI: u64 = 500;
+
+/// Disk space is scarce if less than this is free beyond the size of two snapshots. A snapshot is
+/// then due as soon as the log has grown by the size of the state.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// Staggers large snapshots: in ID order, each member waits for an eighth more growth than the
+/// previous one. This leaves a quorum running at full speed.
+const STAGGER_STEPS: u64 = 8;
+
+/// The upper bound of `Policy::tail_bytes`.
+const TAIL_BYTES_MAX: u64 = 64 << 20;
+
+/// The size above which the in-memory log drops the entries that a snapshot covers, even if a slow
+/// member needs them. That member then gets a snapshot.
+pub const SLOW_BYTES_MAX: u64 = 256 << 20;
+
+/// When a member takes snapshots, and how many it keeps.
+///
+/// A snapshot is due as soon as either threshold is reached. To limit write amplification, a state
+/// above 1 MiB also waits until the log has grown by at least the size of the last snapshot, and
+/// usually by four times as much.
+#[derive(Debug, Clone)]
+pub struct Policy {
+    /// Number of writes after which a snapshot is due. The default is 10,000.
+    pub writes: u64,
+    /// Log growth in bytes after which a snapshot is due. The default is 64 MiB.
+    pub log_bytes: u64,
+    /// Number of snapshot files to keep. The default is 2.
+    pub files: usize,
+    /// Limit for the log entries in memory, at least 8 MiB. The default is 1 GiB.
+    ///
+    /// A follower that needs more gets a snapshot. Writes are rejected while more than this limit
+    /// or 64 MiB, whichever is lower, is waiting to be applied.
+    pub memory_bytes_max: u64,
+}
+
+impl Default for Policy {
+    fn default() -> Self {
+        Policy { writes: 10_000, log_bytes: 64 << 20, files: 2, memory_bytes_max: 1 << 30 }
+    }
+}
+
+impl Policy {
+    /// Returns the limit on the writes that a member has accepted, and not yet stored and applied.
+    pub fn in_flight_bytes_max(&self) -> u64 {
+        self.memory_bytes_max.min(IN_FLIGHT_BYTES_MAX)
+    }
+
+    /// Returns the bytes of log kept in memory for members that are briefly offline: an eighth of
+    /// the growth that makes a snapshot due, within the limits.
+    pub fn tail_bytes(&self) -> u64 {
+        (self.log_bytes / 8).min(TAIL_BYTES_MAX).min(self.memory_bytes_max)
+    }
+
+    /// Returns the peak size of the log entries and the snapshots on a disk that is short of space.
+    ///
+    /// The peak is just before a compaction. The disk then holds the entries since the previous
+    /// snapshot, those in memory before it, the old snapshots and the new one.
+    pub fn disk_bytes_max(&self, state_bytes: u64) -> u64 {
+        // The last member to take a staggered snapshot waits for up to twice the size of the state.
+        self.log_bytes.max(2 * state_bytes) + self.tail_bytes() + (self.files as u64 + 1) * state_bytes
+    }
+}
+
+/// An amount of log growth. Totals count from the snapshot that was loaded at startup.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Growth {
+    pub writes: u64,
+    pub bytes: u64,
+}
+
+impl Growth {
+    /// Estimates the time to replay this much log at startup.
+    fn replay_millis(self) -> u64 {
+        self.bytes / REPLAY_BYTES_PER_MILLI + self.writes / REPLAY_WRITES_PER_MILLI
+    }
+}
+
+/// Tracks log growth since the last snapshot.
+#[derive(Debug)]
+pub struct Retention {
+    policy: Policy,
+    /// Index and file size of the last snapshot. The size is 0 if there is no file.
+    index: u64,
+    file_bytes: u64,
+    /// The log growth that the snapshot covers.
+    log: Growth,
+    /// The free space on the disk.
+    pub free_bytes: u64,
+}
+
+impl Retention {
+    /// Continues from the snapshot at `index`.
+    pub fn new(policy: Policy, index: u64, file_bytes: u64) -> Self {
+        Retention { policy, index, file_bytes, log: Growth::default(), free_bytes: u64::MAX }
+    }
+
+    pub fn policy(&self) -> &Policy {
+        &self.policy
+    }
+
+    /// Returns the index of the last snapshot.
+    pub fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Returns the size of the last snapshot, or 0 if it has no file.
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// Whether a snapshot is due. `members_before` counts the members with lower IDs.
+    pub fn is_due(&self, log: Growth, members_before: impl FnOnce() -> u64) -> bool {
+        let new = Growth { writes: log.writes - self.log.writes, bytes: log.bytes - self.log.bytes };
+        let is_due = new.writes >= self.policy.writes || new.bytes >= self.policy.log_bytes;
+        is_due && (self.file_bytes <= SMALL_STATE_BYTES.get() || self.has_grown_enough(new, members_before()))
+    }
+
+    /// Whether the log has grown enough for a snapshot of a large state.
+    fn has_grown_enough(&self, new: Growth, members_before: u64) -> bool {
+        count_reached("snapshot: a large state waits for the log to grow");
+        // Each member with a lower ID makes the growth count for less. With two of them, it counts
+        // for 8/10, so this member needs 10/8 as much.
+        let steps = STAGGER_STEPS + members_before.min(STAGGER_STEPS);
+        let staggered = |amount: u64| amount * STAGGER_STEPS / steps;
+        let new = Growth { writes: staggered(new.writes), bytes: staggered(new.bytes) };
+
+        let bytes_min = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(self.file_bytes);
+        let is_long = new.bytes >= GROWTH_FACTOR * self.file_bytes || new.replay_millis() >= REPLAY_MILLIS_MAX;
+        // If the log kept growing, a snapshot might no longer fit.
+        let is_scarce = self.free_bytes < 2 * self.file_bytes + FREE_BYTES_MIN;
+        new.bytes >= bytes_min && (is_long || is_scarce)
+    }
+
+    /// Records a completed snapshot. `log` is the growth that it covers.
+    pub fn on_snapshot(&mut self, index: u64, file_bytes: u64, log: Growth) {
+        self.index = index;
+        self.file_bytes = file_bytes;
+        self.log = log;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn retention(file_bytes: u64) -> Retention {
+        let policy = Policy { writes: 100, log_bytes: 64 * MIB, ..Policy::default() };
+        let mut retention = Retention::new(policy, 7, 0);
+        retention.on_snapshot(9, file_bytes, Growth { writes: 1000, bytes: 10 * MIB });
+        retention
+    }
+
+    fn is_due(retention: &Retention, writes: u64, mebibytes: u64, turn: u64) -> bool {
+        let log = Growth { writes: 1000 + writes, bytes: (10 + mebibytes) * MIB };
+        retention.is_due(log, || turn)
+    }
+
+    #[test]
+    fn snapshot_is_due_by_writes_or_bytes() {
+        let small = retention(MIB);
+        assert!(!is_due(&small, 99, 63, 0));
+        assert!(is_due(&small, 100, 0, 0) && is_due(&small, 0, 64, 0));
+    }
+
+    #[test]
+    fn large_state_waits_for_fourfold_log_growth() {
+        let medium = retention(2 * MIB);
+        let large = retention(200 * MIB);
+        assert!(!is_due(&medium, 100, 31, 0) && is_due(&medium, 100, 32, 0));
+        assert!(!is_due(&large, 100, 799, 0) && is_due(&large, 100, 800, 0));
+    }
+
+    /// Small writes take longer to replay than the same number of bytes in large ones.
+    #[test]
+    fn slow_replay_makes_snapshot_due_earlier() {
+        let writes_max = REPLAY_MILLIS_MAX * REPLAY_WRITES_PER_MILLI;
+        let mebibytes_max = REPLAY_MILLIS_MAX * REPLAY_BYTES_PER_MILLI / MIB;
+        let large = retention(600 * MIB);
+        assert!(!is_due(&large, 100, mebibytes_max - 1, 0) && is_due(&large, 100, mebibytes_max, 0));
+        assert!(is_due(&large, writes_max, 600, 0));
+        assert!(!is_due(&large, writes_max, 599, 0), "the state itself takes a start as long");
+    }
+
+    /// The log needs the space, and a full disk rejects writes.
+    #[test]
+    fn snapshot_is_due_earlier_if_disk_space_is_scarce() {
+        let mut large = retention(200 * MIB);
+        for (free_mebibytes, mebibytes) in [(655, 200), (656, 800)] {
+            large.free_bytes = free_mebibytes * MIB;
+            assert!(!is_due(&large, 100, mebibytes - 1, 0) && is_due(&large, 100, mebibytes, 0));
+        }
+    }
+
+    #[test]
+    fn large_snapshots_are_staggered() {
+        let large = retention(200 * MIB);
+        for (turn, mebibytes) in [(0, 800), (1, 900), (2, 1000), (8, 1600), (9, 1600)] {
+            assert!(!is_due(&large, 100, mebibytes - 1, turn) && is_due(&large, 100, mebibytes, turn), "{turn}");
+        }
+    }
+
+    /// After a restart, log growth counts from the snapshot.
+    #[test]
+    fn restart_continues_the_growth_of_the_log() {
+        let policy = |writes| Policy { writes, ..Policy::default() };
+        let due = |policy, file_bytes, writes, bytes| {
+            let retention = Retention::new(policy, 7, file_bytes);
+            retention.is_due(Growth { writes, bytes }, || 0)
+        };
+        assert!(!due(policy(100), 0, 99, 0) && due(policy(100), 0, 100, 0));
+        assert!(due(policy(99), 0, 99, 0), "the operator has lowered the limit");
+        assert!(!due(policy(100), 200 * MIB, 100, 800 * MIB - 1) && due(policy(100), 200 * MIB, 100, 800 * MIB));
+    }
+
+    #[test]
+    fn memory_holds_an_eighth_of_the_log_limit() {
+        for (log_mib, memory_mib) in [(64, 8), (512, 64), (4096, 64)] {
+            let policy = Policy { log_bytes: log_mib * MIB, ..Policy::default() };
+            assert_eq!(policy.tail_bytes(), memory_mib * MIB);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The leader's side of snapshot transfers: retries, and snapshots for stuck followers.
+//!
+//! Raft asks for a transfer when a follower needs an entry that is no longer in memory. It then
+//! sends that follower no entries until the node reports how the transfer has ended.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raftkv_base::Backoff;
+use raftkv_base::rare_paths::count_reached;
+use tracing::info;
+
+use crate::core::Core;
+use crate::membership::members::Members;
+use crate::membership::peer_table::PeerTable;
+use crate::timer::ticks;
+
+/// Election timeouts after which a live member that accepts no entries gets a snapshot instead.
+const STUCK_TIMEOUTS: u64 = 30;
+
+/// Backoff after a failed transfer.
+const RETRY_TICKS_MIN: u32 = 5;
+const RETRY_TICKS_MAX: u32 = 50;
+
+/// Reports the results of transfers to raft.
+pub struct Sender {
+    tick: Duration,
+    /// The followers whose last transfer failed.
+    pub(super) failed: BTreeMap<u64, FailedTransfers>,
+}
+
+/// Consecutive failed transfers to a follower.
+pub(super) struct FailedTransfers {
+    backoff: Backoff,
+    /// The tick at which raft learns of the last failure.
+    pub report_at: u64,
+}
+
+impl Sender {
+    pub(super) fn new(tick: Duration) -> Self {
+        Sender { tick, failed: BTreeMap::new() }
+    }
+
+    /// Handles the result of a transfer. Raft retries as soon as it learns of a failure, so
+    /// failures are reported after a backoff.
+    pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: u64) {
+        if delivered {
+            self.failed.remove(&peer);
+            core.report_snapshot(peer, delivered);
+            return;
+        }
+
+        count_reached("snapshot: a transfer fails");
+        let backoff = Backoff::new(RETRY_TICKS_MIN * self.tick, RETRY_TICKS_MAX * self.tick);
+        let failed = self.failed.entry(peer).or_insert(FailedTransfers { backoff, report_at: now });
+        failed.report_at = now + ticks(failed.backoff.next_delay(), self.tick);
+    }
+
+    /// Retries the transfers whose backoff ends now, and starts transfers to stuck followers.
+    pub fn tick(&self, core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
+        for (peer, failed) in &self.failed {
+            if failed.report_at == now {
+                // `false` reports a failed transfer, which makes raft retry.
+                core.report_snapshot(*peer, false);
+            }
+        }
+        snapshot_stuck_members(core, members, table, now);
+    }
+}
+
+/// Makes raft send a snapshot to each member that is up but accepts no entries.
+///
+/// The disk of such a member may be full, and deletions may since have shrunk the state enough for
+/// a snapshot to fit.
+fn snapshot_stuck_members(core: &mut Core, members: &Members, table: &mut PeerTable, now: u64) {
+    for id in members.iter().map(|member| member.id) {
+        let is_stuck = table.stalled_ticks(id, now) >= STUCK_TIMEOUTS * table.timeout_ticks();
+        // A stuck member still responds to empty appends. A member that does not respond is
+        // merely behind a slow link.
+        let responds = now - table.get(id).append_response_at <= table.timeout_ticks();
+        if is_stuck
+            && responds
+            && let Some(reached) = core.reached(id)
+        {
+            info!(member = id, "the member is not accepting entries: sending a snapshot");
+            // Drop all entries from memory up to the one that the member needs next (a size limit
+            // of 0). Raft can then only send a snapshot.
+            core.shrink(reached + 1, 0);
+            table.reset_stall(id);
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Takes this member's own snapshots, one at a time, and compacts the WAL behind them.
+//!
+//! A snapshot starts for one of four reasons:
+//!
+//! - The log has grown enough, as [`Retention`] decides.
+//! - The disk is full, and the state may have shrunk. The snapshot replaces all older files.
+//! - A [`Repair`] needs it. This snapshot also replaces all older files.
+//! - The last attempt failed.
+//!
+//! An entry is *published* once the node has passed it to the service. Times are in ticks.
+
+use raftkv_base::rare_paths::count_reached;
+use raftkv_cluster::status::SnapshotStatus;
+use raftkv_cluster::{BOOTSTRAP, LogPosition};
+use raftkv_wal as wal;
+use tracing::{info, warn};
+
+use super::meta::copy_state;
+use super::repair::Repair;
+use super::retention::{Growth, Retention};
+use super::tasks::{Taken, Tasks};
+use crate::commits::Commits;
+use crate::core::Core;
+use crate::disk::durable_log::DurableLog;
+use crate::membership::members::Members;
+
+/// Ticks before a failed snapshot is retried. On a full disk, a write that frees space also
+/// triggers a retry.
+const RETRY_TICKS: u64 = 100;
+
+/// On a full disk, snapshots are `FULL_TICKS` plus `FULL_FACTOR` times their duration apart.
+/// Otherwise every deletion could trigger one.
+const FULL_TICKS: u64 = 10;
+const FULL_FACTOR: u64 = 10;
+
+/// This member's newest snapshot, and the attempt to take the next one.
+pub struct Taker {
+    id: u64,
+    pub(super) retention: Retention,
+    /// The position of the snapshot that a restart would load.
+    newest: LogPosition,
+    /// Index of the last entry compacted on disk.
+    log_base: u64,
+    /// Writes replayed or published since startup.
+    writes: u64,
+    /// Size of the log after the last snapshot, as of startup.
+    pub(super) recovered_bytes: u64,
+
+    pub(super) running: Option<Attempt>,
+    /// No attempt starts before this tick.
+    not_before: u64,
+    /// The tick at which a failed attempt is retried, even if no snapshot is due otherwise.
+    pub(super) retry_at: Option<u64>,
+    /// Why the last attempt failed.
+    error: Option<String>,
+    /// Whether the state may have shrunk since the last attempt.
+    may_free_space: bool,
+    pub repair: Repair,
+}
+
+/// A snapshot that is being written.
+#[derive(Default)]
+pub(super) struct Attempt {
+    /// The log growth that the snapshot covers.
+    growth: Growth,
+    started_at: u64,
+}
+
+/// The snapshot and log state at startup.
+pub struct Origin {
+    pub retention: Retention,
+    /// The position of the restored snapshot.
+    pub newest: LogPosition,
+    /// Log growth since the restored snapshot. Only applied writes count.
+    pub log: Growth,
+    /// The index of the last entry before the log.
+    pub log_base: u64,
+}
+
+impl Taker {
+    pub(super) fn new(id: u64, origin: Origin) -> Self {
+        Taker {
+            id,
+            retention: origin.retention,
+            newest: origin.newest,
+            log_base: origin.log_base,
+            writes: origin.log.writes,
+            recovered_bytes: origin.log.bytes,
+            running: None,
+            not_before: 0,
+            retry_at: None,
+            error: None,
+            may_free_space: true,
+            repair: Repair::NotNeeded,
+        }
+    }
+
+    pub fn status(&self) -> SnapshotStatus {
+        let has_snapshot = self.newest.index > BOOTSTRAP.index;
+        let index = if has_snapshot { self.newest.index } else { 0 };
+        SnapshotStatus { index, log_from: self.log_base + 1, error: self.error.clone() }
+    }
+
+    /// Returns the snapshot that a restart would load, or `None` while a repair replaces it.
+    pub fn snapshot_to_verify(&self) -> Option<LogPosition> {
+        let is_being_replaced = self.repair.is_pending() && self.running.is_some();
+        if is_being_replaced { None } else { Some(self.newest) }
+    }
+
+    /// Counts committed writes toward the next snapshot.
+    pub fn count_published(&mut self, writes: u64) {
+        self.writes += writes;
+    }
+
+    /// Records that a write on a full disk may have shrunk the state.
+    pub fn note_free_space(&mut self) {
+        self.may_free_space = true;
+    }
+
+    fn log_growth(&self, core: &Core) -> Growth {
+        Growth { writes: self.writes, bytes: self.recovered_bytes + core.appended_bytes() }
+    }
+
+    /// Starts a snapshot at the published index if one is due.
+    pub(super) fn take_if_due<A: 'static>(
+        &mut self,
+        core: &Core,
+        members: &Members,
+        commits: &mut Commits<A>,
+        wal: &DurableLog,
+        tasks: &mut Tasks,
+        now: u64,
+    ) {
+        // The flag stays set while there is room, so that a disk that fills up gets one attempt.
+        if !wal.is_full() {
+            self.may_free_space = true;
+        }
+        // While a received snapshot is being made durable, raft is ahead of what is published.
+        if core.is_restoring() || self.running.is_some() || self.not_before > now {
+            return;
+        }
+
+        // Compacting the log up to the last snapshot may free enough space.
+        if wal.is_full() && self.log_base < self.newest.index {
+            count_reached("snapshot: a full log is compacted first");
+            self.compact(self.newest, wal);
+            self.not_before = now + FULL_TICKS;
+            return;
+        }
+
+        let index = commits.published();
+        let is_repair = self.repair.is_completed_by(index, core);
+        if index <= self.newest.index && !is_repair {
+            return;
+        }
+        self.retention.free_bytes = wal.free_bytes();
+        let is_retry = self.retry_at.is_some_and(|retry_at| retry_at <= now);
+        if !self.is_due(core, members, wal) && !is_repair && !is_retry {
+            return;
+        }
+
+        self.may_free_space = false;
+        self.retry_at = None;
+        self.running = Some(Attempt { growth: self.log_growth(core), started_at: now });
+        // Files older than the previous snapshot are purged before the write, to make room. During a
+        // repair that snapshot may be corrupt, so index 0 keeps all files until the new one is durable.
+        let previous_index = if self.repair.is_pending() { 0 } else { self.newest.index };
+        let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
+        tasks.take(copy_state(core, members, commits), previous_index, keep);
+    }
+
+    /// Whether a full disk or the growth of the log calls for a snapshot.
+    fn is_due(&self, core: &Core, members: &Members, wal: &DurableLog) -> bool {
+        if wal.is_full() {
+            return self.may_free_space;
+        }
+        // The members take large snapshots one after another, in the order of their IDs.
+        let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
+        self.retention.is_due(self.log_growth(core), members_before)
+    }
+
+    /// Makes the snapshot that was just written the newest one, and compacts the WAL.
+    ///
+    /// Returns false if the snapshot is obsolete, because the leader has sent a newer one
+    /// meanwhile.
+    pub(super) fn on_success(&mut self, taken: Taken, core: &Core, wal: &DurableLog, now: u64) -> bool {
+        let Taken { position, size_bytes } = taken;
+        let attempt = self.running.take().expect("a snapshot was being taken");
+        info!(index = position.index, bytes = size_bytes, "snapshot taken");
+        self.error = None;
+        if wal.is_full() {
+            self.not_before = now + FULL_TICKS + attempt.pause_ticks(now);
+        }
+
+        if core.is_restoring() || position.index < self.newest.index {
+            return false;
+        }
+        self.retention.on_snapshot(position.index, size_bytes, attempt.growth);
+        self.newest = position;
+
+        if self.repair.is_completed_by(position.index, core) {
+            self.repair = Repair::NotNeeded;
+            self.compact(position, wal);
+        } else if wal.is_full() {
+            self.compact(position, wal);
+        } else {
+            // The entries in memory stay on disk too, for slow followers after a restart.
+            self.compact(position.min(core.compacted_to()), wal);
+        }
+        true
+    }
+
+    /// Schedules the retry of a snapshot that could not be written.
+    pub(super) fn on_failure(&mut self, error: &wal::Error, wal: &DurableLog, now: u64) {
+        let attempt = self.running.take().expect("a snapshot was being taken");
+        count_reached("snapshot: writing it fails");
+        if self.error.is_none() {
+            warn!(%error, "cannot take a snapshot or purge old ones: the log grows until the next attempt");
+        }
+        self.error = Some(error.to_string());
+
+        let pause_ticks = attempt.pause_ticks(now);
+        let is_full = wal.is_full() || error.is_disk_full();
+        self.not_before = if is_full { now + FULL_TICKS + pause_ticks } else { now + RETRY_TICKS };
+        self.retry_at = Some(now + RETRY_TICKS + pause_ticks);
+    }
+
+    /// Records that a snapshot from the leader has replaced the whole log.
+    pub(super) fn on_installed(&mut self, position: LogPosition, size_bytes: u64, core: &Core) {
+        self.retention.on_snapshot(position.index, size_bytes, self.log_growth(core));
+        self.newest = position;
+        self.log_base = position.index;
+    }
+
+    /// Drops the entries up to `position` from the WAL, if it still has any of them.
+    fn compact(&mut self, position: LogPosition, wal: &DurableLog) {
+        if position.index > self.log_base {
+            wal.compact(position.index, position.term);
+            self.log_base = position.index;
+        }
+    }
+
+    /// Panics unless a restart could load the newest snapshot and continue with the WAL.
+    pub(super) fn check_invariants(&self, published: u64, tasks: &Tasks) {
+        let newest = self.newest.index;
+        assert!(self.log_base <= newest, "the WAL is compacted to {}, beyond snapshot {newest}", self.log_base);
+        assert!(newest <= published, "snapshot {newest} is ahead of the published entry {published}");
+        assert_eq!(self.retention.index(), newest, "the snapshot from which log growth counts");
+        assert!(self.running.is_none() || tasks.count() > 0, "no task writes the snapshot in progress");
+    }
+}
+
+impl Attempt {
+    /// Returns the extra pause after an attempt that ends now. It grows with the attempt's
+    /// duration.
+    fn pause_ticks(&self, now: u64) -> u64 {
+        FULL_FACTOR * (now - self.started_at)
+    }
+}

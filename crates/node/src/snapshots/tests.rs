@@ -1,0 +1,202 @@
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use raft::eraftpb::{Entry, HardState};
+use raftkv_channels as channel;
+use raftkv_cluster::{BOOTSTRAP, Member, PeerUrl};
+use raftkv_wal::FreeSpace;
+use raftkv_wal::disk::DiskError;
+use raftkv_wal::disk_memory::MemoryDisk;
+use raftkv_wal::snapshot::Meta;
+use raftkv_wal::writer::Event;
+
+use super::retention::{Growth, Retention};
+use super::taking::Attempt;
+use super::*;
+use crate::core::{Start, bootstrap};
+use crate::fixtures::{new_core, new_log, settle};
+
+/// Returns the snapshotter of member `id`, whose last snapshot has this index and size.
+fn new_snapshotter(id: u64, index: u64, file_bytes: u64) -> Snapshotter {
+    let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
+    let retention = Retention::new(Policy::default(), index, file_bytes);
+    let newest = meta_at(index).position();
+    let origin = Origin { retention, newest, log: Growth::default(), log_base: 1 };
+    Snapshotter::new(id, Arc::new(files), origin, Duration::from_millis(100))
+}
+
+/// Returns the metadata of a snapshot with members 1 to 3.
+fn meta_at(index: u64) -> Meta {
+    let url = PeerUrl::parse("http://a:1").unwrap();
+    let members: Vec<Member> = (1..=3).map(|id| Member { id, urls: vec![url.clone()] }).collect();
+    Meta { index, ..Meta::bootstrap(&members) }
+}
+
+/// Returns the first tick from `now` on at which a snapshot of entry 72 starts.
+fn next_start(snapshotter: &mut Snapshotter, core: &Core, wal: &DurableLog, now: u64) -> Option<u64> {
+    let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
+    let mut commits = Commits::<()>::new(channel::commit_channel().0, 72);
+    (now..now + 200).find(|tick| {
+        snapshotter.take_if_due(core, &members, &mut commits, wal, *tick);
+        snapshotter.taker.running.is_some()
+    })
+}
+
+/// Returns the leader of members 1 to 3, whose log has 70 entries of 4 MiB. Member 3 is up, and
+/// has none of them.
+fn leader() -> Core {
+    let data = bytes::Bytes::from(vec![7; 4 << 20]);
+    let entry = |index| Entry { index, term: 1, data: data.clone(), ..Entry::default() };
+    let mut core = Core::new(Start {
+        id: 1,
+        base: BOOTSTRAP,
+        applied: SnapshotMetadata { index: 71, ..bootstrap(&[1, 2, 3], &[]) },
+        hard_state: HardState { term: 1, commit: 71, ..HardState::default() },
+        entries: (2..=71).map(entry).collect(),
+        election_ticks: 10,
+        seed: 7,
+        message_bytes_max: 1 << 20,
+    });
+    core.campaign();
+    settle(&mut core, &[2]);
+    assert!(core.is_leader());
+    core
+}
+
+/// Retention for a slow member is bounded. Entries after the newest snapshot always stay, or
+/// the member could never catch up.
+#[test]
+fn slow_member_holds_256_mib_of_log_at_most() {
+    let members = Members::new(1, &meta_at(1), BTreeMap::new(), false);
+    let mut table = PeerTable::new(1, 10);
+    table.note_message(3, 0);
+    for (snapshot, dropped) in [(30, 8), (5, 5)] {
+        let snapshotter = new_snapshotter(1, snapshot, 0);
+        let mut core = leader();
+        snapshotter.shrink_memory(&mut core, &members, &table, 72, 100);
+        assert_eq!(core.compacted_to().index, dropped, "the newest snapshot is at {snapshot}");
+        snapshotter.shrink_memory(&mut core, &members, &table, 72, 101);
+        assert_eq!(core.compacted_to().index, 70, "member 3 is gone");
+    }
+}
+
+#[test]
+fn delivered_snapshot_resets_backoff() {
+    let mut snapshotter = new_snapshotter(1, 5, 0);
+    let mut core = leader();
+    for start in [100, 200] {
+        snapshotter.sender.on_sent(3, false, &mut core, start);
+        snapshotter.sender.on_sent(3, false, &mut core, start + 9);
+        assert_eq!(snapshotter.sender.failed[&3].report_at, start + 19);
+        snapshotter.sender.on_sent(3, true, &mut core, start + 20);
+        assert!(snapshotter.sender.failed.is_empty());
+    }
+}
+
+/// The attempt runs from tick 4 to tick 7, which adds a pause of 30 ticks.
+#[tokio::test]
+async fn failed_snapshot_is_retried_after_a_pause() {
+    let mut core = leader();
+    for (free_space, is_due, expected) in [
+        (FreeSpace::Ok, false, 137),
+        (FreeSpace::Ok, true, 107),
+        (FreeSpace::Full, false, 137),
+        (FreeSpace::Full, true, 47),
+    ] {
+        let (mut wal, _disk) = new_log(16 << 10, 100);
+        wal.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
+        let mut snapshotter = new_snapshotter(1, 1, 0);
+        snapshotter.taker.retry_at = Some(4);
+        assert_eq!(next_start(&mut snapshotter, &core, &wal, 4), Some(4));
+        let error = DiskError { operation: "write", path: "/data".into(), source: io::Error::other("bad sector") };
+        snapshotter.on_taken(Err(error.into()), &core, &wal, 7);
+        assert!(snapshotter.taker.status().error.is_some());
+        if is_due {
+            snapshotter.taker.count_published(Policy::default().writes);
+            snapshotter.taker.note_free_space();
+        }
+        assert_eq!(next_start(&mut snapshotter, &core, &wal, 7), Some(expected), "{free_space:?}, due: {is_due}");
+    }
+}
+
+#[tokio::test]
+async fn full_log_is_compacted_before_next_snapshot() {
+    let ((mut wal, _disk), mut core) = (new_log(16 << 10, 100), leader());
+    let mut snapshotter = new_snapshotter(1, 1, 0);
+    snapshotter.taker.retry_at = Some(0);
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), Some(0));
+    snapshotter.on_taken(Ok(Taken { position: meta_at(30).position(), size_bytes: 100 }), &core, &wal, 0);
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None);
+    assert_eq!(snapshotter.taker.status().log_from, 2);
+    wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+    assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(210));
+    assert_eq!(snapshotter.taker.status().log_from, 31);
+}
+
+#[tokio::test]
+async fn large_snapshots_are_staggered_by_member_id() {
+    let ((wal, _disk), core) = (new_log(16 << 10, 100), leader());
+    for (id, due_mib) in [(1, 32), (2, 36), (3, 40)] {
+        let mut snapshotter = new_snapshotter(id, 1, 2 << 20);
+        snapshotter.taker.count_published(Policy::default().writes);
+        snapshotter.taker.recovered_bytes = (due_mib << 20) - core.appended_bytes() - 1;
+        assert_eq!(next_start(&mut snapshotter, &core, &wal, 0), None, "member {id}");
+        snapshotter.taker.recovered_bytes += 1;
+        assert_eq!(next_start(&mut snapshotter, &core, &wal, 200), Some(200), "member {id}");
+    }
+}
+
+#[test]
+fn own_snapshot_does_not_replace_a_newer_one() {
+    let ((wal, _disk), core) = (new_log(16 << 10, 100), new_core(&[1], &[]));
+    let mut snapshotter = new_snapshotter(1, 30, 0);
+    snapshotter.taker.running = Some(Attempt::default());
+    snapshotter.on_taken(Ok(Taken { position: meta_at(29).position(), size_bytes: 100 }), &core, &wal, 0);
+    assert_eq!(snapshotter.taker.status().index, 30);
+}
+
+#[test]
+fn received_snapshot_must_match_its_message() {
+    let received = Received { meta: Box::new(meta_at(5)), size_bytes: 0, data: Box::new(io::empty()) };
+    let is_match = |meta: &Meta| {
+        let mut message = Message::default();
+        message.mut_snapshot().set_metadata(metadata(meta));
+        received.matches(&message)
+    };
+    assert!(is_match(&meta_at(5)));
+    for other in [
+        meta_at(6),
+        Meta { term: 9, ..meta_at(5) },
+        Meta { voters: vec![1], ..meta_at(5) },
+        Meta { learners: vec![4], ..meta_at(5) },
+        Meta { voters_outgoing: vec![4], ..meta_at(5) },
+        Meta { learners_next: vec![4], ..meta_at(5) },
+        Meta { auto_leave: true, ..meta_at(5) },
+    ] {
+        assert!(!is_match(&other), "{other:?}");
+    }
+}
+
+#[tokio::test]
+async fn snapshot_is_not_opened_during_a_removal() {
+    let mut snapshotter = new_snapshotter(1, 1, 0);
+    let mut message = Message::default();
+    message.mut_snapshot().set_metadata(metadata(&meta_at(5)));
+    for _ in 0..2 {
+        snapshotter.open(message.clone());
+        assert!(matches!(snapshotter.done().await, Some(Ok(Finished::Opened(..)))));
+        snapshotter.receiver.install(Received {
+            meta: Box::new(meta_at(5)),
+            size_bytes: 0,
+            data: Box::new(io::empty()),
+        });
+        assert!(snapshotter.receiver.is_installing());
+        snapshotter.drop_unused(&new_core(&[1], &[]));
+        assert!(!snapshotter.receiver.is_installing());
+        snapshotter.open(message.clone());
+        assert!(matches!(snapshotter.done().await, Some(Ok(Finished::Removed(_)))));
+        assert!(snapshotter.done().await.is_none());
+        snapshotter.receiver.on_removed();
+    }
+}

@@ -1,0 +1,518 @@
+//! Tracks the pending writes of this node's clients.
+//!
+//! Each write has exactly one outcome:
+//!
+//! - *applied*, when its entry is committed
+//! - *rejected*, when it definitely reached no log
+//! - *unknown*, when its deadline passes and it may be in a log
+//!
+//! Until then, the node retries each failed attempt under the same request ID. A write may appear
+//! in the log more than once, and every member skips the duplicates. Times are in ticks.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use raftkv_channels as channel;
+use raftkv_channels::{Failure, Rejection, RequestId, Responder};
+
+use super::attempts::Attempts;
+
+/// Maximum number of pending writes. Further writes are rejected as busy.
+const WRITES_MAX: usize = 16_384;
+
+/// The writes that this process has accepted but not completed.
+pub struct Pending<A> {
+    node: u64,
+    boot: u64,
+    /// Sorted by counter, which is also deadline order. Writes almost always complete in that
+    /// order.
+    writes: VecDeque<PendingWrite<A>>,
+    last_counter: u64,
+    /// Counters of the writes to propose, oldest first. Some may have completed since.
+    waiting: VecDeque<u64>,
+    /// Bytes of all pending commands.
+    bytes: usize,
+}
+
+/// A write and the client that waits for it.
+struct PendingWrite<A> {
+    counter: u64,
+    command: Bytes,
+    reply: Responder<A>,
+    /// The tick at which the write times out.
+    deadline: u64,
+    attempts: Attempts,
+    /// Whether the write is in `waiting`.
+    is_waiting: bool,
+}
+
+/// The number of writes that timed out, by outcome.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Expired {
+    pub rejected: u64,
+    pub unknown: u64,
+}
+
+/// One attempt to get a write into the log: its request ID and its command.
+pub type Proposed = (RequestId, Bytes);
+
+impl<A> Pending<A> {
+    pub fn new(node: u64, boot: u64) -> Self {
+        Pending { node, boot, writes: VecDeque::new(), last_counter: 0, waiting: VecDeque::new(), bytes: 0 }
+    }
+
+    pub fn len(&self) -> usize {
+        self.writes.len()
+    }
+
+    /// Bytes of all pending commands.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the counter of the oldest pending write, or of the next write if none is pending.
+    pub fn oldest(&self) -> u64 {
+        self.writes.front().map_or(self.last_counter + 1, |write| write.counter)
+    }
+
+    /// Returns the number of writes queued for proposal. Some may have completed since.
+    pub fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Accepts a write, or rejects it if too many are pending.
+    ///
+    /// Deadlines must not decrease.
+    pub fn accept(&mut self, command: Bytes, reply: Responder<A>, deadline: u64) {
+        if self.writes.len() >= WRITES_MAX {
+            channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
+            return;
+        }
+        self.last_counter += 1;
+        self.bytes += command.len();
+        self.waiting.push_back(self.last_counter);
+        let write = PendingWrite {
+            counter: self.last_counter,
+            command,
+            reply,
+            deadline,
+            attempts: Attempts::default(),
+            is_waiting: true,
+        };
+        self.writes.push_back(write);
+    }
+
+    /// Returns the oldest waiting writes, to propose them together.
+    ///
+    /// There are at most `count`. Their commands have at most `bytes` bytes, unless the first is
+    /// larger.
+    ///
+    /// Opens an attempt for each, which [`Pending::not_proposed`] or [`Pending::rejected`] closes.
+    pub fn take(&mut self, count: usize, bytes: usize) -> Vec<Proposed> {
+        let mut taken = Vec::with_capacity(count.min(self.waiting.len()));
+        let node = self.node;
+        let boot = self.boot;
+        let mut size = 0;
+        while let Some(&counter) = self.waiting.front() {
+            let Some(write) = self.find(counter) else {
+                self.waiting.pop_front();
+                continue;
+            };
+            size += write.command.len();
+            if taken.len() == count || (size > bytes && !taken.is_empty()) {
+                break;
+            }
+            let request = RequestId { node, boot, counter };
+            taken.push((request, write.command.clone()));
+            write.attempts.open();
+            write.is_waiting = false;
+            self.waiting.pop_front();
+        }
+        taken
+    }
+
+    /// Closes attempts that definitely reached no log, and requeues their writes at the front.
+    pub fn not_proposed(&mut self, proposed: &[Proposed]) {
+        for (request, _) in proposed.iter().rev() {
+            if let Some(write) = self.find(request.counter) {
+                write.attempts.close();
+            }
+            self.wait_again(request.counter);
+        }
+    }
+
+    /// Closes a rejected attempt, which definitely reached no log.
+    ///
+    /// Rejects the write, or requeues it if an earlier attempt may have reached a log.
+    pub fn rejected(&mut self, (request, _): &Proposed, rejection: Rejection) {
+        let counter = request.counter;
+        let Some(write) = self.find(counter) else {
+            return;
+        };
+        write.attempts.close();
+        if write.attempts.may_take_effect() {
+            self.wait_again(counter);
+        } else {
+            self.reject(counter, rejection);
+        }
+    }
+
+    /// Rejects all waiting writes, except for those that may already be in a log.
+    pub fn reject_waiting(&mut self, rejection: Rejection) {
+        for counter in std::mem::take(&mut self.waiting) {
+            if self.find(counter).is_some_and(|write| write.attempts.may_take_effect()) {
+                self.waiting.push_back(counter);
+            } else {
+                self.reject(counter, rejection);
+            }
+        }
+    }
+
+    /// Requeues writes whose last attempt has an unknown outcome. These attempts stay open.
+    pub fn lost(&mut self, proposed: &[Proposed]) {
+        for (request, _) in proposed.iter().rev() {
+            self.wait_again(request.counter);
+        }
+    }
+
+    /// Requeues all writes, oldest first. The new leader may lack what the previous one accepted.
+    pub fn leader_changed(&mut self) {
+        self.waiting = self.writes.iter().map(|write| write.counter).collect();
+        for write in &mut self.writes {
+            write.is_waiting = true;
+        }
+    }
+
+    fn wait_again(&mut self, counter: u64) {
+        if let Some(write) = self.find(counter)
+            && !write.is_waiting
+        {
+            write.is_waiting = true;
+            self.waiting.push_front(counter);
+        }
+    }
+
+    /// Removes a committed write, and returns the reply channel of its client.
+    ///
+    /// Returns `None` if another process accepted the write, or if it has already completed.
+    pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
+        if request.node != self.node || request.boot != self.boot {
+            return None;
+        }
+        self.remove(request.counter).map(|write| write.reply)
+    }
+
+    /// Fails the writes whose deadline has passed.
+    ///
+    /// `rejection` is the reason for those that reached no log.
+    pub fn expire(&mut self, now: u64, rejection: Rejection) -> Expired {
+        let mut expired = Expired { rejected: 0, unknown: 0 };
+        while let Some(write) = self.writes.pop_front_if(|write| write.deadline <= now) {
+            self.bytes -= write.command.len();
+            let failure = write.attempts.failure(rejection);
+            match failure {
+                Failure::Rejected(_) => expired.rejected += 1,
+                Failure::Unknown => expired.unknown += 1,
+            }
+            channel::respond(write.reply, Err(failure));
+        }
+
+        // Without a leader, nothing else removes completed writes from `waiting`.
+        while let Some(&counter) = self.waiting.front()
+            && position(&self.writes, counter).is_none()
+        {
+            self.waiting.pop_front();
+        }
+        expired
+    }
+
+    fn reject(&mut self, counter: u64, rejection: Rejection) {
+        if let Some(write) = self.remove(counter) {
+            channel::respond(write.reply, Err(Failure::Rejected(rejection)));
+        }
+    }
+
+    fn find(&mut self, counter: u64) -> Option<&mut PendingWrite<A>> {
+        self.writes.get_mut(position(&self.writes, counter)?)
+    }
+
+    fn remove(&mut self, counter: u64) -> Option<PendingWrite<A>> {
+        let write = self.writes.remove(position(&self.writes, counter)?)?;
+        self.bytes -= write.command.len();
+        Some(write)
+    }
+
+    /// Panics if a write is forgotten, overdue, queued twice or miscounted.
+    pub fn check_invariants(&self, now: u64) {
+        let mut times_queued = vec![0; self.writes.len()];
+        for counter in &self.waiting {
+            if let Some(position) = position(&self.writes, *counter) {
+                times_queued[position] += 1;
+            }
+        }
+
+        let mut bytes = 0;
+        for (write, times_queued) in self.writes.iter().zip(times_queued) {
+            let counter = write.counter;
+            assert!(write.is_waiting || write.attempts.may_take_effect(), "write {counter} is forgotten");
+            assert_eq!(times_queued, u32::from(write.is_waiting), "how often write {counter} is queued");
+            assert!(write.deadline > now, "write {counter} is overdue at tick {now}");
+            bytes += write.command.len();
+        }
+        assert_eq!(self.bytes, bytes, "the size of the pending writes");
+    }
+}
+
+/// Returns the position of a write in `writes`.
+///
+/// Counters are consecutive, so the position is usually the distance from the oldest counter. A
+/// search is needed only if a write has completed out of order.
+fn position<A>(writes: &VecDeque<PendingWrite<A>>, counter: u64) -> Option<usize> {
+    let oldest = writes.front()?.counter;
+    let offset = counter.checked_sub(oldest)? as usize;
+    match writes.get(offset) {
+        Some(write) if write.counter == counter => Some(offset),
+        _ => writes.binary_search_by_key(&counter, |write| write.counter).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+    use raftkv_channels::Applied;
+    use tokio::sync::oneshot;
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
+
+    fn pending() -> Pending<()> {
+        Pending::new(1, 7)
+    }
+
+    fn write(pending: &mut Pending<()>, command: &'static str, deadline: u64) -> WriteReceiver {
+        let (reply, response) = oneshot::channel();
+        pending.accept(Bytes::from_static(command.as_bytes()), reply, deadline);
+        response
+    }
+
+    fn commands(proposed: &[Proposed]) -> Vec<&[u8]> {
+        proposed.iter().map(|(_, command)| &command[..]).collect()
+    }
+
+    #[test]
+    fn expired_write_is_unknown_if_it_was_proposed() {
+        let mut pending = pending();
+        let mut proposed = write(&mut pending, "a", 5);
+        let mut waiting = write(&mut pending, "b", 5);
+        let mut later = write(&mut pending, "c", 6);
+        assert_eq!(commands(&pending.take(1, 99)), [b"a"]);
+        assert_eq!(pending.expire(4, Rejection::NoLeader), Expired { rejected: 0, unknown: 0 });
+        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 1, unknown: 1 });
+        assert_eq!(proposed.try_recv().unwrap(), Err(Failure::Unknown));
+        assert_eq!(waiting.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
+        assert!(later.try_recv().is_err());
+        assert_eq!((pending.len(), pending.bytes(), pending.waiting()), (1, 1, 1));
+    }
+
+    #[test]
+    fn write_that_reached_no_log_expires_as_rejected() {
+        let mut pending = pending();
+        let mut response = write(&mut pending, "a", 5);
+        let first = pending.take(9, 99);
+        pending.not_proposed(&first);
+        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
+    }
+
+    /// The first attempt may be in the previous leader's log, even though the second is rejected.
+    #[test]
+    fn rejection_leaves_earlier_attempt_open() {
+        let mut pending = pending();
+        let mut response = write(&mut pending, "a", 5);
+        assert_eq!(pending.take(9, 99).len(), 1);
+        pending.leader_changed();
+        let again = pending.take(9, 99);
+        pending.rejected(&again[0], Rejection::Busy);
+        assert!(response.try_recv().is_err(), "the first attempt is open");
+        assert!(pending.waiting() > 0);
+        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 0, unknown: 1 });
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Unknown));
+    }
+
+    /// The response to the first attempt may arrive after the retry. It closes only the first.
+    #[test]
+    fn late_response_leaves_later_attempt_open() {
+        type Respond = fn(&mut Pending<()>, &[Proposed]);
+        let rejected: Respond = |pending, attempts| pending.rejected(&attempts[0], Rejection::DiskFull);
+        let not_proposed: Respond = |pending, attempts| pending.not_proposed(attempts);
+        let lost: Respond = |pending, attempts| pending.lost(attempts);
+        for respond in [rejected, not_proposed, lost] {
+            let mut pending = pending();
+            let mut response = write(&mut pending, "a", 5);
+            let first = pending.take(9, 99);
+            pending.leader_changed();
+            assert_eq!(pending.take(9, 99).len(), 1);
+            respond(&mut pending, &first);
+            assert!(response.try_recv().is_err());
+            let third = pending.take(9, 99);
+            assert_eq!((third.len(), pending.waiting()), (1, 0), "the write is in the queue once");
+            pending.rejected(&third[0], Rejection::Busy);
+            pending.expire(5, Rejection::NoLeader);
+            assert_eq!(response.try_recv().unwrap(), Err(Failure::Unknown), "the second attempt may be in a log");
+        }
+    }
+
+    #[test]
+    fn full_disk_rejects_writes_that_are_in_no_log() {
+        let mut pending = pending();
+        let mut responses = ["tried", "new"].map(|command| write(&mut pending, command, 5));
+        pending.take(1, 99);
+        pending.leader_changed();
+        pending.reject_waiting(Rejection::DiskFull);
+        assert!(responses[0].try_recv().is_err(), "the first write may be in a log");
+        assert_eq!(responses[1].try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
+        assert_eq!(commands(&pending.take(9, 99)), [b"tried"]);
+    }
+
+    #[test]
+    fn writes_proposed_again_keep_order_and_limits() {
+        let mut pending = pending();
+        let _responses = ["a", "b", "c", "d"].map(|command| write(&mut pending, command, 5));
+        let first = pending.take(3, 2);
+        assert_eq!(commands(&first), [b"a", b"b"], "the limit is two bytes");
+        pending.not_proposed(&first);
+        assert_eq!(commands(&pending.take(3, 99)), [b"a", b"b", b"c"], "the limit is three writes");
+        pending.leader_changed();
+        assert_eq!(commands(&pending.take(9, 99)), [b"a", b"b", b"c", b"d"]);
+    }
+
+    #[test]
+    fn committed_write_completes_once_in_its_process() {
+        let mut pending = pending();
+        let _response = write(&mut pending, "a", 5);
+        let request = pending.take(1, 99)[0].0;
+        assert!(pending.committed(RequestId { boot: 6, ..request }).is_none());
+        assert!(pending.committed(RequestId { node: 2, ..request }).is_none());
+        assert!(pending.committed(request).is_some());
+        assert!(pending.committed(request).is_none());
+        assert_eq!((pending.len(), pending.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn writes_beyond_limit_are_rejected() {
+        let mut pending = pending();
+        let responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut pending, "a", 5)).collect();
+        let mut last = responses.into_iter().next_back().unwrap();
+        assert_eq!(last.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+        assert_eq!(pending.len(), WRITES_MAX);
+    }
+
+    #[test]
+    fn expired_writes_release_their_bytes() {
+        let mut pending = pending();
+        let _responses = [write(&mut pending, "one", 1), write(&mut pending, "other", 2)];
+        assert_eq!(pending.bytes(), 8);
+        assert_eq!(pending.expire(1, Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
+        assert_eq!(pending.bytes(), 5);
+    }
+
+    proptest! {
+        /// Each write gets exactly one response, and is only rejected if no log can have it.
+        /// Nothing is left once all writes have completed.
+        #[test]
+        fn each_write_gets_one_correct_response(steps in prop::collection::vec((0..12u8, any::<usize>()), 1..100)) {
+            let mut pending = pending();
+            let mut now = 0;
+            // For each pending write: its client, its length and its open attempts.
+            let mut clients: BTreeMap<u64, (WriteReceiver, usize, u32)> = BTreeMap::new();
+            let mut in_flight: Vec<Vec<Proposed>> = Vec::new();
+            let mut counter = 0;
+            for (step, choice) in steps.into_iter().chain([(9, 100)]) {
+                let batch = if in_flight.is_empty() { 0 } else { choice % in_flight.len() };
+                match step {
+                    0..=2 => {
+                        counter += 1;
+                        let command = &"abc"[..1 + choice % 3];
+                        clients.insert(counter, (write(&mut pending, command, now + 3), command.len(), 0));
+                    }
+                    3 | 4 => {
+                        let taken = pending.take(1 + choice % 4, choice / 4 % 9);
+                        for attempt in &taken {
+                            clients.get_mut(&attempt.0.counter).expect("it has no response").2 += 1;
+                        }
+                        in_flight.push(taken);
+                    }
+                    5 | 6 if !in_flight.is_empty() => {
+                        let batch = in_flight.swap_remove(batch);
+                        for attempt in &batch {
+                            clients.entry(attempt.0.counter).and_modify(|client| client.2 -= 1);
+                        }
+                        match step {
+                            5 => pending.not_proposed(&batch),
+                            _ => batch.iter().for_each(|attempt| pending.rejected(attempt, Rejection::Busy)),
+                        }
+                    }
+                    7 if !in_flight.is_empty() => pending.lost(&in_flight.swap_remove(batch)),
+                    8 => {
+                        let in_log =
+                            clients.iter().filter(|(_, client)| client.2 > 0).map(|(counter, _)| *counter).next();
+                        if let Some(counter) = in_log {
+                            let reply =
+                                pending.committed(RequestId { node: 1, boot: 7, counter }).expect("a client waits");
+                            reply.send(Ok(Applied { index: 2, term: 1, output: () })).unwrap();
+                        }
+                    }
+                    9 => {
+                        now += choice as u64 % 3 + u64::from(choice == 100) * 3;
+                        pending.expire(now, Rejection::NoLeader);
+                    }
+                    10 => pending.leader_changed(),
+                    11 => pending.reject_waiting(Rejection::DiskFull),
+                    _ => {}
+                }
+                for (counter, mut client) in std::mem::take(&mut clients) {
+                    match client.0.try_recv() {
+                        Err(TryRecvError::Empty) => drop(clients.insert(counter, client)),
+                        Err(TryRecvError::Closed) => {
+                            return Err(TestCaseError::fail(format!("write {counter} got no response")));
+                        }
+                        Ok(Err(Failure::Rejected(_))) => {
+                            prop_assert_eq!(client.2, 0, "write {} may be in a log", counter)
+                        }
+                        Ok(Err(Failure::Unknown) | Ok(_)) => prop_assert!(client.2 > 0, "write {counter} is in no log"),
+                    }
+                }
+                let bytes: usize = clients.values().map(|client| client.1).sum();
+                prop_assert_eq!((pending.len(), pending.bytes()), (clients.len(), bytes));
+                prop_assert_eq!(pending.oldest(), clients.keys().next().copied().unwrap_or(counter + 1));
+            }
+            prop_assert_eq!((pending.len(), pending.take(9, 99).len(), pending.waiting()), (0, 0, 0));
+        }
+
+        /// No write is forgotten, and none is in the queue twice.
+        #[test]
+        fn write_without_attempt_waits_once(steps in prop::collection::vec((0..6u8, 1..5usize), 1..60)) {
+            let mut pending = pending();
+            let mut responses = Vec::new();
+            let mut in_flight = Vec::new();
+            for (step, count) in steps {
+                match step {
+                    0 => responses.push(write(&mut pending, "a", 5)),
+                    1 => in_flight.push(pending.take(count, 99)),
+                    2 => pending.leader_changed(),
+                    3 => pending.not_proposed(&in_flight.pop().unwrap_or_default()),
+                    4 => pending.lost(&in_flight.pop().unwrap_or_default()),
+                    _ => in_flight.reverse(),
+                }
+            }
+            in_flight.iter().for_each(|batch| pending.not_proposed(batch));
+            let mut waiting: Vec<u64> = pending.take(99, 99).iter().map(|attempt| attempt.0.counter).collect();
+            waiting.sort_unstable();
+            prop_assert_eq!(waiting, (1..=responses.len() as u64).collect::<Vec<_>>());
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! Proposes client writes: the leader appends them, and a follower forwards them to the leader.
+//!
+//! `pending` holds the writes and their clients, and `group_commit` decides when a batch leaves.
+//! The leader's response only says whether it has appended a write. The client gets its result when
+//! its own member applies the entry.
+
+use std::sync::Arc;
+
+use raftkv_base::blocking;
+use raftkv_base::rare_paths::count_reached;
+use raftkv_channels::clock::Clock;
+use raftkv_channels::{Rejection, Writes};
+use raftkv_cluster::metrics::{Metrics, Reason};
+use raftkv_transport::{ForwardError, Peers};
+use tokio::task::{JoinError, JoinSet};
+use tracing::debug;
+
+use super::group_commit::GroupCommit;
+use super::pending::{Expired, Pending, Proposed};
+use crate::Rules;
+use crate::core::Core;
+use crate::disk::durable_log::DurableLog;
+use crate::membership::members::Members;
+
+/// Maximum number of writes per batch.
+const BATCH_WRITES_MAX: usize = 1024;
+
+/// Maximum number of forwarded batches in flight. Later writes wait and share the next batch.
+const FORWARDS_MAX: usize = 4;
+
+/// A forwarded batch and the leader's response.
+pub struct Forwarded {
+    batch: Vec<Proposed>,
+    /// For each write, whether the leader has appended it.
+    response: Result<Vec<Result<(), Rejection>>, ForwardError>,
+}
+
+/// The writes that this member accepted and that have no outcome yet.
+pub struct Proposals<A> {
+    id: u64,
+    pub pending: Pending<A>,
+    /// Decides when to flush a batch.
+    pub group_commit: GroupCommit,
+    /// Batches in flight to the leader.
+    pub forwards: JoinSet<Forwarded>,
+    /// Maximum batch size, unless the first command is larger.
+    batch_bytes_max: usize,
+    /// Whether the leader's last response reported a hung disk. Writes that time out are then
+    /// rejected with that reason.
+    leader_hangs: bool,
+    /// After a failed attempt, nothing is proposed before this tick.
+    not_before: u64,
+    clock: Arc<Clock>,
+    metrics: Arc<Metrics>,
+}
+
+impl<A> Proposals<A> {
+    pub fn new(id: u64, boot: u64, batch_bytes_max: usize, clock: Arc<Clock>, metrics: Arc<Metrics>) -> Self {
+        Proposals {
+            id,
+            pending: Pending::new(id, boot),
+            group_commit: GroupCommit::default(),
+            forwards: JoinSet::new(),
+            leader_hangs: false,
+            batch_bytes_max,
+            not_before: 0,
+            clock,
+            metrics,
+        }
+    }
+
+    /// Proposes the waiting writes if there is a leader and a group commit is due.
+    pub fn propose(
+        &mut self,
+        core: &mut Core,
+        members: &Members,
+        wal: &mut DurableLog,
+        peers: &dyn Peers,
+        rules: Rules,
+        now: u64,
+    ) {
+        let leader = core.status().leader;
+        if !self.may_propose(leader, now) {
+            return;
+        }
+        // Group commit waits for half of the pending writes. If that half exceeds a batch, waiting
+        // would gain nothing.
+        let is_large = self.pending.bytes() > 2 * self.batch_bytes_max;
+        if !is_large && !self.group_commit.is_due(self.pending.waiting(), self.pending.len()) {
+            return;
+        }
+
+        // Rejected writes are handled after the loop. Some return to the front of the queue, where
+        // the loop would take them again and again.
+        let mut rejected = Vec::new();
+        while self.may_propose(leader, now) {
+            let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
+            let Some(last) = batch.last().map(|(request, _)| request.counter) else {
+                // All waiting writes have timed out.
+                break;
+            };
+            if leader != self.id {
+                self.forward(batch, leader, peers);
+            } else {
+                batch.retain(|(request, command)| match rules.check(command, core, members, wal) {
+                    Ok(()) => true,
+                    Err(rejection) => {
+                        rejected.push(((*request, command.clone()), rejection));
+                        false
+                    }
+                });
+                let is_appended = self.append(batch, core, wal, now);
+                if !is_appended {
+                    break;
+                }
+            }
+            self.group_commit.sent(last);
+        }
+
+        // In reverse, because writes are requeued at the front.
+        for (proposed, rejection) in rejected.iter().rev() {
+            // On the leader itself, `NoLeader` means that it is not ready yet, so the write waits.
+            if *rejection == Rejection::NoLeader {
+                self.pending.not_proposed(std::slice::from_ref(proposed));
+            } else {
+                self.pending.rejected(proposed, *rejection);
+            }
+            self.not_before = now + 1;
+        }
+    }
+
+    fn may_propose(&self, leader: u64, now: u64) -> bool {
+        let may_send = leader == self.id || self.forwards.len() < FORWARDS_MAX;
+        self.pending.waiting() > 0 && leader != 0 && may_send && self.not_before <= now
+    }
+
+    fn forward(&mut self, batch: Vec<Proposed>, leader: u64, peers: &dyn Peers) {
+        let response = peers.propose(leader, batch.clone());
+        self.forwards.spawn(async move { Forwarded { batch, response: response.await } });
+    }
+
+    /// Appends a batch to the leader's own log. Returns false if the log cannot take it now.
+    fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, wal: &mut DurableLog, now: u64) -> bool {
+        if !wal.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
+            // The next iteration retries.
+            self.pending.not_proposed(&batch);
+            if wal.is_full() {
+                self.pending.reject_waiting(Rejection::DiskFull);
+            }
+            return false;
+        }
+        match core.propose(Writes::pack(self.clock.stamp(), &batch)) {
+            Ok(()) => return true,
+            Err(Rejection::NoLeader) => self.pending.not_proposed(&batch),
+            Err(rejection) => {
+                for proposed in batch.iter().rev() {
+                    self.pending.rejected(proposed, rejection);
+                }
+            }
+        }
+        self.not_before = now + 1;
+        false
+    }
+
+    /// Handles the responses to forwarded batches that have already arrived.
+    pub fn drain_forwards(&mut self, now: u64) {
+        while let Some(done) = self.forwards.try_join_next() {
+            self.on_forwarded(done, now);
+        }
+    }
+
+    /// Handles the leader's response to a forwarded batch.
+    pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
+        let Some(Forwarded { batch, response }) = blocking::outcome(done) else { return };
+        match response {
+            Ok(outcomes) if outcomes.len() == batch.len() => {
+                // In reverse, because writes are requeued at the front.
+                for (proposed, outcome) in batch.iter().zip(outcomes).rev() {
+                    self.leader_hangs = outcome == Err(Rejection::DiskHung);
+                    if let Err(rejection) = outcome {
+                        self.on_rejected_by_leader(proposed, rejection);
+                        self.not_before = now + 1;
+                    }
+                }
+                return;
+            }
+            Ok(_) => {
+                debug!("the leader returned the wrong number of results");
+                self.pending.lost(&batch);
+            }
+            Err(ForwardError::NotSent(why)) => {
+                debug!(why, "proposals not forwarded");
+                self.pending.not_proposed(&batch);
+            }
+            Err(ForwardError::Unknown(why)) => {
+                count_reached("node: forwarded writes have an unknown outcome");
+                debug!(why, "proposals forwarded with unknown outcome");
+                self.pending.lost(&batch);
+            }
+        }
+        self.not_before = now + 1;
+    }
+
+    /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
+    fn on_rejected_by_leader(&mut self, proposed: &Proposed, rejection: Rejection) {
+        match rejection {
+            // A busy leader may just be waiting for its next log segment. In the other cases, the
+            // next leader can accept the write.
+            Rejection::Busy | Rejection::NoLeader | Rejection::Stopping | Rejection::DiskHung | Rejection::Diverged => {
+                self.pending.not_proposed(std::slice::from_ref(proposed))
+            }
+            Rejection::DiskFull | Rejection::Behind | Rejection::NotUnderstood { .. } | Rejection::TooLarge => {
+                self.pending.rejected(proposed, rejection)
+            }
+        }
+    }
+
+    /// Tells group commit how far the log is committed.
+    pub fn note_committed(&mut self) {
+        self.group_commit.committed(self.pending.oldest());
+    }
+
+    /// Retries all pending writes with a new leader, which may lack what the previous one accepted.
+    pub fn leader_changed(&mut self, leader: u64) {
+        // The previous leader may never respond, so the outcome of its batches is unknown.
+        self.forwards = JoinSet::new();
+        // The previous leader's commit latency does not apply to the next.
+        self.group_commit = GroupCommit::default();
+        self.leader_hangs = false;
+        if leader != 0 {
+            self.retry_now();
+            self.pending.leader_changed();
+        }
+    }
+
+    /// Ends the pause after a rejected write.
+    pub fn retry_now(&mut self) {
+        self.not_before = 0;
+    }
+
+    /// Fails the writes that have timed out. `why` is the reason for those never proposed.
+    pub fn expire(&mut self, now: u64, why: Rejection) {
+        let why = if self.leader_hangs { Rejection::DiskHung } else { why };
+        let Expired { rejected, unknown } = self.pending.expire(now, why);
+        for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
+            if count > 0 {
+                self.metrics.proposals_timed_out.get_or_create(&Reason { reason }).inc_by(count);
+            }
+        }
+        self.metrics.proposals_pending.set(self.pending.len() as i64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use raftkv_channels::{Applied, Failure, RequestId, Space};
+    use raftkv_wal::FreeSpace;
+    use raftkv_wal::snapshot::Meta;
+    use raftkv_wal::writer::Event;
+    use tokio::sync::oneshot;
+
+    use super::*;
+    use crate::fixtures::{FakePeers, new_core, new_log, settle};
+
+    type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
+
+    fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
+        let (reply, response) = oneshot::channel();
+        proposals.pending.accept(vec![0; bytes].into(), reply, 5);
+        response
+    }
+
+    /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
+    fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: u64) {
+        let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
+        let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
+        let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
+        proposals.propose(core, &members, wal, &FakePeers::new().0, rules, now);
+    }
+
+    fn leader(voters: &[u64]) -> (Proposals<()>, Core) {
+        let mut core = new_core(voters, &[]);
+        core.campaign();
+        settle(&mut core, voters);
+        assert!(core.is_leader());
+        (Proposals::new(1, 7, 1 << 20, Arc::default(), Arc::default()), core)
+    }
+
+    /// The log is still preparing its next segment, or the disk is full.
+    #[test]
+    fn write_without_space_waits_until_disk_is_full() {
+        let (mut proposals, mut core) = leader(&[1]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
+        let last = core.status().last;
+        for is_full in [false, true] {
+            let mut response = write(&mut proposals, 5000);
+            propose(&mut proposals, &mut core, &mut wal, 0);
+            assert!(response.try_recv().is_err(), "it waits for space");
+            if is_full {
+                wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+                propose(&mut proposals, &mut core, &mut wal, 0);
+            } else {
+                proposals.expire(5, Rejection::Busy);
+            }
+            let reason = if is_full { Rejection::DiskFull } else { Rejection::Busy };
+            assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
+        }
+        assert_eq!((core.status().last, proposals.pending.len()), (last, 0));
+    }
+
+    #[test]
+    fn freeing_write_beyond_reserve_is_rejected() {
+        let (mut proposals, mut core) = leader(&[1]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
+        wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+        let (reply, mut response) = oneshot::channel();
+        proposals.pending.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
+        propose(&mut proposals, &mut core, &mut wal, 0);
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
+    }
+
+    /// The first write has a format that the cluster does not use yet.
+    #[test]
+    fn held_write_does_not_block_the_next_batch() {
+        let (mut proposals, mut core) = leader(&[1]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
+        let last = core.status().last;
+        let (reply, _held) = oneshot::channel();
+        proposals.batch_bytes_max = 100;
+        proposals.pending.accept(vec![1].into(), reply, 5);
+        let _response = write(&mut proposals, 100);
+        propose(&mut proposals, &mut core, &mut wal, 0);
+        assert_eq!((core.status().last, proposals.pending.waiting()), (last + 1, 1));
+    }
+
+    #[test]
+    fn write_during_transfer_waits_for_next_leader() {
+        let (mut proposals, mut core) = leader(&[1, 2]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
+        assert!(core.transfer_leadership(|_| true).is_some());
+        let mut response = write(&mut proposals, 5);
+        propose(&mut proposals, &mut core, &mut wal, 0);
+        assert!(response.try_recv().is_err());
+        proposals.expire(5, Rejection::Busy);
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)), "it is in no log");
+    }
+
+    #[test]
+    fn writes_are_rejected_if_too_much_is_uncommitted() {
+        let (mut proposals, mut core) = leader(&[1, 2]);
+        let (mut wal, _disk) = new_log(8 << 10, 0);
+        let request = RequestId { node: 2, boot: 1, counter: 1 };
+        let large = Writes::one(request, vec![7; 4 << 20].into());
+        while core.propose(vec![large.clone()]).is_ok() {}
+        let responses = [write(&mut proposals, 5), write(&mut proposals, 5)];
+        propose(&mut proposals, &mut core, &mut wal, 0);
+        for mut response in responses {
+            assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+        }
+    }
+}
