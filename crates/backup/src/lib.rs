@@ -14,71 +14,29 @@
 //! disaster recovery also queries the former peers.
 //!
 //! ```text
-//! Writing                                         Storage
-//! schedule/      what the leader does             target.rs         a directory or an S3 prefix
-//! status.rs      the outcome, on every member     directory.rs      reads and writes files
-//! metrics.rs     the same for Prometheus          partial_file.rs   publishes a file durably
-//! policy.rs      the flags that all voters share  room.rs           the space that the log needs
-//! retention.rs   selects old files                bucket.rs         reads and writes S3 objects
-//! timeline.rs    tells two writers apart          connect.rs        S3 settings
-//!                                                 s3_error.rs       why a request to S3 failed
-//! Listing                                         location.rs       parses URLs
-//! name.rs        the names of the files
-//! file.rs        a file and its markers           Formats
-//! scan.rs        lists them hour by hour          archive.rs        archive files
-//! segment.rs     summarizes archive files         encryption.rs     the age format
-//! listing.rs     the chain that they form         checksum.rs       the size and hash of a file
-//! coverage.rs    restorable spans, and gaps       verify.rs         checks the content of a file
-//!                                                 bolt/             etcd's database format
-//! Reading                                         etcd_snapshot/    etcd's state in it
-//! catalog.rs     chooses a cluster and a timeline
-//! fetch.rs       finds the files for a moment     error.rs          why an operation failed
-//! local.rs       replays them
-//! restore.rs     restore and disaster recovery
-//! inspect.rs     checks a backup or a data directory
+//! writing/   the schedule, its retention and its status
+//! reading/   restore, disaster recovery and inspection
+//! listing/   the chains that the files in a target form, and their gaps
+//! storage/   a directory or an S3 prefix
+//! formats/   archive files, encryption, and etcd's database
+//! error/     why an operation failed
+//! files/     names, markers and checksums
 //! ```
+//!
+//! Each folder imports only those below it.
 
-mod archive;
-mod bolt;
-mod bucket;
-mod catalog;
-mod checksum;
-mod connect;
-mod content;
-mod coverage;
-mod directory;
-mod encryption;
 mod error;
-pub mod etcd_directory;
-pub mod etcd_snapshot;
-pub mod fetch;
-mod file;
-pub mod inspect;
+mod files;
+mod formats;
 mod listing;
-mod local;
-mod location;
-mod metrics;
-mod name;
-mod partial_file;
-mod policy;
-pub mod restore;
-mod restore_point;
-mod retention;
-mod room;
-mod s3_error;
-mod scan;
-mod schedule;
-mod segment;
-mod status;
-mod target;
+mod reading;
+mod storage;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/target.rs"]
 pub mod testing;
 #[cfg(test)]
 mod tests;
-mod timeline;
-mod timeline_id;
-mod verify;
+mod writing;
 
 use std::io::{self, Read};
 use std::iter;
@@ -88,27 +46,29 @@ use futures_util::{Stream, stream};
 use raftkv_etcd_proto::snapshot_trailer;
 use raftkv_log::offline::Trailer;
 
-pub use self::bucket::Bucket;
-pub use self::catalog::Catalog;
-pub use self::checksum::Checksum;
-pub use self::coverage::{Coverage, DamagedFiles, Gap, Span};
-pub use self::encryption::{Identities, Recipients};
+pub use self::error::s3::S3Error;
 pub use self::error::{Error, LeaderError};
-pub use self::file::{Damage, ListedFile};
+pub use self::files::checksum::Checksum;
+pub use self::files::file::{Damage, ListedFile};
+pub use self::files::name::{Kind, Name, is_hour_directory};
+pub use self::files::timeline_id::TimelineId;
+pub use self::formats::encryption::{Identities, Recipients};
+pub use self::formats::{etcd_directory, etcd_snapshot};
 pub use self::listing::Listing;
-pub use self::local::LocalBackup;
-pub use self::location::{Location, S3Url};
-pub use self::metrics::Metrics;
-pub use self::name::{Kind, Name, is_hour_directory};
-pub use self::partial_file::PartialFile;
-pub use self::policy::Policy;
-pub use self::restore_point::RestorePoint;
-pub use self::s3_error::S3Error;
-pub use self::scan::Scan;
-pub use self::schedule::{Schedule, VerifyInterval, run_without_schedule};
-pub use self::status::{BackupStatus, LOG_LACKS_SPACE, Record};
-pub use self::target::Target;
-pub use self::timeline_id::TimelineId;
+pub use self::listing::coverage::{Coverage, DamagedFiles, Gap, Span};
+pub use self::listing::restore_point::RestorePoint;
+pub use self::listing::scan::Scan;
+pub use self::reading::catalog::Catalog;
+pub use self::reading::local::LocalBackup;
+pub use self::reading::{fetch, inspect, restore};
+pub use self::storage::bucket::Bucket;
+pub use self::storage::location::{Location, S3Url};
+pub use self::storage::partial_file::PartialFile;
+pub use self::storage::target::Target;
+pub use self::writing::metrics::Metrics;
+pub use self::writing::policy::Policy;
+pub use self::writing::schedule::{Schedule, VerifyInterval, run_without_schedule};
+pub use self::writing::status::{BackupStatus, LOG_LACKS_SPACE, Record};
 
 /// While a file or an object with this suffix exists, the backup of that name is unfinished.
 const PARTIAL: &str = ".partial";

@@ -14,9 +14,9 @@ use futures_util::{StreamExt, stream};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
-use crate::content::{Content, Entries};
-use crate::name::Kind;
-use crate::room::Room;
+use crate::files::name::Kind;
+use crate::storage::content::{Content, Entries};
+use crate::storage::room::Room;
 use crate::{Checksum, Error, Location, Name, PARTIAL, Parts};
 
 const PATH: &str = "/simulated-target";

@@ -1,7 +1,7 @@
 //! The chain that the names form, and its segments.
 
 use super::*;
-use crate::segment::Segment;
+use crate::listing::segment::Segment;
 
 fn bounds(segments: impl IntoIterator<Item = Segment>) -> Vec<(u64, u64)> {
     segments.into_iter().map(|segment| (segment.first.index, segment.last.name.index)).collect()

@@ -1,7 +1,7 @@
 //! The spans and the gaps of a target, and how the record keeps them.
 
 use super::*;
-use crate::status::{Record, Success};
+use crate::writing::status::{Record, Success};
 use crate::{Coverage, Damage, DamagedFiles, Gap, RestorePoint, Span};
 
 fn point(minute: u64) -> RestorePoint {

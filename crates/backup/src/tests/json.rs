@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::Record;
-use crate::timeline::Timelines;
+use crate::listing::timeline::Timelines;
 
 const TIME: &str = "2026-03-01T14:00:00.250Z";
 

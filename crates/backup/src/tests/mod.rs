@@ -18,11 +18,12 @@ use raftkv_store::moment::{Moment, Time};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::directory::Directory;
-use crate::fetch::Fetch;
-use crate::file::Marker;
-use crate::name::Hash;
-use crate::{Checksum, Identities, Kind, Listing, Location, Name, Scan, Target, TimelineId, archive};
+use crate::files::file::Marker;
+use crate::files::name::Hash;
+use crate::formats::archive;
+use crate::reading::fetch::Fetch;
+use crate::storage::directory::Directory;
+use crate::{Checksum, Identities, Kind, Listing, Location, Name, Scan, Target, TimelineId};
 
 const MINUTE: u64 = 60_000;
 

@@ -7,8 +7,8 @@ use futures_util::TryStreamExt;
 use super::timelines::claim;
 use super::*;
 use crate::Catalog;
-use crate::fetch::Archived;
-use crate::timeline::{Claim, Timeline, Timelines};
+use crate::listing::timeline::{Claim, Timeline, Timelines};
+use crate::reading::fetch::Archived;
 
 const DAY_MINUTES: u64 = 24 * 60;
 
@@ -162,7 +162,8 @@ async fn inspect_counts_what_it_cannot_verify() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn unreadable_file_is_damaged_if_others_are_not() {
-    use crate::{Damage, verify};
+    use crate::Damage;
+    use crate::reading::verify;
 
     let files = Files::new();
     let name = files.backup(10);

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::*;
 use crate::Policy;
-use crate::retention::{Receipt, Retention};
-use crate::room::{Room, Space};
+use crate::storage::room::{Room, Space};
+use crate::writing::retention::{Receipt, Retention};
 
 const POLICY: Policy = Policy { retention: Duration::from_millis(100 * MINUTE), allows_plaintext: false };
 

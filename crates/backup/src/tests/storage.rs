@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{TryStreamExt, stream};
 
 use super::*;
-use crate::file::Condition;
+use crate::files::file::Condition;
 use crate::{Damage, ListedFile};
 
 async fn listed(files: &Files) -> Vec<ListedFile> {

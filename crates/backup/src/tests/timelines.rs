@@ -1,7 +1,7 @@
 //! Targets with two histories of one cluster.
 
 use super::*;
-use crate::timeline::{Claim, Head, Timeline, Timelines, Tokens};
+use crate::listing::timeline::{Claim, Head, Timeline, Timelines, Tokens};
 
 const FIRST: TimelineId = TimelineId(0);
 const SECOND: TimelineId = TimelineId(7);

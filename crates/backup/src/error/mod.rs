@@ -1,0 +1,124 @@
+//! Why an operation on backups failed.
+
+pub mod s3;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytesize::ByteSize;
+use raftkv_log::ClusterId;
+use raftkv_store::backup::ServiceError;
+use rustix::io::Errno;
+
+use self::s3::S3Error;
+use super::{Damage, Name, TimelineId};
+
+/// Why backups cannot be written, found or read. The message never contains credentials.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot {operation} {}: {source}", path.display())]
+    File { operation: &'static str, path: PathBuf, source: io::Error },
+    #[error("cannot {operation} {url}: {source}")]
+    S3 { operation: &'static str, url: String, source: S3Error },
+
+    /// The content of a file has ended with an error. The target may be fine.
+    #[error("cannot write {url}: {source}")]
+    Content { url: String, source: io::Error },
+    #[error(
+        "cannot verify {url}: the {read_bytes} bytes read back differ from the {written_bytes} written; check the \
+         storage"
+    )]
+    Mismatch { url: String, read_bytes: u64, written_bytes: u64 },
+    #[error("cannot write to {url}: it needs {missing} more; free some space, or shorten --backup-retention")]
+    NoRoom { url: String, missing: ByteSize },
+    #[error(
+        "cannot write to {url}: backups share the disk of the log, and need {missing} more, after keeping the space \
+         for the log and for the store to double; free some space, shorten --backup-retention, or use another disk"
+    )]
+    NoRoomBesideLog { url: String, missing: ByteSize },
+    #[error(
+        "cannot write to {url}: it has too few free inodes, after keeping those for the log; shorten \
+         --backup-retention, or use another disk"
+    )]
+    NoInodes { url: String },
+    #[error("cannot check {url}: the archive is broken in more than {breaks} places; run `raftkv inspect` on it")]
+    Fragmented { url: String, breaks: usize },
+    #[error("a file before {0} has disappeared since the target was listed; try again")]
+    Changed(String),
+    #[error(
+        "the backups are encrypted, but member {0} has no --backup-recipients; set it, or give all voters \
+         --backup-allow-plaintext"
+    )]
+    NoRecipients(u64),
+    #[error("cannot back up to {location}: {source}")]
+    Leader { location: String, source: LeaderError },
+
+    #[error("{} does not exist", .0.display())]
+    Missing(PathBuf),
+    /// A file is missing or corrupt. A restore then looks for a chain without it.
+    #[error("{name} {damage}")]
+    Damaged { name: Box<Name>, damage: Damage },
+    /// A file is unreadable, corrupt, renamed, or encrypted for another key.
+    #[error("cannot use {}: {why}", url.display())]
+    Unusable { url: PathBuf, why: String },
+    #[error("{} has only one moment; to choose another, give the directory or the prefix of --backup-to", .0.display())]
+    OneMoment(PathBuf),
+    #[error("{} is not encrypted, but --identity is set; if you trust it, add --allow-plaintext", .0.display())]
+    Plaintext(PathBuf),
+    #[error("the time is ambiguous: the clock stepped back in or before {0}, which is missing; give a revision")]
+    AmbiguousTime(String),
+    #[error("{url} has no backups{}; check the URL and --cluster-id, or name one backup", of_cluster(*cluster_id))]
+    NoBackups { url: String, cluster_id: Option<ClusterId> },
+    #[error(
+        "{url} has backups of {clusters} clusters, and the latest cluster may lack your data. This is the last \
+         moment of each. Run the command again with one of these flags:{flags}"
+    )]
+    SeveralClusters { url: String, clusters: usize, flags: String },
+    #[error("{url} does not cover {moment}: {why}")]
+    NotCovered { url: String, moment: String, why: String },
+    #[error("{problem}. Put back an intact copy, or choose a moment up to {covered}, which starts from {base}")]
+    BrokenChain { problem: String, covered: String, base: String },
+    #[error(
+        "{url} has {timelines} histories of this cluster, because a clone has used the same target. This is the last \
+         moment of each, and `raftkv status` names the timeline of a running cluster. Run the command again with one \
+         of these flags:{flags}"
+    )]
+    SeveralTimelines { url: String, timelines: usize, flags: String },
+    #[error("{url} has no backups of timeline {timeline}; use one of these flags:{flags}")]
+    NoTimeline { url: String, timeline: TimelineId, flags: String },
+}
+
+/// Why the leader cannot take or record a scheduled backup.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaderError {
+    #[error("this member is no longer the leader")]
+    Deposed,
+    #[error("the cluster has moved to a new timeline meanwhile")]
+    NewTimeline,
+    #[error("a client is downloading a backup from the leader")]
+    ClientDownloads,
+    #[error("the unarchived changes exceeded --history-bytes, or a leader had no --backup-to")]
+    JournalStopped,
+    #[error(transparent)]
+    Service(#[from] ServiceError),
+}
+
+impl Error {
+    /// Whether the storage has responded that it cannot return a file. A timeout proves nothing.
+    pub(super) fn is_refusal(&self) -> bool {
+        const CODES: [&str; 3] = ["AccessDenied", "InvalidObjectState", "KMS.DisabledException"];
+        if let Error::File { operation: "read", source, .. } = self {
+            return matches!(Errno::from_io_error(source), Some(Errno::ACCESS | Errno::IO));
+        }
+        matches!(self, Error::S3 { source: S3Error::Rejected { code }, .. } if CODES.contains(&code.as_str()))
+    }
+
+    pub(super) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
+        Error::File { operation, path: path.to_owned(), source }
+    }
+}
+
+/// Returns " of cluster ID" for a message, or nothing without an ID.
+pub(super) fn of_cluster(cluster_id: Option<ClusterId>) -> String {
+    cluster_id.map(|id| format!(" of cluster {id}")).unwrap_or_default()
+}

@@ -1,0 +1,271 @@
+//! The names of backups and archive files.
+//!
+//! A name says which cluster wrote the file, which moment the file ends at, and which file it
+//! continues. So listing, retention and planning a restore need neither the content nor a private
+//! key.
+//!
+//! The schedule writes each file into the directory of its hour, such as `raftkv-ID-20260301T14Z/`.
+//! Manual backups are beside those directories.
+
+use std::fmt;
+
+use raftkv_log::ClusterId;
+use raftkv_store::backup::JournalPosition;
+use raftkv_store::moment::Time;
+use sha2::{Digest, Sha256};
+
+use crate::{Checksum, TimelineId};
+
+/// A name such as `raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711.manual.backup`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Name {
+    pub cluster_id: ClusterId,
+    /// When a backup was taken, or the time of the last change in an archive file.
+    pub time: Time,
+    /// Orders the files of a cluster in one target. It is the log index at the file's end, but a
+    /// backup may get a higher one so that it sorts last. See
+    /// [`Listing::next_index`](crate::Listing::next_index).
+    pub index: u64,
+    /// The last revision in the file.
+    pub revision: u64,
+    pub kind: Kind,
+    /// Adds `.age` to the name.
+    pub is_encrypted: bool,
+    /// Adds `-tID` after the time, unless it is the first timeline.
+    pub timeline: TimelineId,
+    /// The checksum, if it is part of the name. Only the names of archive files can have it.
+    pub checksum: Option<Checksum>,
+    /// Whether this scheduled backup is outside the directory of its hour, where version 0.2 wrote
+    /// it. The paths of that version's archive files do not parse, so no listing has them.
+    pub is_from_0_2: bool,
+}
+
+/// What a file contains. Retention leaves manual backups alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// `….manual.backup`
+    Manual,
+    /// `…-HASH.backup`
+    Scheduled { hash: Hash },
+    /// `…-PREVIOUS-HASH.archive` has the changes that follow the file with the hash `previous`.
+    Archive { previous: Hash, hash: Hash },
+}
+
+/// Identifies the whole history that leads to the end of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Hash(u64);
+
+impl Hash {
+    /// Returns the hash of a journal position.
+    ///
+    /// It applies SHA-256 to the hash of the log. Names are not encrypted, and two plain hashes of
+    /// the log would let a reader guess the value that was written between them.
+    pub fn of(position: JournalPosition) -> Self {
+        let input = [position.log_hash.to_le_bytes(), position.offset.to_le_bytes()];
+        let digest = Sha256::digest(input.as_flattened());
+        Hash(u64::from_be_bytes(*digest.first_chunk().expect("the digest has 32 bytes")))
+    }
+}
+
+impl Name {
+    /// Returns the name of an unencrypted file on the first timeline, without a checksum.
+    pub fn new(cluster_id: ClusterId, time: Time, index: u64, revision: u64, kind: Kind) -> Self {
+        Name {
+            cluster_id,
+            time,
+            index,
+            revision,
+            kind,
+            is_encrypted: false,
+            timeline: TimelineId::default(),
+            checksum: None,
+            is_from_0_2: false,
+        }
+    }
+
+    /// Whether the schedule of this timeline wrote the file, and may delete it.
+    pub fn is_scheduled_on(&self, timeline: TimelineId) -> bool {
+        self.kind != Kind::Manual && self.timeline == timeline
+    }
+
+    /// Whether the file is from before a scheduled backup. The index of a backup may be above its
+    /// log index, so it does not compare with that of an archive file.
+    pub(crate) fn precedes(&self, backup: &Name) -> bool {
+        if self.is_archive() {
+            self.revision < backup.revision || self.hash() == backup.hash()
+        } else {
+            self.index < backup.index
+        }
+    }
+
+    /// Whether the file is within a retention whose first backup is `oldest`. If that backup is
+    /// unknown, all files are.
+    pub(crate) fn is_retained(&self, oldest: Option<Name>) -> bool {
+        oldest.is_none_or(|oldest| !self.precedes(&oldest))
+    }
+
+    pub fn is_archive(&self) -> bool {
+        matches!(self.kind, Kind::Archive { .. })
+    }
+
+    /// Returns the hash that the next archive file names, or `None` for a manual backup.
+    pub fn hash(&self) -> Option<Hash> {
+        match self.kind {
+            Kind::Manual => None,
+            Kind::Scheduled { hash } | Kind::Archive { hash, .. } => Some(hash),
+        }
+    }
+
+    /// Returns the hash of the predecessor of an archive file, or `None` for a backup.
+    pub fn previous(&self) -> Option<Hash> {
+        if let Kind::Archive { previous, .. } = self.kind { Some(previous) } else { None }
+    }
+
+    /// Returns `None` unless raftkv would write exactly this path in a target.
+    pub fn parse(path: &str) -> Option<Self> {
+        let file_name = path.rsplit('/').next()?;
+        let mut name = Name::parse_file_name(file_name)?;
+        name.is_from_0_2 = file_name == path && matches!(name.kind, Kind::Scheduled { .. });
+        if name.to_string() == path { Some(name) } else { None }
+    }
+
+    /// Parses a name without its directory.
+    pub(crate) fn parse_file_name(file_name: &str) -> Option<Self> {
+        let (start, rest) = file_name.split_once("Z-")?;
+        let (cluster_id, time) = start.strip_prefix("raftkv-")?.split_once('-')?;
+        let (fields, extension) = rest.split_once('.')?;
+        let (timeline, fields) = match fields.strip_prefix('t') {
+            Some(rest) => rest.split_once('-')?,
+            None => ("0", fields),
+        };
+        // The fields are the index, the revision, up to two hashes, and perhaps a checksum. The
+        // limit of 5 keeps the checksum, which contains a dash, in one piece.
+        let fields = Vec::from_iter(fields.splitn(5, '-'));
+        let [index, revision, ref hashes @ ..] = fields[..] else { return None };
+        let kind = match hashes {
+            [] => Kind::Manual,
+            [hash] => Kind::Scheduled { hash: parse_hash(hash)? },
+            [previous, hash, ..] => Kind::Archive { previous: parse_hash(previous)?, hash: parse_hash(hash)? },
+        };
+
+        let name = Name {
+            cluster_id: ClusterId::parse(cluster_id)?,
+            time: parse_time(time)?,
+            index: index.strip_prefix('i')?.parse().ok()?,
+            revision: revision.strip_prefix('r')?.parse().ok()?,
+            kind,
+            is_encrypted: extension.ends_with(".age"),
+            timeline: timeline.parse().ok()?,
+            checksum: hashes.get(2).and_then(|field| Checksum::parse(field)),
+            is_from_0_2: false,
+        };
+        // This rejects everything that the parser above has tolerated, such as a wrong extension.
+        if name.file_name() == file_name { Some(name) } else { None }
+    }
+
+    /// Returns the name without its directory.
+    pub(crate) fn file_name(&self) -> String {
+        let path = self.to_string();
+        path.split_once('/').map_or(path.as_str(), |(_, file_name)| file_name).to_owned()
+    }
+
+    /// Parses the end of a file's URL.
+    pub fn from_url(url: &str) -> Option<Self> {
+        url.match_indices('/').find_map(|(slash, _)| Name::parse(&url[slash + 1..]))
+    }
+}
+
+/// Returns what the paths of a cluster's files from one hour start with.
+pub fn hour_prefix(cluster_id: ClusterId, time: Time) -> String {
+    format!("raftkv-{cluster_id}-{}", &format_time(time)[.."20260301T14".len()])
+}
+
+/// Whether a name is that of the directory of an hour, of any cluster.
+pub fn is_hour_directory(name: &str) -> bool {
+    // Complete the prefix to a whole name, and let the parser check it.
+    name.strip_suffix('Z')
+        .is_some_and(|prefix| Name::parse(&format!("{prefix}0000.000Z-i0-r0.manual.backup")).is_some())
+}
+
+fn parse_hash(field: &str) -> Option<Hash> {
+    u64::from_str_radix(field, 16).ok().map(Hash)
+}
+
+fn format_time(time: Time) -> String {
+    time.to_string().replace(['-', ':'], "")
+}
+
+/// Parses a time like `20260301T140000.250`.
+fn parse_time(field: &str) -> Option<Time> {
+    let date = format!("{}-{}-{}", field.get(0..4)?, field.get(4..6)?, field.get(6..8)?);
+    let time = format!("{}:{}:{}", field.get(9..11)?, field.get(11..13)?, field.get(13..19)?);
+    format!("{date}T{time}Z").try_into().ok()
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, checksum, is_from_0_2 } = self;
+        if *kind != Kind::Manual && !is_from_0_2 {
+            write!(f, "{}Z/", hour_prefix(*cluster_id, *time))?;
+        }
+        write!(f, "raftkv-{cluster_id}-{}", format_time(*time))?;
+        if *timeline != TimelineId::default() {
+            write!(f, "-t{timeline}")?;
+        }
+        write!(f, "-i{index}-r{revision}")?;
+        let checksum = checksum.map(|checksum| format!("-{checksum}")).unwrap_or_default();
+        match kind {
+            Kind::Manual => write!(f, ".manual.backup")?,
+            Kind::Scheduled { hash } => write!(f, "-{:016x}.backup", hash.0)?,
+            Kind::Archive { previous, hash } => write!(f, "-{:016x}-{:016x}{checksum}.archive", previous.0, hash.0)?,
+        }
+        f.write_str(if *is_encrypted { ".age" } else { "" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_exact_names_are_backups() {
+        let text = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711-00000000000000aa.backup";
+        let name = Name::parse_file_name(text).unwrap();
+        assert_eq!((name.time, name.index, name.revision), (Time(1_772_373_600_250), 5120, 4711));
+        for (from, to, kind) in [
+            (".backup", ".backup.age", Kind::Scheduled { hash: Hash(0xaa) }),
+            ("-00000000000000aa", ".manual", Kind::Manual),
+            (".backup", "-00000000000000bb.archive", Kind::Archive { previous: Hash(0xaa), hash: Hash(0xbb) }),
+        ] {
+            assert_eq!(Name::parse_file_name(&text.replace(from, to)).unwrap().kind, kind);
+        }
+        for (from, to) in [
+            ("backup", "backup.gz"),
+            ("backup", "archive"),
+            ("raftkv", "old-raftkv"),
+            ("i5", "i05"),
+            ("0301", "1301"),
+            ("T1", "é"),
+        ] {
+            assert_eq!(Name::parse_file_name(&text.replace(from, to)), None, "{to}");
+        }
+    }
+
+    #[test]
+    fn only_full_backups_of_0_2_are_listed() {
+        let start = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711";
+        let [backup, archive] = ["-00000000000000aa.backup", "-00000000000000aa-00000000000000bb.archive"];
+        for (directory, end, is_from_0_2) in [
+            ("raftkv-5f0c2a9be1d34c77-20260301T14Z/", backup, Some(false)),
+            ("raftkv-5f0c2a9be1d34c77-20260301T14Z/", archive, Some(false)),
+            ("raftkv-5f0c2a9be1d34c77-20260301T15Z/", archive, None),
+            ("", ".manual.backup", Some(false)),
+            ("", backup, Some(true)),
+            ("", archive, None),
+            ("raftkv-5f0c2a9be1d34c77-20260301T14/", archive, None),
+        ] {
+            let path = format!("{directory}{start}{end}");
+            assert_eq!(Name::parse(&path).map(|name| name.is_from_0_2), is_from_0_2, "{path}");
+        }
+    }
+}

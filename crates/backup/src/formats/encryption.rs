@@ -1,0 +1,165 @@
+//! Encrypts and decrypts files in the [age format](https://age-encryption.org/v1).
+//!
+//! Members have only the public keys, which age calls recipients. The commands that read backups
+//! get a file with the private keys, which age calls identities.
+
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use age::{DecryptError, Decryptor, Encryptor, IdentityFile};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{Error, Parts};
+
+const MAGIC: &[u8] = b"age-encryption.org/";
+
+/// The public keys to encrypt with. Without any, files stay as they are.
+#[derive(Clone, Default)]
+pub struct Recipients {
+    keys: Vec<Arc<dyn age::Recipient + Send + Sync>>,
+    /// The sum of the keys' hashes, so that their order does not matter.
+    hash: u64,
+}
+
+impl Recipients {
+    /// Parses comma-separated keys. The error never quotes them, because one may be private.
+    #[expect(deprecated, reason = "age-keygen generates X25519 keys by default")]
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut recipients = Recipients::default();
+        for key in text.split(',').map(str::trim) {
+            recipients.hash = recipients.hash.wrapping_add(xxh3_64(key.as_bytes()));
+            if let Ok(classic) = key.parse::<age::x25519::Recipient>() {
+                recipients.keys.push(Arc::new(classic));
+            } else if let Ok(post_quantum) = key.parse::<age::pq::Recipient>() {
+                recipients.keys.push(Arc::new(post_quantum));
+            } else {
+                return Err("use public keys that start with age1, as `age-keygen -y FILE` prints them".to_owned());
+            }
+        }
+        // age rejects a mix of classic and post-quantum keys.
+        recipients.encryptor().map_err(|error| error.to_string())?;
+        Ok(recipients)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Identifies the keys, so that a leader notices when they change.
+    pub fn fingerprint(&self) -> Option<String> {
+        if self.is_empty() { None } else { Some(format!("{:016x}", self.hash)) }
+    }
+
+    /// Returns the file that these parts form, encrypted if there is a recipient.
+    pub fn encrypt(&self, mut parts: impl Parts) -> impl Parts {
+        if self.is_empty() {
+            return parts.left_stream();
+        }
+        let encrypted = async_stream::try_stream! {
+            let ciphertext = Buffer::default();
+            let mut writer = self.encryptor()?.wrap_output(ciphertext.clone())?;
+            while let Some(part) = parts.next().await {
+                writer.write_all(&part?)?;
+                yield ciphertext.drain();
+            }
+            writer.finish()?;
+            yield ciphertext.drain();
+        };
+        Box::pin(encrypted).right_stream()
+    }
+
+    fn encryptor(&self) -> io::Result<Encryptor> {
+        let keys = self.keys.iter().map(|key| key.as_ref() as &dyn age::Recipient);
+        Encryptor::with_recipients(keys).map_err(io::Error::other)
+    }
+}
+
+impl fmt::Debug for Recipients {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} recipients", self.keys.len())
+    }
+}
+
+/// Lets the stream take the output of a writer that age owns.
+#[derive(Clone, Default)]
+struct Buffer(Arc<Mutex<Vec<u8>>>);
+
+impl Buffer {
+    fn drain(&self) -> Bytes {
+        std::mem::take(&mut *self.0.lock()).into()
+    }
+}
+
+impl Write for Buffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The private keys to decrypt with.
+#[derive(Clone, Default)]
+pub struct Identities {
+    keys: Arc<Vec<Box<dyn age::Identity + Send + Sync>>>,
+    rejects_plaintext: bool,
+}
+
+impl Identities {
+    /// Reads a file as `age-keygen` writes it. It may have several keys.
+    pub fn read(path: &Path, allows_plaintext: bool) -> Result<Self, Error> {
+        let read = || {
+            let file = IdentityFile::from_buffer(BufReader::new(File::open(path)?))?;
+            file.into_identities().map_err(io::Error::other)
+        };
+        let keys = read().map_err(|error| Error::file("read the private key in", path, error))?;
+        Ok(Identities { keys: Arc::new(keys), rejects_plaintext: !allows_plaintext })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Rejects an unencrypted file if the operator expects encrypted files, because an attacker
+    /// needs no key to forge it.
+    pub fn accept_plaintext(&self, url: &Path) -> Result<(), Error> {
+        if self.rejects_plaintext { Err(Error::Plaintext(url.to_owned())) } else { Ok(()) }
+    }
+
+    /// Returns the plaintext of a file, or `None` if the file is not encrypted. Reading the
+    /// plaintext fails where the file was altered or truncated.
+    pub(crate) fn decrypt<R: BufRead>(&self, mut file: R) -> io::Result<Option<impl Read + use<R>>> {
+        if !file.fill_buf()?.starts_with(MAGIC) {
+            return Ok(None);
+        }
+        let keys = self.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);
+        match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
+            Ok(plaintext) => Ok(Some(plaintext)),
+            Err(DecryptError::NoMatchingKeys) if self.keys.is_empty() => {
+                Err(io::Error::other("it is encrypted; add --identity with the file of the private key"))
+            }
+            Err(DecryptError::NoMatchingKeys) => {
+                Err(io::Error::other("it is encrypted for another key than those in --identity"))
+            }
+            Err(error) => Err(io::Error::other(format!("its header is corrupt: {error}"))),
+        }
+    }
+}
+
+/// Whether an encrypted file is intact. Without its key, this can check only the header's syntax.
+pub fn is_intact(file: impl BufRead, identities: &Identities) -> bool {
+    let keys = identities.keys.iter().map(|key| key.as_ref() as &dyn age::Identity);
+    match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
+        Ok(mut plaintext) => io::copy(&mut plaintext, &mut io::sink()).is_ok(),
+        // `NoMatchingKeys` means that the header could be parsed.
+        Err(error) => matches!(error, DecryptError::NoMatchingKeys),
+    }
+}

@@ -1,0 +1,215 @@
+//! Reads and writes snapshots of etcd: a bbolt database, followed by its SHA-256.
+//! `docs/design/etcd-api.md` has the design.
+//!
+//! ```text
+//! bucket      key                                        value
+//! key         revision, `_`, position, `t` if deleted    KeyValue
+//! meta        finishedCompactRev, scheduledCompactRev    revision, `_`, 0
+//! lease       ID                                         Lease
+//! auth        authEnabled, authRevision                  one byte, a number
+//! authUsers   name                                       User
+//! authRoles   name                                       Role
+//! alarm       AlarmMember                                nothing
+//! ```
+//!
+//! Numbers are big-endian u64. The bucket `key` has each change that is not compacted. A change
+//! with an empty key only raises the revision, as after `etcdutl snapshot restore --bump-revision`.
+
+mod load;
+#[cfg(test)]
+mod tests;
+mod wal;
+mod write;
+
+use std::collections::BTreeMap;
+use std::fs::{File, TryLockError};
+use std::io::{self, Read, Seek};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use bytes::Bytes;
+use prost::Message;
+use raftkv_etcd_proto::mvccpb::KeyValue;
+use raftkv_store::backup::State;
+use sha2::{Digest, Sha256};
+
+pub use self::load::{Loaded, load};
+pub use self::write::{hash_password, needs_root_password, write};
+use super::bolt::{self, Database, corrupt};
+use crate::read_chunks;
+
+const KEYS: &[u8] = b"key";
+const META: &[u8] = b"meta";
+const LEASES: &[u8] = b"lease";
+const AUTH: &[u8] = b"auth";
+const USERS: &[u8] = b"authUsers";
+const ROLES: &[u8] = b"authRoles";
+const ALARMS: &[u8] = b"alarm";
+
+const COMPACTIONS: [&[u8]; 2] = [b"finishedCompactRev", b"scheduledCompactRev"];
+const APPLIED_INDEX: &[u8] = b"consistent_index";
+const AUTH_ENABLED: &[u8] = b"authEnabled";
+const AUTH_REVISION: &[u8] = b"authRevision";
+
+const SHA256_BYTES: u64 = 32;
+/// The length of a key in the bucket `key`, without the tombstone.
+const REVISION_BYTES: usize = 17;
+const TOMBSTONE: u8 = b't';
+
+/// By default, neither etcd nor raftkv accepts a write above 1.5 MiB.
+const DEFAULT_VALUE_BYTES_MAX: usize = 3 << 19;
+
+/// A lease as etcd stores it.
+#[derive(Clone, PartialEq, Message)]
+struct Lease {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(uint64, tag = "2")]
+    ttl_seconds: u64,
+}
+
+/// Returns whether a file starts like a snapshot of etcd.
+pub fn is_snapshot(path: &Path) -> bool {
+    // Opening a pipe would block, or disconnect its writer.
+    if !path.is_file() {
+        return false;
+    }
+    let Ok(file) = File::open(path) else { return false };
+    let mut magic = [0; 4];
+    let read = file.read_exact_at(&mut magic, bolt::HEADER_BYTES as u64);
+    read.is_ok() && magic == bolt::MAGIC
+}
+
+/// What [`read`] has found in a snapshot.
+pub struct Keys {
+    /// The revision of the snapshot.
+    pub revision: u64,
+    /// The current keys, in order.
+    pub keys: Vec<KeyValue>,
+    /// False for a member's own database, whose content could not be verified.
+    pub has_checksum: bool,
+}
+
+/// Returns the revision of a snapshot, and its current keys that `is_wanted`.
+pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Keys> {
+    let snapshot = Snapshot::open(path)?;
+    let mut newest = 1;
+    let mut keys = BTreeMap::<Bytes, KeyValue>::new();
+    snapshot.visit_changes(|revision, key, after| {
+        newest = newest.max(revision);
+        match after {
+            Some(after) if is_wanted(&key) => keys.insert(key, after),
+            _ => keys.remove(&key),
+        };
+    })?;
+    // A compaction may have removed the newest change, if that was a deletion.
+    let revision = newest.max(snapshot.compacted()?);
+    Ok(Keys { revision, keys: keys.into_values().collect(), has_checksum: snapshot.has_checksum })
+}
+
+/// A snapshot, or `member/snap/db` of a stopped etcd, which has no SHA-256.
+struct Snapshot {
+    database: Database,
+    has_checksum: bool,
+}
+
+impl Snapshot {
+    fn open(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let size = file.metadata()?.len();
+        // The size of the database is a multiple of 512 bytes, so the remainder shows whether a
+        // SHA-256 follows it.
+        match size % 512 {
+            0 => lock(&file)?,
+            SHA256_BYTES => verify(&file, size - SHA256_BYTES)?,
+            _ => return Err(corrupt("it is truncated, or has extra bytes at its end")),
+        }
+        Ok(Snapshot { database: Database::open(file)?, has_checksum: size % 512 == SHA256_BYTES })
+    }
+
+    /// Returns the revision of the last compaction, finished or not, or 0.
+    fn compacted(&self) -> io::Result<u64> {
+        let mut compacted = 0;
+        self.database.visit(META, &mut |name, value| {
+            if COMPACTIONS.contains(&name) {
+                compacted = compacted.max(leading_number(value)?);
+            }
+            Ok(())
+        })?;
+        Ok(compacted)
+    }
+
+    /// Returns the index of the last log entry that the database has.
+    fn applied_index(&self) -> io::Result<u64> {
+        let mut index = 0;
+        self.database.visit(META, &mut |name, value| {
+            if name == APPLIED_INDEX {
+                index = leading_number(value)?;
+            }
+            Ok(())
+        })?;
+        Ok(index)
+    }
+
+    /// Visits the revision, the key and the new version of each change, from old to new. The
+    /// version is `None` for a deletion, and for a change that only raises the revision.
+    fn visit_changes(&self, mut visit: impl FnMut(u64, Bytes, Option<KeyValue>)) -> io::Result<()> {
+        let has_keys = self.database.visit_if_exists(KEYS, &mut |name, value| {
+            let revision = leading_number(name)?;
+            let change = KeyValue::decode(value).map_err(|_| corrupt("a key is invalid"))?;
+            let exists = name.get(REVISION_BYTES) != Some(&TOMBSTONE) && !change.key.is_empty();
+            let is_valid = revision > 1
+                && change.mod_revision == revision.cast_signed()
+                && (1..=change.mod_revision).contains(&change.create_revision)
+                && change.version > 0;
+            if exists && !is_valid {
+                return Err(corrupt("the revisions of a key are invalid"));
+            }
+            visit(revision, change.key.clone(), exists.then_some(change));
+            Ok(())
+        })?;
+        if has_keys { Ok(()) } else { Err(corrupt("it is not a database of etcd")) }
+    }
+}
+
+/// Parses the first 8 bytes as a revision or an index, which must not be negative.
+fn leading_number(bytes: &[u8]) -> io::Result<u64> {
+    let revision = bytes.first_chunk().and_then(|bytes| u64::try_from(i64::from_be_bytes(*bytes)).ok());
+    revision.ok_or_else(|| corrupt("a revision is invalid"))
+}
+
+/// Fails if etcd has the database open, and keeps it from starting while the file is open here.
+fn lock(file: &File) -> io::Result<()> {
+    file.try_lock_shared().map_err(|error| match error {
+        TryLockError::WouldBlock => io::Error::other("etcd is still running; stop it, or use `etcdctl snapshot save`"),
+        TryLockError::Error(error) => error,
+    })
+}
+
+fn verify(file: &File, database_bytes: u64) -> io::Result<()> {
+    let mut expected = [0; SHA256_BYTES as usize];
+    file.read_exact_at(&mut expected, database_bytes)?;
+    if sha256(file, database_bytes)? != expected {
+        return Err(corrupt("it is corrupt: its SHA-256 does not match"));
+    }
+    Ok(())
+}
+
+fn sha256(mut file: &File, database_bytes: u64) -> io::Result<[u8; SHA256_BYTES as usize]> {
+    // On macOS, the readers of a download share its offset.
+    file.rewind()?;
+    let mut hash = Sha256::new();
+    for chunk in read_chunks(file.take(database_bytes)) {
+        hash.update(chunk?);
+    }
+    Ok(hash.finalize().into())
+}
+
+/// Returns a warning if clients could not write a value again unless the server has `flag`.
+fn warn_of_large_values(state: &State, flag: &str) -> Option<String> {
+    let largest = state.iter().map(|(_, found)| found.value.len()).max()?;
+    if largest <= DEFAULT_VALUE_BYTES_MAX {
+        return None;
+    }
+    Some(format!("the largest value has {largest} bytes; to let clients write such values, raise {flag}"))
+}

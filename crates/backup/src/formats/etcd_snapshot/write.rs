@@ -1,0 +1,200 @@
+//! Writes a state as a snapshot of etcd 3.5, which later versions read as well.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+use bytes::Bytes;
+use prost::Message;
+use raftkv_base::counted;
+use raftkv_etcd_proto::authpb::permission::Type;
+use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
+use raftkv_etcd_proto::mvccpb::KeyValue;
+use raftkv_store::backup::{Access, Auth, Bounds, PasswordHash, ROOT, State};
+
+use super::{
+    ALARMS, AUTH, AUTH_ENABLED, AUTH_REVISION, COMPACTIONS, KEYS, LEASES, Lease, META, ROLES, TOMBSTONE, USERS, sha256,
+    warn_of_large_values,
+};
+use crate::formats::bolt::Writer;
+
+/// etcd's defaults and limits.
+const BCRYPT_COST: u32 = 10;
+const PASSWORD_BYTES_MAX: usize = 72;
+const TTL_SECONDS_MAX: u64 = 9_000_000_000;
+const QUOTA_BYTES: u64 = 2 << 30;
+
+/// Returns whether etcd would require a login, and could not verify a password of `root`.
+pub fn needs_root_password(state: &State) -> bool {
+    let password = state.auth().user(ROOT).and_then(|root| root.password.as_ref());
+    state.auth().is_enabled() && password.and_then(PasswordHash::bcrypt_cost).is_none()
+}
+
+/// Hashes a password for etcd.
+pub fn hash_password(password: &str) -> Result<PasswordHash, String> {
+    if password.len() > PASSWORD_BYTES_MAX {
+        return Err(format!("etcd limits a password to {PASSWORD_BYTES_MAX} bytes; choose a shorter one"));
+    }
+    bcrypt::hash(password, BCRYPT_COST).map(PasswordHash).map_err(|error| format!("cannot hash the password: {error}"))
+}
+
+/// Writes a snapshot into an empty file. Returns warnings about what etcd cannot represent.
+pub fn write(state: &State, root_password: Option<&PasswordHash>, file: &File) -> io::Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    let mut out = Writer::new(file);
+    write_keys(state, &mut out)?;
+    write_meta(state, &mut out)?;
+    write_leases(state, &mut out, &mut warnings)?;
+    write_users(state.auth(), root_password, &mut out, &mut warnings)?;
+    write_roles(state.auth(), &mut out)?;
+    out.put(AUTH_ENABLED, [u8::from(state.auth().is_enabled())])?;
+    out.put(AUTH_REVISION, state.auth().version().to_be_bytes())?;
+    out.end_bucket(AUTH)?;
+    for empty in [ALARMS, b"cluster", b"members", b"members_removed"] {
+        out.end_bucket(empty)?;
+    }
+    let database_bytes = out.finish()?;
+    file.write_all_at(&sha256(file, database_bytes)?, database_bytes)?;
+
+    warnings.extend(warn_of_large_values(state, "etcd's --max-request-bytes"));
+    if state.alarm().is_some() {
+        warnings.push("the NOSPACE alarm is not copied, so etcd will accept writes".to_owned());
+    }
+    if database_bytes > QUOTA_BYTES {
+        warnings.push(format!("the snapshot has {database_bytes} bytes; set etcd's --quota-backend-bytes above that"));
+    }
+    Ok(warnings)
+}
+
+fn write_keys(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
+    let mut last = 1;
+    let mut position = 0;
+    state.visit_versions(|revision, key, version| {
+        position = if revision == last { position + 1 } else { 0 };
+        last = revision;
+        let mut change = KeyValue { key: Bytes::copy_from_slice(key), ..KeyValue::default() };
+        if let Some(after) = version.read() {
+            change.create_revision = after.revisions.create.cast_signed();
+            change.mod_revision = after.revisions.modify.cast_signed();
+            change.version = after.revisions.version.cast_signed();
+            change.lease = after.revisions.lease.cast_signed();
+            change.value = after.value;
+        }
+        out.put(change_name(revision, position, !version.exists()), change.encode_to_vec())
+    })?;
+    // `--bump-revision` counts from the last change, so the newest revision must have one. A
+    // deletion with an empty key serves as that change. In a backup, which has no history, the
+    // first complete revision is the one after the current revision.
+    let newest = state.revision().max(state.first_complete_revision());
+    if last < newest {
+        out.put(change_name(newest, 0, true), Vec::new())?;
+    }
+    out.end_bucket(KEYS)
+}
+
+/// Returns the key of a change in the bucket `key`. `position` counts the changes of one revision.
+pub(super) fn change_name(revision: u64, position: u64, is_deletion: bool) -> Vec<u8> {
+    let mut name = [&revision.to_be_bytes()[..], b"_", &position.to_be_bytes()].concat();
+    if is_deletion {
+        name.push(TOMBSTONE);
+    }
+    name
+}
+
+fn write_meta(state: &State, out: &mut Writer<'_>) -> io::Result<()> {
+    // etcd recognizes the format of 3.5 by `confState` and `term`. A restore has its own raft
+    // state.
+    out.put("confState", r#"{"voters":[1]}"#)?;
+    out.put("consistent_index", 1_u64.to_be_bytes())?;
+    // etcd lets a watcher start at the compacted revision, so all changes of that one must be
+    // there.
+    let compacted = state.first_complete_revision();
+    if compacted > 1 {
+        for name in COMPACTIONS {
+            out.put(name, change_name(compacted, 0, false))?;
+        }
+    }
+    out.put("term", 1_u64.to_be_bytes())?;
+    out.end_bucket(META)
+}
+
+fn write_leases(state: &State, out: &mut Writer<'_>, warnings: &mut Vec<String>) -> io::Result<()> {
+    let mut of_keys = 0;
+    let mut rounded = 0;
+    let mut negative = 0;
+    for (id, lease) in state.leases().iter() {
+        let left_millis = lease.deadline_millis.saturating_sub(state.time().clock_millis);
+        // A lease that stands for a single key's TTL gets only its remaining time. A granted lease
+        // gets its full TTL.
+        let ttl_millis = if lease.is_of_key { left_millis } else { lease.ttl_millis };
+        let ttl_seconds = ttl_millis.div_ceil(1000).clamp(1, TTL_SECONDS_MAX);
+        out.put(id.to_be_bytes(), Lease { id, ttl_seconds }.encode_to_vec())?;
+        of_keys += u64::from(lease.is_of_key);
+        rounded += u64::from(!lease.is_of_key && ttl_seconds * 1000 != ttl_millis);
+        negative += u64::from(id.cast_signed() < 0);
+    }
+    if of_keys > 0 {
+        let keys = counted(of_keys, "key");
+        warnings.push(format!("etcd has no TTLs of keys, so {keys} will get a separate lease for the remaining time"));
+    }
+    if rounded > 0 {
+        warnings.push(format!("etcd counts whole seconds, so the TTL of {} is rounded up", counted(rounded, "lease")));
+    }
+    if negative > 0 {
+        let leases = counted(negative, "lease");
+        warnings.push(format!("etcd 3.4 would drop {leases} with a negative ID; use a current version"));
+    }
+    out.end_bucket(LEASES)
+}
+
+fn write_users(
+    auth: &Auth,
+    root_password: Option<&PasswordHash>,
+    out: &mut Writer<'_>,
+    warnings: &mut Vec<String>,
+) -> io::Result<()> {
+    for (name, user) in auth.users() {
+        let hash = match root_password {
+            Some(hash) if name == ROOT => Some(hash),
+            Some(_) | None => user.password.as_ref(),
+        };
+        let password = match hash {
+            Some(hash) if hash.bcrypt_cost().is_some() => Bytes::from(hash.0.clone()),
+            Some(_) => {
+                warnings.push(format!(
+                    "etcd cannot verify the password hash of user {name:?}; set its password with `etcdctl user passwd`"
+                ));
+                Bytes::new()
+            }
+            None => Bytes::new(),
+        };
+        // No password matches an empty hash. With `no_password`, etcd would also ignore a new one.
+        let options = Some(UserAddOptions { no_password: hash.is_none() });
+        let user = User { name: name.clone().into(), password, roles: user.roles.iter().cloned().collect(), options };
+        out.put(name, user.encode_to_vec())?;
+    }
+    out.end_bucket(USERS)
+}
+
+fn write_roles(auth: &Auth, out: &mut Writer<'_>) -> io::Result<()> {
+    for (name, role) in auth.roles() {
+        let key_permission = role.permissions().iter().map(|(keys, access)| permission(keys, *access)).collect();
+        out.put(name.clone(), Role { name: name.into(), key_permission }.encode_to_vec())?;
+    }
+    out.end_bucket(ROLES)
+}
+
+fn permission(Bounds { start, end }: &Bounds, access: Access) -> Permission {
+    let kind = match access {
+        Access::Read => Type::Read,
+        Access::Write => Type::Write,
+        Access::ReadWrite => Type::Readwrite,
+    };
+    // In etcd, a zero byte means no end, and an empty end means a single key.
+    let range_end = match end {
+        None => vec![0],
+        Some(end) if end.strip_suffix(&[0]) == Some(&start[..]) => Vec::new(),
+        Some(end) => end.clone(),
+    };
+    Permission { perm_type: kind as i32, key: start.clone().into(), range_end: range_end.into() }
+}

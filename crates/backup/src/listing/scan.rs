@@ -1,0 +1,202 @@
+//! Lists the backups and archive files in a target as a stream, with the files of one hour in
+//! memory. [`Scan::list`] summarizes them as [`Segment`]s, which are runs of consecutive archive
+//! files.
+//!
+//! A path starts with the cluster ID and the time. So a range of paths has the files of one cluster
+//! from some hour on, and a target can list it without the older ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use futures_util::stream::BoxStream;
+use raftkv_log::ClusterId;
+use raftkv_store::moment::Time;
+use tokio::time::sleep;
+
+use super::segment::Segment;
+use crate::files::name::{Hash, hour_prefix, is_hour_directory};
+use crate::{Error, ListedFile, Listing, Name, Target};
+
+const HOUR_MILLIS: u64 = 3_600_000;
+
+/// A background scan reads at most 20,000 names per second.
+const PAUSE_PER_FILE: Duration = Duration::from_micros(50);
+
+/// To bound its memory, a background scan fails if it finds more than this many segments beyond
+/// those of a healthy target. A healthy target has up to [`USUAL_SEGMENTS`] for each hour and for
+/// each backup.
+const EXTRA_SEGMENTS_MAX: usize = 50_000;
+const USUAL_SEGMENTS: usize = 3;
+
+/// The files of one cluster in a target, from some hour on.
+#[derive(Clone, Copy)]
+pub struct Scan<'a> {
+    pub target: &'a Target,
+    pub cluster_id: ClusterId,
+    /// The scan starts with the hour that contains this time.
+    pub since: Time,
+    /// Whether the scan runs in a member, and must limit its speed and its memory.
+    pub is_background: bool,
+}
+
+impl<'a> Scan<'a> {
+    /// Returns a scan of all files, at full speed.
+    pub fn all(target: &'a Target, cluster_id: ClusterId) -> Self {
+        Scan { target, cluster_id, since: Time(0), is_background: false }
+    }
+
+    /// Returns the files of each hour that has any, from old to new.
+    pub fn hours(self) -> BoxStream<'a, Result<Vec<ListedFile>, Error>> {
+        self.hours_until(Time(u64::MAX))
+    }
+
+    fn hours_until(self, last: Time) -> BoxStream<'a, Result<Vec<ListedFile>, Error>> {
+        let start = hour_prefix(self.cluster_id, self.since);
+        let prefix_bytes = start.len();
+        let mut entries = self.target.list(start..after(&hour_prefix(self.cluster_id, last)));
+        Box::pin(async_stream::try_stream! {
+            let mut hour = Vec::<(String, u64)>::new();
+            while let Some((path, size_bytes)) = entries.try_next().await? {
+                if hour.first().is_some_and(|(first, _)| first.get(..prefix_bytes) != path.get(..prefix_bytes)) {
+                    yield ListedFile::collect(&hour);
+                    if self.is_background {
+                        sleep(PAUSE_PER_FILE * hour.len() as u32).await;
+                    }
+                    hour.clear();
+                }
+                hour.push((path, size_bytes));
+            }
+            yield ListedFile::collect(&hour);
+        })
+    }
+
+    /// Returns a listing of the files that `select` returns.
+    pub async fn list(self, select: impl FnMut(ListedFile) -> Option<ListedFile>) -> Result<Listing, Error> {
+        self.list_split(&[], select).await
+    }
+
+    /// Like [`Scan::list`], but ends a segment at each of these hashes, so that the caller can find
+    /// them in the listing.
+    pub(crate) async fn list_split(
+        self,
+        hashes: &[Hash],
+        mut select: impl FnMut(ListedFile) -> Option<ListedFile>,
+    ) -> Result<Listing, Error> {
+        let mut summary = self.summarize(&mut select, hashes.iter().copied().collect()).await?;
+        if summary.is_out_of_order {
+            // A file may link to the middle of an earlier hour's segment. The second pass ends the
+            // segment there.
+            drop(summary.segments);
+            summary = self.summarize(&mut select, summary.boundaries).await?;
+        }
+        Ok(Listing::new(summary.segments))
+    }
+
+    async fn summarize(
+        self,
+        select: &mut impl FnMut(ListedFile) -> Option<ListedFile>,
+        boundaries: BTreeSet<Hash>,
+    ) -> Result<Summary, Error> {
+        let mut summary = Summary { boundaries, ..Summary::default() };
+        let mut segments_max = EXTRA_SEGMENTS_MAX;
+        let mut hours = self.hours();
+        while let Some(files) = hours.try_next().await? {
+            let files = Vec::from_iter(files.into_iter().filter_map(&mut *select));
+            summary.add_hour(&files);
+            let backups = files.iter().filter(|file| !file.name.is_archive()).count();
+            segments_max += USUAL_SEGMENTS * (1 + backups);
+            if self.is_background && summary.segments.len() > segments_max {
+                return Err(Error::Fragmented { url: self.target.url(""), breaks: EXTRA_SEGMENTS_MAX });
+            }
+        }
+        Ok(summary)
+    }
+
+    /// Lists the hours of some segments again, and returns the segments' files in the same order.
+    pub async fn files_of(self, segments: &[Segment]) -> Result<Vec<ListedFile>, Error> {
+        let hour_of = |name: Name| name.time.0 / HOUR_MILLIS;
+        // A segment of one file already has that file's name.
+        let long = segments.iter().filter(|segment| segment.files > 1);
+        let wanted = Vec::from_iter(BTreeSet::from_iter(long.map(|segment| hour_of(segment.first))));
+
+        let mut by_hour = BTreeMap::<u64, Vec<ListedFile>>::new();
+        for adjacent in Vec::from_iter(wanted.chunk_by(|hour, next| hour + 1 == *next)) {
+            let since = Time(adjacent[0] * HOUR_MILLIS);
+            let mut hours = Scan { since, ..self }.hours_until(Time(adjacent[adjacent.len() - 1] * HOUR_MILLIS));
+            while let Some(files) = hours.try_next().await? {
+                for file in files {
+                    by_hour.entry(hour_of(file.name)).or_default().push(file);
+                }
+            }
+        }
+
+        let mut files = Vec::new();
+        for segment in segments {
+            let found = segment.find_files(by_hour.entry(hour_of(segment.first)).or_default());
+            files.extend(found.ok_or_else(|| Error::Changed(self.target.url_of(segment.last.name)))?);
+        }
+        Ok(files)
+    }
+}
+
+/// The segments of the hours so far.
+#[derive(Default)]
+struct Summary {
+    segments: Vec<Segment>,
+    /// The hashes at which a segment starts or ends.
+    boundaries: BTreeSet<Hash>,
+    /// The highest index and the highest revision in a segment of several files.
+    index: u64,
+    revision: u64,
+    /// Whether a file is older than one from an earlier hour, as after a clock step or a rollback.
+    is_out_of_order: bool,
+}
+
+impl Summary {
+    fn add_hour(&mut self, files: &[ListedFile]) {
+        let mut linked = files.iter().map(|file| file.name).filter(|name| name.hash().is_some());
+        self.is_out_of_order |= linked.any(|name| name.index <= self.index || name.revision < self.revision);
+        for segment in Segment::summarize(files, &self.boundaries) {
+            self.boundaries.extend(segment.previous());
+            self.boundaries.extend(segment.hash());
+            if segment.files > 1 {
+                self.index = self.index.max(segment.last.name.index);
+                self.revision = self.revision.max(segment.last.name.revision);
+            }
+            self.segments.push(segment);
+        }
+    }
+}
+
+impl Target {
+    /// Returns the clusters that have files in the target. It lists only the first files of each.
+    pub async fn clusters(&self) -> Result<Vec<ClusterId>, Error> {
+        // A cluster ID is hexadecimal.
+        let list_from = |start: String| self.list(start..after("raftkv-f"));
+        let mut clusters = Vec::new();
+        let mut entries = list_from("raftkv-0".to_owned());
+        while let Some((path, _)) = entries.try_next().await? {
+            if let Some(name) = Name::parse(&path) {
+                clusters.push(name.cluster_id);
+                entries = list_from(after(&format!("raftkv-{}", name.cluster_id)));
+            } else if let Some((other_target, _)) = path.split_once('/')
+                && !is_hour_directory(other_target)
+            {
+                // Skip a subdirectory with foreign files. The `max` ensures progress even if this
+                // path sorts after the `~` that `after` appends.
+                entries = list_from(after(&format!("{other_target}/")).max(after(&path)));
+            }
+        }
+        Ok(clusters)
+    }
+}
+
+/// Returns a path that sorts after all of raftkv's paths with this prefix.
+fn after(prefix: &str) -> String {
+    format!("{prefix}~")
+}
+
+pub fn start_of_hour(time: Time) -> Time {
+    Time(time.0 - time.0 % HOUR_MILLIS)
+}

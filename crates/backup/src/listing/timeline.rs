@@ -1,0 +1,195 @@
+//! Tells apart the histories of one cluster ID, as timelines do in PostgreSQL.
+//!
+//! A cloned or rolled back cluster has the ID of the original, but makes other changes. So each
+//! file belongs to a timeline, and each timeline has one writer. The file `raftkv-ID.timelines` has
+//! the [`Token`] of that writer. A cluster that finds a token that it has not issued starts a new
+//! timeline:
+//!
+//! ```text
+//! timeline 00000000   a ◀── a-b ◀── b-c ◀── c-d          the original
+//! timeline 5e1f09c2          ▲───── b-x      y ◀── y-z   a clone from the time of b
+//! ```
+//!
+//! Each letter is the hash of a point in the history. `a` and `y` are full backups, and `a-b` is
+//! the archive file with the changes from `a` to `b`.
+
+use futures_util::TryStreamExt;
+use raftkv_log::ClusterId;
+use raftkv_store::moment::Time;
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, Name, Target, TimelineId};
+
+/// A deposed leader may still write its token, so the cluster remembers this many.
+const TOKENS_MAX: usize = 8;
+
+/// Keeps the replicated status of the backups small. The files of an older ancestor can be restored
+/// with its own ID.
+const ANCESTORS_MAX: usize = 8;
+
+/// A larger file is not a list of timelines.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// One history of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timeline {
+    pub id: TimelineId,
+    /// The [sequence number](Timelines::next_sequence) at which it began.
+    pub(crate) began: u64,
+    /// Where the cluster has left its earlier timelines, from old to new.
+    pub(crate) ancestors: Vec<Head>,
+}
+
+/// The newest files of a timeline at some moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    pub id: TimelineId,
+    pub archive_index: u64,
+    pub backup_index: u64,
+}
+
+impl Head {
+    /// Whether the timeline had this file at that moment.
+    pub fn includes(&self, name: &Name) -> bool {
+        let index_max = if name.is_archive() { self.archive_index } else { self.backup_index };
+        name.timeline == self.id && name.index <= index_max
+    }
+}
+
+impl Timeline {
+    /// Whether a file is part of this history.
+    pub(crate) fn includes(&self, name: &Name) -> bool {
+        name.timeline == self.id || self.inherits(name)
+    }
+
+    /// Whether a file is from the past that this timeline shares with another.
+    pub(crate) fn inherits(&self, name: &Name) -> bool {
+        self.ancestors.iter().any(|ancestor| ancestor.includes(name))
+    }
+
+    /// Returns a timeline that leaves this one at `head`.
+    pub(crate) fn branch(&self, head: Head, id: TimelineId, began: u64) -> Timeline {
+        let mut ancestors = self.ancestors.clone();
+        ancestors.push(head);
+        ancestors.drain(..ancestors.len().saturating_sub(ANCESTORS_MAX));
+        Timeline { id, began, ancestors }
+    }
+}
+
+/// Identifies the cluster that writes a timeline. The leader replicates a token before it writes it
+/// to the target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Token {
+    number: u64,
+    nonce: u32,
+}
+
+/// The last tokens that a cluster has issued, from old to new.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tokens(Vec<Token>);
+
+impl Tokens {
+    pub fn issue(&mut self, nonce: u32) -> Token {
+        let token = Token { number: self.0.last().map_or(0, |last| last.number + 1), nonce };
+        self.0.push(token);
+        self.0.drain(..self.0.len().saturating_sub(TOKENS_MAX));
+        token
+    }
+
+    /// Whether another cluster has issued a token. A token that is older than all remembered tokens
+    /// counts as this cluster's own, because the local directory of a former leader may still have
+    /// it.
+    pub fn is_foreign(&self, token: Token) -> bool {
+        let is_too_old = self.0.first().is_some_and(|oldest| token.number < oldest.number);
+        !is_too_old && !self.0.contains(&token)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// A timeline's entry in `raftkv-ID.timelines`: who writes the timeline, and where its files begin
+/// and end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    pub timeline: Timeline,
+    pub token: Token,
+    /// The [sequence number](Timelines::next_sequence) of this claim.
+    pub renewed: u64,
+    /// The name of the oldest retained backup. Earlier files may be half deleted.
+    pub oldest: Option<String>,
+    /// The name of the newest file has this time or a later one, even if the clock has stepped
+    /// back.
+    pub newest_since: Time,
+}
+
+impl Claim {
+    pub fn oldest_backup(&self) -> Option<Name> {
+        Name::parse(self.oldest.as_deref()?)
+    }
+
+    /// Whether each timeline was still written after the other began.
+    pub fn overlaps(&self, other: &Claim) -> bool {
+        self.renewed >= other.timeline.began && other.renewed >= self.timeline.began
+    }
+}
+
+/// The content of `raftkv-ID.timelines`. If two writers update it at once, one claim is lost. Its
+/// writer reads the file every few seconds, and repeats the claim.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timelines {
+    pub claims: Vec<Claim>,
+}
+
+impl Timelines {
+    /// Reads the file. A missing or corrupt one has no claims, and the leader writes it again.
+    pub async fn read(target: &Target, cluster_id: ClusterId) -> Result<Self, Error> {
+        let mut json = Vec::new();
+        if let Some((size_bytes, mut content)) = target.get(&path(cluster_id)).await?
+            && size_bytes <= FILE_BYTES_MAX
+        {
+            while let Some(part) = content.try_next().await? {
+                json.extend_from_slice(&part);
+            }
+        }
+        Ok(serde_json::from_slice(&json).unwrap_or_default())
+    }
+
+    pub async fn write(&self, target: &Target, cluster_id: ClusterId) -> Result<(), Error> {
+        let json = serde_json::to_vec_pretty(self).expect("timelines are serializable");
+        target.replace(&path(cluster_id), json).await
+    }
+
+    pub fn get(&self, id: TimelineId) -> Option<&Claim> {
+        self.claims.iter().find(|claim| claim.timeline.id == id)
+    }
+
+    /// Whether another timeline has inherited a file, and still retains it. Its cluster may be
+    /// down, and need the file for a restore.
+    pub fn is_inherited(&self, name: &Name) -> bool {
+        let mut heirs = self.claims.iter().filter(|claim| claim.timeline.inherits(name));
+        heirs.any(|claim| name.is_retained(claim.oldest_backup()))
+    }
+
+    /// Whether another cluster has taken over a timeline from the one that has these tokens.
+    pub fn is_taken(&self, id: TimelineId, tokens: &Tokens) -> bool {
+        self.get(id).is_some_and(|claim| tokens.is_foreign(claim.token))
+    }
+
+    /// Adds a claim, in place of the previous one for its timeline.
+    pub fn set(&mut self, claim: Claim) {
+        self.claims.retain(|old| old.timeline.id != claim.timeline.id);
+        self.claims.push(claim);
+    }
+
+    /// Returns a number above those of all claims. It is a Lamport clock, so the order of
+    /// timelines does not depend on the clocks of their machines.
+    pub fn next_sequence(&self) -> u64 {
+        self.claims.iter().map(|claim| claim.renewed).max().unwrap_or(0).saturating_add(1)
+    }
+}
+
+fn path(cluster_id: ClusterId) -> String {
+    format!("raftkv-{cluster_id}.timelines")
+}

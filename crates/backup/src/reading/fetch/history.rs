@@ -1,0 +1,191 @@
+//! Searches the archive files: for the revision that the store had at a time, and for the changes
+//! of keys. A restore to a time needs the first, and `raftkv history` the second.
+//!
+//! The times in the archive do not always ascend, because a leader may set a wrong clock back. So a
+//! time means the last revision that was written at or before it.
+//!
+//! A *base* is the full backup at which a replay starts, and its *chain* is the archive files that
+//! continue it. A *segment* is a run of consecutive archive files. An *orphan* is a file whose
+//! predecessor is not listed.
+
+use futures_util::Stream;
+use raftkv_store::backup::{Journal, PastChange};
+use raftkv_store::moment::Moment;
+
+use super::{Catalog, Fetch, Plan, take_through};
+use crate::Error;
+use crate::files::name::{Kind, Name};
+use crate::formats::archive;
+use crate::listing::segment::Segment;
+use crate::storage::location::Location;
+use crate::storage::target::Target;
+
+/// A part of the archive's history.
+pub enum Archived {
+    Change(PastChange),
+    /// The archive lacks the revisions from `first` through `last`.
+    Gap {
+        first: u64,
+        last: u64,
+    },
+}
+
+/// Where a replay to a time stops.
+struct Stop {
+    segment: Segment,
+    file: Name,
+    /// The last revision that is not later than the time.
+    revision: u64,
+}
+
+impl Fetch<'_> {
+    /// Returns the archived changes of the wanted keys after a moment, from new to old. It replays
+    /// one backup interval at a time.
+    pub fn changes(
+        &self,
+        location: &Location,
+        since: Option<Moment>,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> impl Stream<Item = Result<Archived, Error>> {
+        async_stream::try_stream! {
+            let target = Target::open(location).await?;
+            let mut catalog = self.open_catalog(&target).await?;
+            let after = self.list_since(&mut catalog, since.unwrap_or(Moment::Revision(1))).await?;
+            let listing = &catalog.listing;
+            let newest = listing.archives_in_order().pop();
+            let revisions = newest.iter().chain(listing.damaged.last()).map(|segment| segment.last.name.revision);
+            // The newest revision that has not been returned yet.
+            let mut next = revisions.max().unwrap_or(0);
+            // The hashes of the backups whose chains are done. An older chain stops at them.
+            let mut replayed = Vec::new();
+
+            for base in listing.backup_names().rev() {
+                if base.kind == Kind::Manual {
+                    // A manual backup has no archive, but proves that its revision has existed.
+                    if replayed.is_empty() {
+                        next = next.max(base.revision);
+                    }
+                    continue;
+                }
+                let chain = listing.chain(&base).take_while(|segment| !replayed.contains(&segment.previous()));
+                let archives = catalog.scan.files_of(&Vec::from_iter(chain)).await?;
+                let reached = archives.last().map_or(base, |file| file.name).revision.max(after);
+                if reached < next {
+                    yield Archived::Gap { first: reached + 1, last: next };
+                }
+                let changes = self.download_plan(&catalog, Plan { base, archives }).await?.changes(is_wanted)?;
+                for change in changes.into_iter().rev().take_while(|change| change.revision > after) {
+                    yield Archived::Change(change);
+                }
+                replayed.push(base.hash());
+                next = base.revision;
+                if next <= after {
+                    break;
+                }
+            }
+            if after < next {
+                yield Archived::Gap { first: after + 1, last: next };
+            }
+        }
+    }
+
+    /// Extends the catalog until it has a backup from before a moment. Returns that moment's
+    /// revision.
+    async fn list_since(&self, catalog: &mut Catalog<'_>, since: Moment) -> Result<u64, Error> {
+        loop {
+            let revision = match since {
+                Moment::Revision(revision) => revision,
+                Moment::UnixMillis(millis) => match self.locate(catalog, millis).await {
+                    // No backup has revision 0, so the catalog is extended.
+                    Err(Error::AmbiguousTime(_)) if !catalog.is_complete() => 0,
+                    located => located?.map_or(1, |stop| stop.revision),
+                },
+            };
+            let has_base = catalog.listing.scheduled_backups().any(|backup| backup.revision <= revision);
+            // The files from a clock that was behind may not be listed yet.
+            let is_unbroken = catalog.listing.orphans().all(|orphan| orphan.first.revision <= revision);
+            if (has_base && is_unbroken) || catalog.is_complete() {
+                return Ok(revision);
+            }
+            catalog.extend().await?;
+        }
+    }
+
+    /// Plans the restore of a time. Returns `None` if no files cover it.
+    pub(super) async fn plan_to_time(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Plan>, Error> {
+        let listing = &catalog.listing;
+        // There are two candidates: a backup that covers the time by itself, and a replay through
+        // the archive file `last`. The replay is preferred if `last` is later in the log.
+        let needs_no_archive = |base: &Name| base.time.0 == millis || listing.chain(base).next().is_none();
+        let backup = listing.base(Some(Moment::UnixMillis(millis))).filter(needs_no_archive);
+        if let Some(Stop { segment, file: last, .. }) = self.locate(catalog, millis).await?
+            && backup.is_none_or(|backup| backup.index < last.index)
+        {
+            let reaches_time = last.time.max(listing.end(&segment.last.name).time).0 >= millis;
+            let chain = if reaches_time { listing.chain_to(segment) } else { None };
+            // A missing file may be the reason that there is no chain. And if `last` ends before
+            // the time, a missing file after it may have the moment. Report either as an error.
+            let may_end_early = last.time.0 < millis && !listing.has_backup_after(&last, millis);
+            if (chain.is_none() || may_end_early)
+                && let Some(base) = listing.backup_names().rfind(|base| base.index < last.index)
+            {
+                self.check_nothing_missing(catalog, base).await?;
+            }
+            if let Some((base, segments)) = chain {
+                let archives = take_through(catalog.scan.files_of(&segments).await?, |file| file.name == last);
+                return Ok(Some(Plan { base, archives }));
+            }
+        }
+        Ok(backup.map(|base| Plan { base, archives: Vec::new() }))
+    }
+
+    /// Finds the last revision that is not later than a time.
+    ///
+    /// The search runs from new to old. Each header says where Unix time last stepped back. After
+    /// that entry the names are in order, so most files need no download.
+    async fn locate(&self, catalog: &Catalog<'_>, millis: u64) -> Result<Option<Stop>, Error> {
+        let mut segments = catalog.listing.archives_in_order();
+        // The log index from which the times are known to ascend.
+        let mut ordered_from = u64::MAX;
+        // Whether the name of a file's predecessor proves that the file starts after the time.
+        let starts_later = |name: Name, before: Option<Name>, ordered_from: u64| {
+            let Some(before) = before else { return false };
+            before.hash() == name.previous() && before.index >= ordered_from && before.time.0 > millis
+        };
+
+        while let Some(segment) = segments.pop() {
+            let before_segment = segments.last().map(|earlier| earlier.last.name);
+            if starts_later(segment.first, before_segment, ordered_from) {
+                continue;
+            }
+            let mut files = catalog.scan.files_of(&[segment]).await?;
+            while let Some(listed) = files.pop() {
+                let name = listed.name;
+                let before = files.last().map(|earlier| earlier.name).or(before_segment);
+                if starts_later(name, before, ordered_from) {
+                    continue;
+                }
+                let file = self.download_one(catalog.scan.target, listed).await?;
+                let content = file.read(&self.identities)?;
+                let (header, records) = archive::decode(&name, &content).map_err(|why| file.unusable(why))?;
+                if let Some(revision) = Journal::revision_at(records, millis) {
+                    return Ok(Some(Stop { segment, file: name, revision }));
+                }
+                let start = header.start;
+                if start.unix_millis.max(start.revision_millis) <= millis {
+                    return Ok(Some(Stop { segment, file: name, revision: start.revision }));
+                }
+
+                // If the clock stepped back to before the time in a missing file, that file may
+                // have the revision.
+                let (step_index, step_millis) = start.step_back;
+                if step_millis <= millis && before.is_some_and(|earlier| earlier.index < step_index) {
+                    let missing = header.previous.unwrap_or_else(|| format!("the gap before {name}"));
+                    return Err(Error::AmbiguousTime(missing));
+                }
+                ordered_from = step_index;
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,316 @@
+//! Selects, downloads and decrypts the files that restore a given time or revision.
+//!
+//! The commands that read backups, such as `raftkv restore`, start with [`Fetch::run`]. It lists
+//! the target in a [`Catalog`], and makes a `Plan`: a full backup, called the *base*, and the
+//! chain of archive files that leads from there to the wanted *moment*. If a file turns out to be
+//! damaged, it plans again without that file.
+
+mod download;
+mod history;
+mod verification;
+
+use std::path::Path;
+
+use raftkv_log::ClusterId;
+use raftkv_store::moment::{self, Moment};
+
+pub use self::download::progress;
+pub use self::history::Archived;
+pub use self::verification::Verification;
+use super::catalog::{Catalog, Choice};
+use super::local::{LocalBackup, LocalFile};
+use crate::files::name::{Kind, Name};
+use crate::formats::archive;
+use crate::formats::encryption::Identities;
+use crate::listing::compare;
+use crate::listing::segment::Segment;
+use crate::storage::bucket::Bucket;
+use crate::storage::location::Location;
+use crate::storage::target::Target;
+use crate::{ARCHIVE_OF_0_2, Error, ListedFile, TimelineId};
+
+/// What to fetch from a location, and how.
+pub struct Fetch<'a> {
+    /// The moment to restore, or `None` for the last one.
+    pub until: Option<Moment>,
+    /// Chooses among the backups of several clusters.
+    pub cluster_id: Option<ClusterId>,
+    /// Chooses among the histories of that cluster.
+    pub timeline: Option<TimelineId>,
+    pub identities: Identities,
+    /// Where downloads and the plaintext of an encrypted backup go, in files without a name.
+    pub directory: &'a Path,
+    /// Shows the operator which files were chosen.
+    pub notify: fn(String),
+}
+
+/// What a location names.
+enum Source<'a> {
+    Target(Target),
+    File(&'a Path),
+    Object(Bucket, String),
+}
+
+impl<'a> Source<'a> {
+    async fn resolve(location: &'a Location) -> Result<Self, Error> {
+        Ok(match location {
+            Location::Path(path) if path.is_dir() => Source::Target(Target::open(location).await?),
+            Location::Path(path) => Source::File(path),
+            Location::S3(url) => match Bucket::resolve(url).await? {
+                (bucket, Some(key)) => Source::Object(bucket, key),
+                (bucket, None) => Source::Target(Target::Bucket(bucket)),
+            },
+        })
+    }
+}
+
+/// A backup, and the archive files that lead from it to a moment.
+struct Plan {
+    base: Name,
+    archives: Vec<ListedFile>,
+}
+
+impl Fetch<'_> {
+    /// Returns the file at `location`. For a directory or a prefix, returns what is needed to
+    /// restore the moment.
+    pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
+        match Source::resolve(location).await? {
+            Source::Target(target) => self.fetch_chain(&mut self.open_catalog(&target).await?).await,
+            Source::File(path) => self.single_file(LocalFile { url: path.to_owned(), copy: None }),
+            Source::Object(bucket, key) => {
+                let file = self.download_object(&bucket, &key).await?;
+                self.single_file(file)
+            }
+        }
+    }
+
+    /// Chooses the cluster and its timeline, and lists their recent files. A *timeline* is one
+    /// history of a cluster: a clone or a rollback starts another.
+    async fn open_catalog<'a>(&self, target: &'a Target) -> Result<Catalog<'a>, Error> {
+        let catalog = Catalog::choose_cluster(target, self.cluster_id).await?;
+        for segment in &catalog.listing.unfinished {
+            (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url_of(segment.first)));
+        }
+        let Choice { timeline, abandoned } = catalog.choose_timeline(self.timeline).await?;
+        if catalog.has_only(timeline) {
+            return Ok(catalog.select_only(timeline));
+        }
+
+        if !abandoned.is_empty() {
+            (self.notify)(format!(
+                "the cluster was rolled back or cloned, and is now on timeline {timeline}. These flags select the \
+                 earlier timelines, which may have writes that it lacks:{abandoned}"
+            ));
+            // Only one timeline was written at any time, so a time selects it.
+            if matches!(self.until, Some(Moment::UnixMillis(_))) {
+                return Ok(catalog);
+            }
+        }
+        let selected = catalog.select(timeline).await?;
+        if let Some(manual) = catalog.manual_backup_outside(&selected) {
+            (self.notify)(format!(
+                "ignoring manual backups such as {}, because their timeline is unknown; to use one, pass its file",
+                target.url_of(manual)
+            ));
+        }
+        Ok(selected)
+    }
+
+    /// Returns a backup from the target, and the archive files that lead from it to the moment. It
+    /// lists older files only if the newer ones do not suffice, and avoids damaged files if it can.
+    async fn fetch_chain(&self, catalog: &mut Catalog<'_>) -> Result<LocalBackup, Error> {
+        loop {
+            match self.try_fetch_chain(catalog).await {
+                Ok(Some(backup)) => return Ok(backup),
+                Ok(None) if catalog.is_complete() => {
+                    let moment = self.until.map_or_else(|| "any moment".to_owned(), moment::describe);
+                    let why = self.explain(catalog).await?;
+                    return Err(Error::NotCovered { url: catalog.scan.target.url(""), moment, why });
+                }
+                Ok(None) => catalog.extend().await?,
+                Err(Error::BrokenChain { .. } | Error::AmbiguousTime(_)) if !catalog.is_complete() => {
+                    catalog.extend().await?;
+                }
+                Err(error) => self.avoid_damage(catalog, error).await?,
+            }
+        }
+    }
+
+    /// Takes the file that an error names as damaged out of the chain. Returns any other error.
+    async fn avoid_damage(&self, catalog: &mut Catalog<'_>, error: Error) -> Result<(), Error> {
+        let Error::Damaged { name, damage } = error else { return Err(error) };
+        (self.notify)(format!("{} {damage}; trying without it", catalog.scan.target.url_of(*name)));
+        catalog.add_damage(*name, damage);
+        catalog.list().await
+    }
+
+    /// Returns `None` if the files that are listed so far do not cover the moment.
+    async fn try_fetch_chain(&self, catalog: &Catalog<'_>) -> Result<Option<LocalBackup>, Error> {
+        let plan = match self.until {
+            Some(Moment::UnixMillis(millis)) => self.plan_to_time(catalog, millis).await?,
+            Some(Moment::Revision(_)) | None => self.plan_to_revision(catalog).await?,
+        };
+        let Some(plan) = plan else { return Ok(None) };
+        let base = plan.base;
+        // A file that is missing after the moment does no harm.
+        if self.until.is_none() {
+            self.check_nothing_missing(catalog, base).await?;
+        }
+
+        self.report_base(catalog, base);
+        self.download_plan(catalog, plan).await.map(Some)
+    }
+
+    /// Tells the operator which backup was chosen, and which other files may have later writes.
+    fn report_base(&self, catalog: &Catalog<'_>, base: Name) {
+        let Catalog { scan, listing, .. } = catalog;
+        let end = listing.end(&base);
+        (self.notify)(format!("starting from {}; the last covered moment is {end}", scan.target.url_of(base)));
+        let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
+        if let Some(abandoned) = listing.backup_names().rfind(is_abandoned) {
+            let url = scan.target.url_of(abandoned);
+            (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this backup lacks"));
+        }
+        if let Some(other) = listing.later_branch() {
+            (self.notify)(format!(
+                "warning: {} has a later time, but does not lead to the newest state. Check the restored data: a file \
+                 is missing, a clock was wrong, or two clusters have written one timeline",
+                scan.target.url_of(other)
+            ));
+        }
+    }
+
+    /// Plans the restore of a revision, or of the newest state.
+    async fn plan_to_revision(&self, catalog: &Catalog<'_>) -> Result<Option<Plan>, Error> {
+        let Some(base) = catalog.listing.base(self.until) else { return Ok(None) };
+        let reaches = |name: Name| matches!(self.until, Some(Moment::Revision(revision)) if name.revision >= revision);
+        if reaches(base) {
+            // An earlier backup with its archive is more exact, because this backup may have later
+            // changes to users, which do not raise the revision. So use this backup alone only if
+            // no older files are left to list.
+            return Ok(catalog.is_complete().then_some(Plan { base, archives: Vec::new() }));
+        }
+        // A file is named after its last change, so the one that passes the moment is needed, too.
+        let segments = take_through(catalog.listing.chain(&base), |segment| reaches(segment.last.name));
+        let archives = take_through(catalog.scan.files_of(&segments).await?, |file| reaches(file.name));
+        Ok(Some(Plan { base, archives }))
+    }
+
+    async fn download_plan(&self, catalog: &Catalog<'_>, Plan { base, archives }: Plan) -> Result<LocalBackup, Error> {
+        let target = catalog.scan.target;
+        let stored = self.download_one(target, catalog.listing.backup(base)).await?;
+        let file = self.decrypt(stored)?;
+        let files = self.download(target, &archives).await?;
+        let archives = archives.iter().map(|file| file.name).zip(files).collect();
+        Ok(LocalBackup {
+            file,
+            name: Some(base),
+            is_from_flat_target: catalog.listing.is_from_0_2(),
+            archives,
+            until: self.until,
+            identities: self.identities.clone(),
+            notify: self.notify,
+        })
+    }
+
+    fn single_file(self, file: LocalFile) -> Result<LocalBackup, Error> {
+        if self.until.is_some() {
+            return Err(if file.path().exists() { Error::OneMoment(file.url) } else { Error::Missing(file.url) });
+        }
+        // A special file, such as a pipe, is never decrypted, so it counts as plaintext.
+        if file.path().exists() && !file.path().is_file() {
+            self.identities.accept_plaintext(&file.url)?;
+        }
+        // If the path is not a regular file, opening it later gives a clearer error.
+        let file = if file.path().is_file() { self.decrypt(file)? } else { file };
+        let Fetch { until, identities, notify, .. } = self;
+        Ok(LocalBackup {
+            file,
+            name: None,
+            is_from_flat_target: false,
+            archives: Vec::new(),
+            until,
+            identities,
+            notify,
+        })
+    }
+
+    /// Fails if a file after the chain of `base` is damaged, or lacks its predecessor.
+    async fn check_nothing_missing(&self, catalog: &Catalog<'_>, base: Name) -> Result<(), Error> {
+        let Catalog { scan, listing, .. } = catalog;
+        let Some(&next) = listing.next_unusable(base) else { return Ok(()) };
+        let url = scan.target.url_of(next.first);
+        let problem = match next.last.damage() {
+            Some(damage) => format!("{url} {damage}"),
+            None => {
+                let missing = self.find_predecessor(catalog, next).await?;
+                let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
+                format!("{missing} is missing, so {url} cannot be applied")
+            }
+        };
+        Err(Error::BrokenChain { problem, covered: listing.end(&base).to_string(), base: scan.target.url_of(base) })
+    }
+
+    /// Explains why no backup leads to the moment. Fails instead if the reason is a broken chain.
+    async fn explain(&self, catalog: &Catalog<'_>) -> Result<String, Error> {
+        let listing = &catalog.listing;
+        let starts_before =
+            |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
+        let (earlier, later): (Vec<_>, Vec<_>) = listing.backup_names().partition(starts_before);
+        let Some(base) = earlier.into_iter().max_by_key(|name| listing.end(name).index.max(name.index)) else {
+            // No usable backup starts early enough. Name a damaged one that does, if there is one.
+            for segment in listing.damaged.iter().rev() {
+                if let Some(damage) = segment.last.damage()
+                    && !segment.first.is_archive()
+                    && starts_before(&segment.first)
+                {
+                    return Ok(format!("{} {damage}", catalog.scan.target.url_of(segment.first)));
+                }
+            }
+            return Ok(match later.first() {
+                Some(oldest) => format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision),
+                None => "it has no usable full backup".to_owned(),
+            });
+        };
+        self.check_nothing_missing(catalog, base).await?;
+        let why = match later.iter().find(|name| name.kind != Kind::Manual) {
+            _ if listing.is_from_0_2() => ARCHIVE_OF_0_2.to_owned(),
+            Some(&next) => self.explain_gap(catalog, next).await?,
+            None => "no later change is archived, so omit the moment for the newest state".to_owned(),
+        };
+        Ok(format!("{why}. The last covered moment before it is {}", listing.end(&base)))
+    }
+
+    /// Explains why no archive file leads to a backup.
+    async fn explain_gap(&self, catalog: &Catalog<'_>, backup: Name) -> Result<String, Error> {
+        if let Some(next) = catalog.listing.chain(&backup).next()
+            && let Some(missing) = self.find_predecessor(catalog, next).await?
+        {
+            return Ok(format!("{missing} is missing"));
+        }
+        Ok(format!("the archive has a gap or lacks a file before {}", catalog.scan.target.url_of(backup)))
+    }
+
+    /// Returns the URL of the archive file before a segment, or `None` if the segment began its
+    /// chain.
+    async fn find_predecessor(&self, catalog: &Catalog<'_>, segment: Segment) -> Result<Option<String>, Error> {
+        let first = catalog.scan.files_of(&[segment]).await?.remove(0);
+        let file = self.download_one(catalog.scan.target, first).await?;
+        let content = file.read(&self.identities)?;
+        let (header, _) = archive::decode(&first.name, &content).map_err(|why| file.unusable(why))?;
+        Ok(header.previous.map(|previous| catalog.scan.target.url(&previous)))
+    }
+}
+
+/// Returns the items up to and including the first for which `is_last` holds.
+fn take_through<T>(items: impl IntoIterator<Item = T>, is_last: impl Fn(&T) -> bool) -> Vec<T> {
+    let mut taken = Vec::new();
+    for item in items {
+        let is_done = is_last(&item);
+        taken.push(item);
+        if is_done {
+            break;
+        }
+    }
+    taken
+}

@@ -1,0 +1,63 @@
+//! Reads every file of a target, for `raftkv inspect`.
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+
+use super::download::DOWNLOADS_MAX;
+use super::{Fetch, Source, progress};
+use crate::files::file::Condition;
+use crate::reading::verify;
+use crate::{Coverage, Damage, Error, ListedFile, LocalBackup, Location, Scan, Target};
+
+/// The result of reading all files of one cluster and timeline.
+pub struct Verification {
+    pub coverage: Coverage,
+    pub files: u64,
+    pub size_bytes: u64,
+    /// The encrypted files without a checksum, if there is no private key to verify them with.
+    pub unverified_files: u64,
+    /// The files for the newest moment, or `None` if they are encrypted and there is no private
+    /// key.
+    pub newest: Option<Result<LocalBackup, Error>>,
+}
+
+impl Fetch<'_> {
+    /// Verifies all files of a directory or a prefix. Returns `None` if `location` is one file.
+    pub async fn verify_all(&self, location: &Location) -> Result<Option<Verification>, Error> {
+        let Source::Target(target) = &Source::resolve(location).await? else { return Ok(None) };
+        let mut catalog = self.open_catalog(target).await?;
+        let mut verification =
+            Verification { coverage: Coverage::default(), files: 0, size_bytes: 0, unverified_files: 0, newest: None };
+
+        let progress = progress("verifying", 0);
+        let mut hours = Scan::all(target, catalog.scan.cluster_id).hours();
+        while let Some(files) = hours.try_next().await? {
+            let mut files = Vec::from_iter(files.into_iter().filter_map(|file| catalog.view(file)));
+            files.retain(|file| file.condition == Condition::Usable);
+            progress.inc_length(files.iter().map(|file| file.size_bytes).sum());
+            let mut results = stream::iter(files).map(|file| self.find_damage(target, file)).buffered(DOWNLOADS_MAX);
+            while let Some((file, damage)) = results.try_next().await? {
+                if let Some(damage) = damage {
+                    catalog.add_damage(file.name, damage);
+                }
+                verification.files += 1;
+                verification.size_bytes += file.size_bytes;
+                verification.unverified_files += u64::from(file.needs_key_to_verify() && self.identities.is_empty());
+                progress.inc(file.size_bytes);
+            }
+        }
+        drop(progress);
+
+        catalog.list_all().await?;
+        verification.coverage = catalog.coverage();
+        let base = catalog.listing.base(None).map(|base| catalog.listing.backup(base));
+        let cannot_decrypt = base.is_some_and(|file| file.name.is_encrypted) && self.identities.is_empty();
+        if !cannot_decrypt {
+            verification.newest = Some(self.fetch_chain(&mut catalog).await);
+        }
+        Ok(Some(verification))
+    }
+
+    async fn find_damage(&self, target: &Target, file: ListedFile) -> Result<(ListedFile, Option<Damage>), Error> {
+        Ok((file, verify::find_damage(target, file, &self.identities).await?))
+    }
+}

@@ -1,0 +1,131 @@
+//! Reports what a data directory or a file contains, and how much of it is recoverable.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use raftkv_base::counted;
+use raftkv_log::offline::{self, Contents, SnapshotFile};
+use raftkv_log::{LogPosition, StartError, WalError};
+use raftkv_store::backup::{State, Store, read_corrupt};
+
+use super::restore::{Error, summarize};
+use crate::error::of_cluster;
+
+/// The result of an inspection.
+pub struct Findings {
+    /// The human-readable report.
+    pub lines: Vec<String>,
+    /// The recoverable state.
+    pub state: Option<State>,
+    pub is_corrupt: bool,
+}
+
+/// Inspects a data directory, a snapshot or a backup, without changing it.
+pub fn inspect(path: &Path) -> Result<Findings, Error> {
+    if !path.exists() {
+        return Err(Error::Missing(path.to_owned()));
+    }
+    if path.is_dir() { directory(path) } else { file(path) }
+}
+
+fn directory(path: &Path) -> Result<Findings, Error> {
+    let mut lines = Vec::new();
+    if let Some(marked) = offline::marked(path)? {
+        lines.push(format!("mark: {marked}"));
+    }
+    let copy = path.join(offline::SET_ASIDE);
+    if copy.exists() {
+        lines.push(format!("set aside: {} has the files from before a fault", copy.display()));
+    }
+    let has_identity = match raftkv_log::owner(path) {
+        Ok(Some(owner)) => {
+            let cluster = of_cluster(owner.cluster_id);
+            lines.push(format!("member {}{cluster}, bootstrap hash {:016x}", owner.id, owner.bootstrap_hash));
+            true
+        }
+        // The directory has no identity, but a mark or set-aside files show that a member has used
+        // it.
+        Ok(None) if !lines.is_empty() => return Ok(Findings { lines, state: None, is_corrupt: true }),
+        Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
+        Err(error @ StartError::Wal(WalError::OtherFormat { .. })) => return Err(error.into()),
+        Err(error) => {
+            lines.push(format!("identity: {error}"));
+            false
+        }
+    };
+    let are_files_intact = check_files(path, &mut lines)?;
+
+    let salvaged = match offline::salvage::<Store>(path) {
+        Ok(salvaged) => salvaged,
+        Err(error) => {
+            lines.push(format!("nothing is recoverable: {error}"));
+            return Ok(Findings { lines, state: None, is_corrupt: true });
+        }
+    };
+    // All other corruption is reported above.
+    let gap = salvaged.corruption.iter().find(|error| matches!(error, WalError::SnapshotMissing { .. }));
+    if let Some(gap) = gap {
+        lines.push(format!("snapshots: {gap}"));
+    }
+    lines.push(format!("recoverable: {}", describe(salvaged.position(), &salvaged.state)));
+    let is_corrupt = !has_identity || !are_files_intact || gap.is_some();
+    if is_corrupt {
+        let advice = "if the other members have a quorum, the member sets these files aside and rejoins when it \
+                      restarts; if not, keep them: see raftkv recover --help";
+        lines.push(advice.to_owned());
+    }
+    Ok(Findings { lines, state: Some(salvaged.state.state), is_corrupt })
+}
+
+/// Describes the log and the snapshots of a data directory. Returns whether they are intact.
+fn check_files(path: &Path, lines: &mut Vec<String>) -> Result<bool, Error> {
+    let Contents { entries, segments, corruption, snapshots, .. } = offline::contents(path)?;
+    let files = counted(segments, "file");
+    lines.push(match entries {
+        Some((first, LogPosition { term, index })) => {
+            format!("log: entries {first} to {index}, term {term}, in {files}")
+        }
+        None => format!("log: no entries, in {files}"),
+    });
+    let mut is_intact = true;
+    if let Some(corruption) = corruption {
+        lines.push(format!("log: {corruption}"));
+        is_intact = false;
+    }
+    for (position, file) in &snapshots {
+        let snapshot = format!("snapshot of entry {}, term {}", position.index, position.term);
+        match offline::verify_snapshot(file, offline::Trailer::Forbidden) {
+            Ok(()) => lines.push(format!("{snapshot}: intact")),
+            Err(error) => {
+                lines.push(format!("{snapshot}: {error}"));
+                is_intact = false;
+            }
+        }
+    }
+    Ok(is_intact)
+}
+
+fn file(path: &Path) -> Result<Findings, Error> {
+    let mut magic = [0; 8];
+    let opened = File::open(path).and_then(|mut file| file.read_exact(&mut magic));
+    if opened.is_ok() && magic == *b"raftkvW\n" {
+        return Err(Error::WalSegment(path.to_owned()));
+    }
+    let SnapshotFile { position, cluster_id, data, .. } =
+        offline::open_snapshot(path, crate::ETCDCTL_TRAILER).map_err(Error::in_backup)?;
+    let (state, corruption) = read_corrupt(data);
+    let mut lines = vec![format!("backup or snapshot{}", of_cluster(cluster_id))];
+    if let Some(corruption) = &corruption {
+        let keys = counted(state.len(), "key");
+        lines.push(corruption.to_string());
+        lines.push(format!("raftkv restore rejects it; raftkv inspect --keys prints the {keys} before the corruption"));
+    } else {
+        lines.push(format!("intact: {}", describe(position, &state)));
+    }
+    Ok(Findings { lines, state: Some(state), is_corrupt: corruption.is_some() })
+}
+
+fn describe(position: LogPosition, state: &State) -> String {
+    format!("{}, up to entry {}, term {}", summarize(state), position.index, position.term)
+}

@@ -1,0 +1,202 @@
+//! A backup and its archive files on this machine, and the state that they lead to.
+//!
+//! [`Fetch`](super::fetch::Fetch) returns a [`LocalBackup`]. A command then loads the full backup,
+//! and replays the archive files on it up to the wanted *moment*, which is a revision or a time.
+
+use std::fmt::Display;
+use std::fs;
+use std::io::{BufRead, Read};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raftkv_log::offline::{self, SnapshotFile};
+use raftkv_store::backup::{PastChange, State};
+use raftkv_store::moment::Moment;
+use tempfile::NamedTempFile;
+
+use super::restore;
+use crate::files::name::{Hash, Name};
+use crate::formats::encryption::Identities;
+use crate::formats::{archive, etcd_snapshot};
+use crate::{ARCHIVE_OF_0_2, Error};
+
+/// A backup in a local file, with the archive files that lead from there to a moment.
+pub struct LocalBackup {
+    pub(crate) file: LocalFile,
+    /// Its name, if it was chosen from a listing.
+    pub(crate) name: Option<Name>,
+    /// Whether that listing has scheduled backups at its top level, where no archive file is read.
+    pub(crate) is_from_flat_target: bool,
+    pub(crate) archives: Vec<(Name, LocalFile)>,
+    pub(crate) until: Option<Moment>,
+    pub(crate) identities: Identities,
+    pub(crate) notify: fn(String),
+}
+
+/// A backup or an archive file that can be read on this machine.
+pub(crate) struct LocalFile {
+    pub(crate) url: PathBuf,
+    /// `None` if the file is read in place, at `url`.
+    pub(crate) copy: Option<TemporaryCopy>,
+}
+
+/// A downloaded or decrypted file, as a range of an unnamed temporary file. Archive files share a
+/// temporary file, but a backup has its own.
+pub(crate) struct TemporaryCopy {
+    pub(crate) file: Arc<NamedTempFile>,
+    pub(crate) range: Range<u64>,
+}
+
+impl LocalBackup {
+    /// Returns the path of the backup's plaintext.
+    pub fn path(&self) -> &Path {
+        self.file.path()
+    }
+
+    pub fn url(&self) -> impl Display {
+        self.file.url.display()
+    }
+
+    /// Whether the file was chosen from a directory or a prefix of backups.
+    pub fn is_listed(&self) -> bool {
+        self.name.is_some()
+    }
+
+    pub fn archive_files(&self) -> usize {
+        self.archives.len()
+    }
+
+    /// Returns the state at the moment. The error is a complete message.
+    pub fn load(&self) -> Result<State, String> {
+        let mut state = restore::read_backup(self.path()).map_err(|error| self.explain(&error))?;
+        self.replay(&mut state).map_err(|error| error.to_string())?;
+        Ok(state)
+    }
+
+    /// Returns the archived changes of the wanted keys, from old to new.
+    pub(crate) fn changes(&self, is_wanted: &dyn Fn(&[u8]) -> bool) -> Result<Vec<PastChange>, Error> {
+        let mut state = restore::read_backup(self.path()).map_err(|error| self.file.unusable(self.explain(&error)))?;
+        self.replay_with_changes(&mut state, is_wanted)
+    }
+
+    /// Applies the archive files to the state of the backup, up to the moment.
+    pub fn replay(&self, state: &mut State) -> Result<(), Error> {
+        self.replay_with_changes(state, &|_| false)?;
+        let url = self.url();
+        if self.open()?.is_from_0_2 {
+            (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {ARCHIVE_OF_0_2}"));
+        } else if self.is_from_flat_target {
+            (self.notify)(format!(
+                "warning: leaving out the archive and all writes after {url}, because the scheduled backups are not in \
+                 the subdirectories of their hours; give the whole target, with its subdirectories"
+            ));
+        }
+        Ok(())
+    }
+
+    fn open(&self) -> Result<SnapshotFile, Error> {
+        offline::open_snapshot(self.path(), crate::ETCDCTL_TRAILER).map_err(|why| self.file.unusable(why))
+    }
+
+    /// Checks that the backup, which has this state, is what its name says.
+    fn check_name(&self, state: &State) -> Result<(), Error> {
+        let Some(name) = self.file.name() else { return Ok(()) };
+        let cluster_id = self.open()?.cluster_id;
+        let end = state.journal().end();
+        let has_hash = name.hash().is_none_or(|hash| hash == Hash::of(end));
+        if !has_hash || cluster_id != Some(name.cluster_id) || state.revision() != name.revision {
+            return Err(self.file.unusable("it was renamed or replaced, and has the content of another backup"));
+        }
+        // The backup was chosen for the time in its name, so its last revision must not be later
+        // than the wanted time.
+        if self.archives.is_empty() && matches!(self.until, Some(Moment::UnixMillis(at)) if at < end.revision_millis) {
+            return Err(self
+                .file
+                .unusable("its timestamp is wrong, and it contains later changes; restore by revision"));
+        }
+        Ok(())
+    }
+
+    fn replay_with_changes(
+        &self,
+        state: &mut State,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Vec<PastChange>, Error> {
+        self.check_name(state)?;
+        let mut changes = Vec::new();
+        for (nth, (name, file)) in self.archives.iter().enumerate() {
+            let unusable = |why: String| {
+                file.unusable(format_args!("{why}. The moments up to revision {} do not need it", state.revision()))
+            };
+            let content = file.read(&self.identities)?;
+            let (header, records) = archive::decode(name, &content).map_err(unusable)?;
+            // The moment is in the last file. Earlier ones may have later times, from a wrong
+            // clock.
+            let is_last = nth + 1 == self.archives.len();
+            let until = if is_last { self.until } else { None };
+            let replayed = state.replay([header.start, header.end], records, until, is_wanted, &mut changes);
+            replayed.map_err(|why| file.unusable(why))?;
+        }
+        if !self.archives.is_empty() {
+            // The archive lacks the renewals of leases, so each granted lease gets its full TTL.
+            state.renew_granted_leases();
+        }
+        Ok(changes)
+    }
+
+    /// Returns the message for an error about this backup, with its URL.
+    pub fn explain(&self, error: &restore::Error) -> String {
+        let url = self.url();
+        if matches!(error, restore::Error::CorruptBackup { .. }) && etcd_snapshot::is_snapshot(self.path()) {
+            return format!("{url} is a snapshot of etcd; `raftkv restore` and `raftkv import` can read it");
+        }
+        error.to_string().replace(&*self.path().to_string_lossy(), &url.to_string())
+    }
+}
+
+impl LocalFile {
+    pub fn path(&self) -> &Path {
+        self.copy.as_ref().map_or(self.url.as_path(), |copy| copy.file.path())
+    }
+
+    fn name(&self) -> Option<Name> {
+        Name::parse_file_name(self.url.file_name()?.to_str()?)
+    }
+
+    /// Decrypts `content`. Returns `None` if it is not encrypted and plaintext is allowed.
+    pub fn decrypt<R: BufRead>(
+        &self,
+        content: R,
+        identities: &Identities,
+    ) -> Result<Option<impl Read + use<R>>, Error> {
+        match identities.decrypt(content).map_err(|why| self.unusable(why))? {
+            Some(plaintext) => Ok(Some(plaintext)),
+            None if self.name().is_some_and(|name| name.is_encrypted) => {
+                Err(self.unusable("it was renamed or replaced: its name ends with .age, but it is not encrypted"))
+            }
+            None => identities.accept_plaintext(&self.url).map(|()| None),
+        }
+    }
+
+    /// Returns the plaintext.
+    pub fn read(&self, identities: &Identities) -> Result<Vec<u8>, Error> {
+        let stored = match &self.copy {
+            Some(TemporaryCopy { file, range }) => {
+                let mut stored = vec![0; (range.end - range.start) as usize];
+                file.as_file().read_exact_at(&mut stored, range.start).map(|()| stored)
+            }
+            None => fs::read(&self.url),
+        };
+        let stored = stored.map_err(|why| self.unusable(why))?;
+        let Some(mut plaintext) = self.decrypt(&stored[..], identities)? else { return Ok(stored.clone()) };
+        let mut content = Vec::new();
+        plaintext.read_to_end(&mut content).map_err(|why| Error::file("decrypt", &self.url, why))?;
+        Ok(content)
+    }
+
+    pub fn unusable(&self, why: impl Display) -> Error {
+        Error::Unusable { url: self.url.clone(), why: why.to_string() }
+    }
+}

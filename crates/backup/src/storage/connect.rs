@@ -1,0 +1,88 @@
+//! Builds an S3 client from the `AWS_*` variables.
+
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
+use object_store::{ClientConfigKey, RetryConfig};
+
+use crate::error::s3::S3Error;
+
+/// How long the server may be silent. It includes the time to send one part.
+const READ_TIMEOUT: &str = "30s";
+/// The limit for one request, including the download of a whole backup.
+const REQUEST_TIMEOUT: &str = "24h";
+
+/// A request is retried briefly. After that, the schedule or the operator starts over.
+const RETRIES_MAX: usize = 2;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns a client without contacting the server. This blocks while it reads the CA certificates.
+pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
+    // Installs rustls' crypto provider. An error only means that it is installed already.
+    (*raftkv_tls::provider()).clone().install_default().ok();
+    let builder = AmazonS3Builder::from_env();
+    check_settings(&builder)?;
+    let get = |setting| builder.get_config_value(&setting);
+    let is_plain = match get(Setting::S3Endpoint).or(get(Setting::Endpoint)) {
+        Some(endpoint) => is_plain(&endpoint)?,
+        None => false,
+    };
+    // Without this, even a plain connection fails on a machine that has no CA certificates. A web
+    // identity still needs them, because the client exchanges its token over HTTPS.
+    let needs_no_ca = is_plain && get(Setting::WebIdentityTokenFile).is_none();
+    builder
+        .with_bucket_name(bucket)
+        .with_allow_http(is_plain)
+        .with_config(Setting::Client(ClientConfigKey::NoSystemCertificates), needs_no_ca.to_string())
+        .with_config(Setting::Client(ClientConfigKey::ReadTimeout), READ_TIMEOUT)
+        .with_config(Setting::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
+        // Some S3 servers lack bulk deletion.
+        .with_disable_bulk_delete(true)
+        .with_retry(RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() })
+        .build()
+        .map_err(S3Error::from)
+}
+
+/// Rejects values that do not fit into a URL or a header, because `object_store` panics on them.
+fn check_settings(builder: &AmazonS3Builder) -> Result<(), S3Error> {
+    for (setting, variable) in [(Setting::AccessKeyId, "AWS_ACCESS_KEY_ID"), (Setting::Token, "AWS_SESSION_TOKEN")] {
+        let value = builder.get_config_value(&setting).unwrap_or_default();
+        if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(S3Error::InvalidVariable(variable));
+        }
+    }
+    if let Some(region) = builder.get_config_value(&Setting::Region) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+        if region.is_empty() || !region.chars().all(is_allowed) {
+            return Err(S3Error::InvalidRegion(region));
+        }
+    }
+    Ok(())
+}
+
+/// Checks an endpoint, and returns whether it has no TLS.
+fn is_plain(endpoint: &str) -> Result<bool, S3Error> {
+    let has_only_address = endpoint.contains("://") && !endpoint.contains(['@', '?', '#']);
+    if !has_only_address || endpoint.parse::<hyper::Uri>().is_err() {
+        return Err(S3Error::InvalidEndpoint);
+    }
+    let url = reqwest::Url::parse(endpoint).map_err(|_| S3Error::InvalidEndpoint)?;
+    match url.scheme() {
+        "http" => Ok(true),
+        "https" => Ok(false),
+        _ => Err(S3Error::InvalidEndpoint),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoint_that_would_panic_is_rejected() {
+        assert_eq!((is_plain("http://s3:8333"), is_plain("https://s3/")), (Ok(true), Ok(false)));
+        for endpoint in ["", "s3:8333", "http:8333", "http://s3:99999", "http://s3 ", "http://id:key@s3", "ftp://s3"] {
+            assert!(is_plain(endpoint).is_err(), "{endpoint}");
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! Stores backups in a directory. This is one kind of [`Target`](crate::Target).
+//!
+//! The directory may be on a network file system that hangs. So all I/O runs in short [`step`]s,
+//! each on a blocking thread and with a timeout.
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, File, ReadDir};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use raftkv_base::blocking;
+use raftkv_log::DiskUsage;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::content::{Content, Entries};
+use super::partial_file::PartialFile;
+use super::room::{Room, existing_ancestor};
+use crate::files::checksum::Digest;
+use crate::files::file::Marker;
+use crate::files::name::is_hour_directory;
+use crate::{Checksum, Error, Name, Parts, read_chunks};
+
+/// The limit for one step, such as a write or an fsync.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An fsync of more than this could delay those of the WAL on the same disk.
+const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
+
+/// One step of a listing reads about this many names or sizes, so that uploads get their turn.
+const STEP_NAMES: usize = if cfg!(test) { 2 } else { 512 };
+
+/// A directory that has disappeared counts as unreachable for this long, and then as deleted.
+const ABSENCE_MAX: Duration = Duration::from_secs(20);
+
+pub struct Directory {
+    path: PathBuf,
+    last_seen: parking_lot::Mutex<Option<LastSeen>>,
+}
+
+/// When the directory last existed, and on which device.
+#[derive(Clone, Copy)]
+struct LastSeen {
+    device: u64,
+    time: Instant,
+}
+
+/// What is at the path of the directory.
+#[derive(Clone, Copy)]
+enum Presence {
+    Missing,
+    Empty,
+    HasFiles,
+}
+
+impl Presence {
+    fn of(path: &Path) -> io::Result<Self> {
+        let Some(mut entries) = if_exists(fs::read_dir(path))? else { return Ok(Presence::Missing) };
+        Ok(if entries.next().is_none() { Presence::Empty } else { Presence::HasFiles })
+    }
+}
+
+impl Directory {
+    pub fn new(path: PathBuf) -> Self {
+        Directory { path, last_seen: parking_lot::Mutex::default() }
+    }
+
+    pub fn url(&self, name: &str) -> String {
+        self.path.join(name).display().to_string()
+    }
+
+    /// Fails if the directory was here earlier, and has just disappeared or its file system is no
+    /// longer mounted. Its files are not lost then, and new ones would go to the wrong place.
+    async fn check_reachable(&self) -> Result<(), Error> {
+        let path = self.path.clone();
+        let look = move || {
+            let presence = Presence::of(&path)?;
+            let device = fs::metadata(existing_ancestor(&path)?)?.dev();
+            Ok((device, presence))
+        };
+        let (device, presence) = step("open", &self.path, look).await?;
+
+        let mut last_seen = self.last_seen.lock();
+        let why = match (presence, *last_seen) {
+            (Presence::Missing | Presence::Empty, Some(seen)) if seen.device != device => {
+                "its file system is no longer mounted; mount it, or restart this member to use the current one"
+            }
+            (Presence::Missing, Some(seen)) if seen.time.elapsed() < ABSENCE_MAX => "it has disappeared",
+            (Presence::Missing, _) => return Ok(()),
+            (Presence::Empty | Presence::HasFiles, _) => {
+                *last_seen = Some(LastSeen { device, time: Instant::now() });
+                return Ok(());
+            }
+        };
+        Err(Error::file("open", &self.path, io::Error::other(why)))
+    }
+
+    /// Lists files, including those in the subdirectories of hours. A directory that does not exist
+    /// yet is empty.
+    pub fn list(&self, paths: Range<String>) -> Entries<'_> {
+        Box::pin(async_stream::try_stream! {
+            let mut names = self.sorted_names(paths).await?.into_iter();
+            while names.len() > 0 {
+                let path = self.path.clone();
+                let sizes;
+                (sizes, names) = step("list", &self.path, move || Ok((next_sizes(&path, &mut names)?, names))).await?;
+                for entry in sizes {
+                    yield entry;
+                }
+            }
+            self.check_reachable().await?;
+        })
+    }
+
+    /// Returns the names in a range, without those in subdirectories. A year has 8,760 hours, so
+    /// they fit into memory.
+    async fn sorted_names(&self, range: Range<String>) -> Result<Vec<String>, Error> {
+        let path = self.path.clone();
+        let entries = step("list", &self.path, move || if_exists(fs::read_dir(path))).await?;
+        let Some(mut entries) = entries else { return Ok(Vec::new()) };
+        let mut names = Vec::new();
+        loop {
+            let batch;
+            (batch, entries) = step("list", &self.path, move || Ok((next_names(&mut entries)?, entries))).await?;
+            if batch.is_empty() {
+                names.sort();
+                return Ok(names);
+            }
+            names.extend(
+                batch.into_iter().filter_map(|name| name.into_string().ok()).filter(|name| range.contains(name)),
+            );
+        }
+    }
+
+    pub async fn room(&self, log: &DiskUsage, state_bytes: u64) -> Result<Room, Error> {
+        let path = self.path.clone();
+        let log = log.clone();
+        step("find the free space in", &self.path, move || Room::measure(&path, &log, state_bytes)).await
+    }
+
+    /// Writes a file and returns its checksum. The file gets its name once it is durable and
+    /// verified.
+    pub async fn put(&self, name: Name, mut parts: impl Parts) -> Result<Checksum, Error> {
+        let path = self.path.join(name.to_string());
+        // Members that stop may write the same archive file at once, so each gives its unfinished
+        // copy a random index.
+        let unfinished = if name.is_archive() { Name { index: RandomState::new().hash_one(0), ..name } } else { name };
+        let directory = self.create_parent(&path).await?;
+        let file_name = unfinished.file_name();
+        let mut file = step("create", &path, move || PartialFile::create(&directory, &file_name)).await?;
+        let mut written = Digest::default();
+        while let Some(part) = parts.next().await {
+            let part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
+            written.add(&part);
+            let write = move || {
+                file.write_all(&part)?;
+                if file.unsynced_bytes() >= UNSYNCED_BYTES_MAX {
+                    file.sync()?;
+                }
+                Ok(file)
+            };
+            file = step("write", &path, write).await?;
+        }
+        let file = step("sync", &path, move || file.sync().map(|()| file)).await?;
+
+        let partial = Marker::Partial.path(unfinished);
+        let (_, content) = self.get(&partial).await?.ok_or_else(|| Error::Missing(self.path.join(&partial)))?;
+        let checksum = written.checksum().read_back(content, path.display().to_string()).await?;
+        let published = path.clone();
+        step("rename", &path, move || file.publish(&published)).await?;
+        Ok(checksum)
+    }
+
+    pub async fn replace(&self, name: &str, content: Vec<u8>) -> Result<(), Error> {
+        let path = self.path.join(name);
+        let directory = self.create_parent(&path).await?;
+        let published = path.clone();
+        let write = move || {
+            let mut file = PartialFile::create_random(Some(&directory))?;
+            file.write_all(&content)?;
+            file.publish(&published)
+        };
+        step("write", &path, write).await
+    }
+
+    /// Creates the directory of a file if it is missing, and returns it.
+    async fn create_parent(&self, path: &Path) -> Result<PathBuf, Error> {
+        self.check_reachable().await?;
+        let directory = path.parent().expect("a file is in a directory").to_owned();
+        let create = move || {
+            if !directory.exists() {
+                DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+                File::open(directory.join(".."))?.sync_all()?;
+            }
+            Ok(directory)
+        };
+        step("create", path, create).await
+    }
+
+    /// Returns the size and the content of a file, or `None` if it does not exist.
+    pub async fn get(&self, name: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+        self.check_reachable().await?;
+        let path = self.path.join(name);
+        let opened = path.clone();
+        let open = move || {
+            let Some(file) = if_exists(File::open(opened))? else { return Ok(None) };
+            let size_bytes = file.metadata()?.len();
+            // A verification must read the disk, and not the page cache.
+            raftkv_wal::disk::drop_from_page_cache(&file, size_bytes)?;
+            Ok(Some((size_bytes, read_chunks(file))))
+        };
+        let Some((size_bytes, mut chunks)) = step("read", &path, open).await? else { return Ok(None) };
+        let content = async_stream::try_stream! {
+            loop {
+                // Each step runs on another thread, so it takes the reader and gives it back.
+                let chunk;
+                (chunk, chunks) = step("read", &path, move || Ok((chunks.next().transpose()?, chunks))).await?;
+                let Some(chunk) = chunk else { break };
+                yield chunk;
+            }
+        };
+        Ok(Some((size_bytes, Box::pin(content))))
+    }
+
+    pub async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
+        let path = self.path.join(name);
+        let metadata = step("read", &path.clone(), move || if_exists(fs::metadata(path))).await?;
+        self.check_reachable().await?;
+        Ok(metadata.map(|metadata| metadata.len()))
+    }
+
+    /// Deletes a file if it exists, and its subdirectory if that is then empty.
+    pub async fn delete(&self, name: &str) -> Result<(), Error> {
+        let path = self.path.join(name);
+        let subdirectory = name.split_once('/').map(|(subdirectory, _)| self.path.join(subdirectory));
+        let deleted = path.clone();
+        let delete = move || {
+            if_exists(fs::remove_file(deleted))?;
+            let Some(subdirectory) = subdirectory else { return Ok(()) };
+            match fs::remove_dir(subdirectory) {
+                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+                other => if_exists(other).map(drop),
+            }
+        };
+        step("delete", &path, delete).await
+    }
+}
+
+/// Returns the next few names in a directory.
+fn next_names(entries: &mut ReadDir) -> io::Result<Vec<OsString>> {
+    entries.take(STEP_NAMES).map(|entry| Ok(entry?.file_name())).collect()
+}
+
+/// Returns the sizes of the next few files in a directory. For the subdirectory of an hour, it
+/// returns all files in there.
+fn next_sizes(directory: &Path, names: &mut impl Iterator<Item = String>) -> io::Result<Vec<(String, u64)>> {
+    let mut sizes = Vec::new();
+    while sizes.len() < STEP_NAMES
+        && let Some(name) = names.next()
+    {
+        let path = directory.join(&name);
+        let Some(metadata) = if_exists(fs::metadata(&path))? else { continue };
+        if !metadata.is_dir() {
+            sizes.push((name, metadata.len()));
+        } else if is_hour_directory(&name) {
+            for entry in if_exists(fs::read_dir(&path))?.into_iter().flatten() {
+                let entry = entry?;
+                let nested = format!("{name}/{}", entry.file_name().to_string_lossy());
+                sizes.extend(if_exists(entry.metadata())?.map(|metadata| (nested, metadata.len())));
+            }
+        }
+    }
+    sizes.sort();
+    Ok(sizes)
+}
+
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Runs blocking work with a timeout. Steps take turns, so a hung disk holds only one thread.
+async fn step<T: Send + 'static>(
+    operation: &'static str,
+    path: &Path,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, Error> {
+    static LOCK: Mutex<()> = Mutex::const_new(());
+    let run = async {
+        let guard = LOCK.lock().await;
+        blocking::run(move || {
+            // The thread holds the lock until the work ends, even after a timeout.
+            let _guard = guard;
+            work()
+        })
+        .await
+    };
+    let hung = |_| Err(io::Error::other(format!("the disk did not respond within {STEP_TIMEOUT:?}")));
+    let result = timeout(STEP_TIMEOUT, run).await.unwrap_or_else(hung);
+    result.map_err(|error| Error::file(operation, path, error))
+}

@@ -1,0 +1,145 @@
+//! A *target* is a directory or an S3 prefix that holds backups. The rest of the crate reads and
+//! writes both kinds through [`Target`].
+//!
+//! A [`Marker`] is a file beside a backup whose name says something about the backup, such as its
+//! checksum.
+
+use std::ops::Range;
+
+use raftkv_log::DiskUsage;
+
+use super::bucket::Bucket;
+use super::content::{Content, Entries};
+use super::directory::Directory;
+use super::location::Location;
+use super::room::Room;
+use crate::files::file::{Condition, ListedFile, Marker};
+use crate::files::name::Name;
+use crate::{Checksum, Error, Parts};
+
+/// An archive file up to this size goes to S3 in one request, which several members may safely send
+/// at once. A larger file needs a multipart upload with a marker. Only the leader may do that,
+/// because one member could discard the upload of another.
+pub const SINGLE_PUT_BYTES_MAX: u64 = 32 << 20;
+
+/// The storage of backups. Paths are relative to it.
+pub enum Target {
+    Directory(Directory),
+    Bucket(Bucket),
+    #[cfg(any(debug_assertions, feature = "testing"))]
+    Memory(crate::testing::MemoryTarget),
+}
+
+/// Calls a method that all kinds of storage have.
+macro_rules! dispatch {
+    ($target:expr, |$storage:ident| $call:expr) => {
+        match $target {
+            Target::Directory($storage) => $call,
+            Target::Bucket($storage) => $call,
+            #[cfg(any(debug_assertions, feature = "testing"))]
+            Target::Memory($storage) => $call,
+        }
+    };
+}
+
+impl Target {
+    pub async fn open(location: &Location) -> Result<Self, Error> {
+        Ok(match location {
+            #[cfg(any(debug_assertions, feature = "testing"))]
+            Location::Path(path) if crate::testing::is_mounted(path) => Target::Memory(crate::testing::mounted()),
+            Location::Path(path) => Target::Directory(Directory::new(path.clone())),
+            Location::S3(url) => Target::Bucket(Bucket::open(url).await?),
+        })
+    }
+
+    /// Returns the URL or the path of a backup, as `raftkv restore` takes it.
+    pub fn url(&self, path: &str) -> String {
+        dispatch!(self, |storage| storage.url(path))
+    }
+
+    /// Like [`Target::url`], for a file from a listing.
+    pub fn url_of(&self, name: Name) -> String {
+        self.url(&name.to_string())
+    }
+
+    /// Lists the files between two paths, including those in subdirectories.
+    pub(crate) fn list(&self, paths: Range<String>) -> Entries<'_> {
+        dispatch!(self, |storage| storage.list(paths))
+    }
+
+    /// Returns how much the target can take. On the disk of the `log`, backups leave room for its
+    /// growth.
+    pub(crate) async fn room(&self, log: &DiskUsage, state_bytes: u64) -> Result<Room, Error> {
+        match self {
+            Target::Directory(directory) => directory.room(log, state_bytes).await,
+            Target::Bucket(_) => Ok(Room::UNLIMITED),
+            #[cfg(any(debug_assertions, feature = "testing"))]
+            Target::Memory(memory) => memory.room().await,
+        }
+    }
+
+    /// Writes a file, reads it back and returns its checksum. Until then, a backup is listed as
+    /// unfinished.
+    pub(crate) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+        let is_small_archive = name.is_archive() && about_bytes <= SINGLE_PUT_BYTES_MAX;
+        let checksum = match self {
+            Target::Directory(directory) => directory.put(name, parts).await?,
+            Target::Bucket(bucket) if is_small_archive => bucket.put_small(&name.to_string(), parts).await?,
+            Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await?,
+            #[cfg(any(debug_assertions, feature = "testing"))]
+            Target::Memory(memory) => memory.put(name, parts).await?,
+        };
+        // Backups and large archive files are streamed, so their checksum was not known in time for
+        // their name.
+        if !is_small_archive {
+            self.add_marker(name, Marker::Checksum(checksum)).await?;
+        }
+        Ok(checksum)
+    }
+
+    /// Creates or replaces a small file atomically.
+    pub(crate) async fn replace(&self, path: &str, content: Vec<u8>) -> Result<(), Error> {
+        dispatch!(self, |storage| storage.replace(path, content).await)
+    }
+
+    pub(crate) async fn add_marker(&self, name: Name, marker: Marker) -> Result<(), Error> {
+        self.replace(&marker.path(name), Vec::new()).await
+    }
+
+    pub(crate) async fn remove_marker(&self, name: Name, marker: Marker) -> Result<(), Error> {
+        dispatch!(self, |storage| storage.delete(&marker.path(name)).await)
+    }
+
+    /// Returns the size and the content of a file, or `None` if it does not exist.
+    pub(crate) async fn get(&self, path: &str) -> Result<Option<(u64, Content<'static>)>, Error> {
+        dispatch!(self, |storage| storage.get(path).await)
+    }
+
+    /// Returns the size of a file, or `None` if it does not exist.
+    pub(crate) async fn size(&self, name: Name) -> Result<Option<u64>, Error> {
+        dispatch!(self, |storage| storage.size(&name.to_string()).await)
+    }
+
+    /// Removes what is left of a backup if it is unfinished. Its writer then fails.
+    pub(crate) async fn discard(&self, name: Name) -> Result<(), Error> {
+        if let Target::Bucket(bucket) = self {
+            return bucket.discard(&name.to_string()).await;
+        }
+        // In a directory, `NAME.partial` is the unfinished file itself.
+        self.remove_marker(name, Marker::Partial).await
+    }
+
+    /// Deletes a file. Its markers are deleted first, because a listing reports a marker without
+    /// its file as a lost file.
+    pub(crate) async fn delete(&self, file: ListedFile) -> Result<(), Error> {
+        if let (None, Some(checksum)) = (file.name.checksum, file.checksum) {
+            self.remove_marker(file.name, Marker::Checksum(checksum)).await?;
+        }
+        match file.condition {
+            Condition::Usable => {}
+            Condition::Unfinished => self.discard(file.name).await?,
+            Condition::Damaged(_) => self.remove_marker(file.name, Marker::Corrupt).await?,
+        }
+        dispatch!(self, |storage| storage.delete(&file.name.to_string()).await)
+    }
+}

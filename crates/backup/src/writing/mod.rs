@@ -1,0 +1,10 @@
+//! Takes the scheduled backups.
+//!
+//! `schedule` is what the leader does, with the `policy` that all voters share. `retention` selects the
+//! files that have expired. Every member has the outcome in its `status` and its `metrics`.
+
+pub mod metrics;
+pub mod policy;
+pub mod retention;
+pub mod schedule;
+pub mod status;

@@ -1,0 +1,322 @@
+//! The leader's task that uploads the store's changes as archive files.
+//!
+//! The changes wait in the *journal*, a queue in the replicated state. Every few seconds, the
+//! leader writes the journal to the target and reads the file back. Then it *releases* those
+//! changes: it proposes a command that removes them from the journal on all members.
+//!
+//! The *record* is the replicated status of the backups. The *claim* is an entry in the target that
+//! names this cluster as the writer of its *timeline*, which is its history as opposed to that of a
+//! clone.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use raftkv_base::{Backoff, blocking};
+use raftkv_log::ClusterId;
+use raftkv_store::backup::{Journal, JournalChange};
+use tokio::sync::{Mutex, MutexGuard};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+
+use super::leader::{FILES_MISSING, Leader};
+use super::poller::Poller;
+use super::writer::Writer;
+use super::{JOURNAL_OFF, Scheduler, put};
+use crate::files::file::has_right_size;
+use crate::files::name::{Hash, Name};
+use crate::formats::archive;
+use crate::listing::timeline::Timelines;
+use crate::storage::room::{ARCHIVE_FILES, BACKUP_FILES, Room, Space};
+use crate::storage::target::{SINGLE_PUT_BYTES_MAX, Target};
+use crate::writing::status::{Record, Success};
+use crate::{Checksum, Error};
+
+/// The time between two files. A write should be archived within 10 s, which leaves 5 s for an
+/// election and the upload.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// A journal of this size is uploaded early, so that it stays far below its limit.
+pub const FILE_BYTES: u64 = 4 << 20;
+
+/// The delay after a failure doubles between these.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+
+/// How many times a member that stops repeats a failed upload.
+const STOP_RETRIES: usize = 4;
+
+const DISK_SHORT: &str = "the target failed, and the disk of the log had no room for the unarchived changes";
+const TOO_LARGE: &str = "the target failed, and the unarchived changes exceeded the limit of the history";
+
+pub struct Archiver<'a> {
+    leader: &'a Leader<'a>,
+    writer: &'a Writer<'a>,
+    /// Held from reading the journal until its changes are released, so that each file starts where
+    /// the previous one ends.
+    uploads: Mutex<()>,
+}
+
+impl<'a> Archiver<'a> {
+    pub fn new(leader: &'a Leader<'a>, writer: &'a Writer<'a>) -> Self {
+        Archiver { leader, writer, uploads: Mutex::new(()) }
+    }
+
+    pub async fn run(&self) {
+        let mut poller = Poller::new();
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        // Changes wait until then, unless they reach `FILE_BYTES`.
+        let mut upload_at = Instant::now();
+        // Without changes, an attempt still renews the claim on the timeline, and checks that the
+        // newest file exists.
+        let mut attempt_at = Instant::now();
+        loop {
+            poller.until(|| self.needs_upload(upload_at) || Instant::now() >= attempt_at).await;
+            let next = Instant::now() + INTERVAL;
+            match self.upload_current().await {
+                Ok(has_uploaded) => {
+                    attempt_at = next;
+                    if has_uploaded {
+                        upload_at = next;
+                    }
+                    backoff.reset();
+                }
+                Err(error) => {
+                    warn!(%error, "cannot archive the latest changes; retrying");
+                    let failure = self.leader.failure(&error);
+                    *self.leader.archive_error.lock() = Some(failure);
+                    sleep(backoff.next_delay()).await;
+                }
+            }
+        }
+    }
+
+    fn needs_upload(&self, due: Instant) -> bool {
+        let bytes = self.leader.scheduler.source.journal().size_bytes();
+        bytes >= FILE_BYTES || (bytes > 0 && Instant::now() >= due)
+    }
+
+    /// Waits for the current upload, and keeps [`Archiver::run`] from starting another.
+    pub async fn lock_uploads(&self) -> MutexGuard<'_, ()> {
+        self.uploads.lock().await
+    }
+
+    /// Returns whether there were changes to upload.
+    async fn upload_current(&self) -> Result<bool, Error> {
+        let scheduler = self.leader.scheduler;
+        let target = scheduler.target().await?;
+        let guard = self.lock_uploads().await;
+        self.writer.claim(target).await?;
+        let journal = scheduler.source.journal();
+        let record = self.leader.record.lock().clone();
+        // A missing file is a loss only if the last backup is still the same. A backup that has
+        // completed meanwhile may have made the file expire.
+        if lacks_predecessor(target, &record, &journal).await? && self.leader.record.lock().last == record.last {
+            self.leader.report_lost_files();
+        }
+
+        let has_changes = journal.size_bytes() > 0;
+        if has_changes {
+            // Only the next full backup can make archive files obsolete, so they must leave room
+            // for it.
+            let bytes = journal.size_bytes() + scheduler.source.size_bytes();
+            scheduler.check_room(target, Space { bytes, files: ARCHIVE_FILES + BACKUP_FILES }).await?;
+        }
+        self.upload(&guard, target, &journal).await?;
+        Ok(has_changes)
+    }
+
+    /// Discards the journal if uploads fail or hang, and the log needs its space. Each snapshot
+    /// contains the journal, so a failing target could otherwise fill the disk and stop writes.
+    ///
+    /// It does the same if uploads fail, and the journal has become too large for the voters'
+    /// memory.
+    pub async fn discard_stuck_journal(&self) {
+        let Scheduler { source, log, .. } = self.leader.scheduler;
+        let mut poller = Poller::new();
+        loop {
+            poller.until(|| source.journal().size_bytes() >= FILE_BYTES).await;
+            let start = source.journal().start();
+            // Give the upload one interval, unless it fails earlier. A successful upload moves the
+            // start of the journal.
+            let deadline = Instant::now() + INTERVAL;
+            while self.leader.archive_error.lock().is_none() && Instant::now() < deadline {
+                poller.tick().await;
+            }
+
+            let log = log.clone();
+            let state_bytes = self.leader.scheduler.snapshot_bytes();
+            let room = blocking::run(move || Room::measure(log.data_dir(), &log, state_bytes)).await;
+            let has_progressed = source.journal().start() != start;
+            if has_progressed {
+                continue;
+            }
+
+            let is_disk_short = room.is_ok_and(|room| room.shortage(Space::default()).bytes > 0);
+            let reason = if is_disk_short {
+                DISK_SHORT
+            } else if source.is_journal_too_large() && self.leader.archive_error.lock().is_some() {
+                TOO_LARGE
+            } else {
+                continue;
+            };
+            self.leader.open_gap(reason);
+            match self.leader.replicate(JOURNAL_OFF).await {
+                Ok(()) => warn!("discarded the unarchived changes: {reason}"),
+                Err(error) => debug!(%error, "cannot discard the journal; retrying"),
+            }
+        }
+    }
+
+    /// Uploads a journal. The caller must have read it while holding the guard.
+    pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, journal: &Journal) -> Result<(), Error> {
+        let leader = self.leader;
+        if journal.size_bytes() > 0 {
+            let record = leader.record.lock().clone();
+            let file = ArchiveFile::new(leader.scheduler, target, leader.cluster_id, &record, journal).await?;
+            let checksum = file.put(leader.scheduler, target).await?;
+            let success = leader.success(target, file.name, checksum);
+            debug!(success.url, success.size_bytes, "archived the latest changes");
+            leader.record.lock().archive = Some(success);
+            leader.update_newest();
+            leader.replicate(JournalChange::Release(journal.end())).await?;
+        }
+        *leader.archive_error.lock() = None;
+        Ok(())
+    }
+}
+
+/// Uploads the journal of a member that stops, without releasing it. Followers do so too, because
+/// they cannot know whether a leader will outlive them.
+pub async fn upload_at_stop(scheduler: &Scheduler) -> Result<(), Error> {
+    let journal = scheduler.source.journal();
+    if journal.size_bytes() == 0 {
+        return Ok(());
+    }
+    let Some(cluster_id) = scheduler.source.known_cluster_id() else { return Ok(()) };
+
+    let record = scheduler.read_record();
+    let target = scheduler.target().await?;
+    let file = ArchiveFile::new(scheduler, target, cluster_id, &record, &journal).await?;
+    let attempt = || async {
+        if lacks_predecessor(target, &record, &journal).await? {
+            warn!("cannot archive the last writes: {FILES_MISSING}");
+        } else if matches!(target, Target::Bucket(_)) && journal.size_bytes() > SINGLE_PUT_BYTES_MAX {
+            warn!(bytes = journal.size_bytes(), "cannot archive the last writes in time; they stay in the log");
+        } else if target.size(file.name).await?.is_none() {
+            scheduler.check_room(target, Space { bytes: journal.size_bytes(), files: ARCHIVE_FILES }).await?;
+            extend_claim_to(target, file.name).await?;
+            file.put(scheduler, target).await?;
+        }
+        Ok::<(), Error>(())
+    };
+
+    for _ in 0..STOP_RETRIES {
+        let Err(error) = attempt().await else { return Ok(()) };
+        debug!(%error, "cannot archive the last writes; retrying");
+        // Members that write the same object can make each other fail, so their delays differ.
+        sleep(Duration::from_millis(100 * (1 + scheduler.source.member() % 7))).await;
+    }
+    attempt().await
+}
+
+/// Lowers `newest_since` in the timeline's claim to the time of a new file. A restore starts
+/// listing near that time, and could otherwise miss the file if the clock has just stepped back.
+async fn extend_claim_to(target: &Target, name: Name) -> Result<(), Error> {
+    let mut timelines = Timelines::read(target, name.cluster_id).await?;
+    let own = timelines.claims.iter_mut().find(|claim| claim.timeline.id == name.timeline);
+    let Some(claim) = own else { return Ok(()) };
+    if claim.newest_since <= name.time {
+        return Ok(());
+    }
+    claim.newest_since = name.time;
+    timelines.write(target, name.cluster_id).await
+}
+
+/// A journal that is ready for its upload.
+struct ArchiveFile {
+    name: Name,
+    /// These are already encrypted if the name has their checksum.
+    parts: Vec<Bytes>,
+    about_bytes: u64,
+}
+
+impl ArchiveFile {
+    async fn new(
+        scheduler: &Scheduler,
+        target: &Target,
+        cluster_id: ClusterId,
+        record: &Record,
+        journal: &Journal,
+    ) -> Result<Self, Error> {
+        let mut name = Name {
+            is_encrypted: scheduler.requires_encryption(),
+            timeline: record.timeline.id,
+            ..archive::name(cluster_id, journal.start(), journal.end())
+        };
+        let previous = scheduler.read_record().archive.as_ref().and_then(Success::name);
+        let mut parts = archive::encode(journal, previous);
+        // A larger file is encrypted during its upload, which saves a copy in memory.
+        if journal.size_bytes() <= SINGLE_PUT_BYTES_MAX {
+            let stored = scheduler.encrypt(name, stream::iter(parts).map(Ok))?.try_collect().await;
+            parts = stored.map_err(|source| Error::Content { url: target.url_of(name), source })?;
+            name.checksum = Some(Checksum::of(&parts));
+        }
+        Ok(ArchiveFile { name, parts, about_bytes: journal.size_bytes() })
+    }
+
+    async fn put(&self, scheduler: &Scheduler, target: &Target) -> Result<Checksum, Error> {
+        let parts = stream::iter(self.parts.clone()).map(Ok);
+        let stored = match self.name.checksum {
+            Some(_) => parts.left_stream(),
+            None => scheduler.encrypt(self.name, parts)?.right_stream(),
+        };
+        put(target, self.name, self.about_bytes, stored).await
+    }
+}
+
+/// Whether the recorded file that ends at the start of the journal is missing or truncated.
+async fn lacks_predecessor(target: &Target, record: &Record, journal: &Journal) -> Result<bool, Error> {
+    let mut predecessors = record.newest_files();
+    predecessors.retain(|name| name.hash() == Some(Hash::of(journal.start())));
+    for name in &predecessors {
+        if target.size(*name).await?.is_some_and(|bytes| has_right_size(bytes, name.checksum)) {
+            return Ok(false);
+        }
+    }
+    Ok(!predecessors.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_store::moment::Time;
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::listing::timeline::{Claim, Timeline, Tokens};
+    use crate::storage::directory::Directory;
+    use crate::{Kind, TimelineId};
+
+    #[tokio::test]
+    async fn earlier_file_moves_only_its_own_claim_back() {
+        let directory = TempDir::new().unwrap();
+        let target = Target::Directory(Directory::new(directory.path().to_owned()));
+        let cluster_id = ClusterId::new(1).unwrap();
+        let ids = [TimelineId(0), TimelineId(7)];
+        let claims = ids.map(|id| Claim {
+            timeline: Timeline { id, ..Timeline::default() },
+            token: Tokens::default().issue(0),
+            renewed: 1,
+            oldest: None,
+            newest_since: Time(2000),
+        });
+        Timelines { claims: claims.to_vec() }.write(&target, cluster_id).await.unwrap();
+
+        for (millis, expected) in [(3000, [2000, 2000]), (1000, [2000, 1000])] {
+            let name = Name { timeline: ids[1], ..Name::new(cluster_id, Time(millis), 1, 1, Kind::Manual) };
+            extend_claim_to(&target, name).await.unwrap();
+            let timelines = Timelines::read(&target, cluster_id).await.unwrap();
+            assert_eq!(ids.map(|id| timelines.get(id).unwrap().newest_since.0), expected);
+        }
+    }
+}

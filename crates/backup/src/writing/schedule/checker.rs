@@ -1,0 +1,207 @@
+//! The leader's task that checks the target and deletes expired backups.
+//!
+//! A *check* lists all files without reading them. It compares them with the replicated [`Record`]
+//! of the backups, records the gaps and the damaged files that it finds, and then applies the
+//! retention.
+//!
+//! A *timeline* is one history of the cluster: a clone or a rollback starts another. This leader's
+//! takeover of the timeline has *settled* once any previous writer has had time to notice it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftkv_store::backup::JournalChange;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use super::writer::Writer;
+use super::{Leader, Poller};
+use crate::files::file::Condition;
+use crate::files::name::Hash;
+use crate::listing::segment::{Segment, count_files};
+use crate::writing::retention::Retention;
+use crate::writing::status::Record;
+use crate::{Coverage, Error, Kind, ListedFile, Listing, Name, Policy, Scan, Target};
+
+/// The time between two checks of a small target, unless the backup interval is shorter.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A failed check is repeated after this delay. The rate limit may add to that, but at most
+/// `RETRY_PAUSE_FACTOR` times the duration of the failed check.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+const RETRY_PAUSE_FACTOR: u32 = 10;
+
+/// Limits the rate of checks: they list this many files per backup interval, or per hour if that is
+/// shorter. The default retention has about 125,000.
+const FILES_PER_INTERVAL: f64 = 150_000.0;
+const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
+/// A deletion has the files of this many segments, so of at most as many hours, in memory at a
+/// time.
+const BATCH_SEGMENTS: usize = 16;
+
+pub struct Checker<'a> {
+    pub leader: &'a Leader<'a>,
+    pub writer: &'a Writer<'a>,
+}
+
+impl Checker<'_> {
+    /// Checks periodically, even while uploads fail. A new backup or policy starts a check as
+    /// soon as the rate allows, and a sign of damage starts one at once.
+    pub async fn run(&self) {
+        let leader = self.leader;
+        let scheduler = leader.scheduler;
+        let changes = || (leader.record.lock().last.clone(), scheduler.source.read_settings(Policy::agreed));
+        let mut poller = Poller::new();
+        poller.until(|| leader.record.lock().last.is_some()).await;
+        loop {
+            let began = Instant::now();
+            let seen = changes();
+            scheduler.needs_check.clear();
+            let mut files = 0;
+            let outcome = self.check(&mut files).await;
+
+            let interval = scheduler.schedule.interval.min(INTERVAL_MAX);
+            // `earliest` is the rate limit, and `due` is the next periodic check.
+            let mut earliest = began + interval.mul_f64(files as f64 / FILES_PER_INTERVAL);
+            let mut due = began + interval.min(CHECK_INTERVAL);
+            if let Err(error) = &outcome {
+                warn!(%error, "cannot check the backups or delete old ones; retrying");
+                due = Instant::now() + interval.min(RETRY_DELAY);
+                // The status shows the error until then, so a retry may exceed the usual rate.
+                earliest = earliest.min(due + RETRY_PAUSE_FACTOR * began.elapsed());
+            } else if let Some(settles_at) = self.writer.settles_at().await.filter(|time| *time > began) {
+                due = due.min(settles_at);
+            }
+            *leader.check_error.lock() = outcome.err().map(|error| leader.failure(&error));
+
+            let is_due = || Instant::now() >= earliest && (Instant::now() >= due || changes() != seen);
+            poller.until(|| scheduler.needs_check.is_set() || is_due()).await;
+        }
+    }
+
+    /// Checks the files that the cluster has written so far, and counts the listed `files`. The
+    /// rate limit needs that count even after an error.
+    async fn check(&self, files: &mut u64) -> Result<(), Error> {
+        let leader = self.leader;
+        let source = &leader.scheduler.source;
+        let target = leader.scheduler.target().await?;
+        self.writer.examine(target).await?;
+
+        // A listing is not atomic. It may have a later file without its predecessor, so it ignores
+        // all files after the head, which is the newest file that the leader has verified so far.
+        let before = leader.record.lock().clone();
+        let head = leader.head();
+        let journal = source.journal();
+        // The journal holds the unarchived changes, so the archive must reach its start.
+        let archived = if journal.is_recording() { Some(Hash::of(journal.start())) } else { None };
+        drop(journal);
+        let time = leader.now();
+        // Start with all timelines that are no longer written. `select` removes those that have a
+        // file.
+        let mut empty_timelines =
+            BTreeSet::from_iter(before.other_timelines.iter().filter(|other| !other.is_live).map(|other| other.id));
+        let select = |file: ListedFile| {
+            *files += 1;
+            if file.name.kind == Kind::Manual {
+                return None;
+            }
+            empty_timelines.remove(&file.name.timeline);
+            let is_own = head.includes(&file.name) || before.timeline.inherits(&file.name);
+            (is_own || file.condition == Condition::Unfinished).then_some(file)
+        };
+        let listing = leader.scan(target).list_split(archived.as_slice(), select).await?;
+        self.writer.forget(empty_timelines).await;
+        // A later leader may have deleted files.
+        leader.confirm().await?;
+        if leader.timeline_id() != head.id {
+            return Ok(());
+        }
+
+        // Nothing expires until a previous writer of the timeline has had time to notice this
+        // leader, and the policies of all voters are known.
+        let is_settled = self.writer.settles_at().await.is_none_or(|time| time <= Instant::now());
+        let policy = if is_settled { source.read_settings(Policy::agreed) } else { None };
+        let retention = Retention::new(&listing, head.id);
+        let first_kept = policy.and_then(|policy| {
+            retention.expire(&mut leader.record.lock().receipts, &policy, source.now(), source.clock_millis())
+        });
+        self.record_coverage(&listing, &before, archived);
+        leader.record.lock().checked = Some(time);
+        match first_kept {
+            Some(first_kept) => self.expire(target, &retention, first_kept, policy).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Records what a listing can restore. When the listing began, the record was `before`, and the
+    /// archive had to reach the hash `archived`.
+    fn record_coverage(&self, listing: &Listing, before: &Record, archived: Option<Hash>) {
+        let leader = self.leader;
+        let mut record = leader.record.lock();
+        record.unverifiable_files = listing.unverifiable_files();
+        let oldest = record.oldest_backup();
+        let mut coverage = Coverage::of(listing, oldest);
+        let backups = listing.retained_backups(oldest);
+        if before.has_open_gap() || archived.is_some_and(|hash| !listing.leads_to(&backups, hash)) {
+            coverage.open_gap(listing);
+        }
+        // Ask for a new backup if the last recorded one is lost. An encrypted backup without a
+        // checksum counts as lost, because the leader cannot verify it.
+        let newest = backups.last().copied().filter(|backup| !listing.backup(*backup).needs_key_to_verify());
+        if newest != before.last_backup() {
+            leader.needs_backup.set();
+        }
+        for loss in record.apply_check(before, coverage) {
+            warn!("the backups are damaged: {loss}");
+            record.last_loss = Some(leader.now());
+        }
+    }
+
+    /// Deletes the files before `first_kept`, if the `policy` that has chosen it still applies.
+    async fn expire(
+        &self,
+        target: &Target,
+        retention: &Retention<'_>,
+        first_kept: Name,
+        policy: Option<Policy>,
+    ) -> Result<(), Error> {
+        let leader = self.leader;
+        let mut segments = retention.files_before(first_kept);
+        if segments.is_empty() {
+            return Ok(());
+        }
+        // Update the record and the claim first. Otherwise the status, the next leader or `raftkv
+        // inspect` would report the deleted files as lost.
+        leader.replicate(JournalChange::None).await?;
+        if let Err(error) = self.writer.claim(target).await {
+            warn!(%error, "cannot write to the target; deleting old backups anyway, because it may be full");
+        }
+        let timelines = self.writer.examine(target).await?;
+        leader.confirm().await?;
+
+        let id = leader.timeline_id();
+        segments.retain(|segment| segment.first.timeline == id && !timelines.is_inherited(&segment.first));
+        if segments.is_empty() || leader.scheduler.source.read_settings(Policy::agreed) != policy {
+            return Ok(());
+        }
+        let files = count_files(&segments);
+        info!(files, before = %first_kept.time, "deleting the backups that have left the retention");
+        delete(leader.scan(target), &segments).await
+    }
+}
+
+/// Deletes files, from the last to the first. One failure does not stop the deletion of the others.
+/// Returns the first error.
+async fn delete(scan: Scan<'_>, segments: &[Segment]) -> Result<(), Error> {
+    let mut outcome = Ok(());
+    for batch in segments.rchunks(BATCH_SEGMENTS) {
+        for file in scan.files_of(batch).await?.into_iter().rev() {
+            let deleted = scan.target.delete(file).await;
+            if outcome.is_ok() {
+                outcome = deleted;
+            }
+        }
+    }
+    outcome
+}

@@ -1,0 +1,183 @@
+//! What the leader's backup tasks share during one term.
+//!
+//! The tasks update the leader's copy of the [`Record`], which is the status of the backups, and
+//! [`Leader::replicate_record`] writes each change to the log. Before a step that a deposed leader
+//! must not take, a task calls [`Leader::confirm`].
+
+use parking_lot::Mutex;
+use raftkv_log::ClusterId;
+use raftkv_store::backup::JournalChange;
+use raftkv_store::moment::Time;
+use tracing::{debug, warn};
+
+use super::Scheduler;
+use super::poller::{Flag, Poller};
+use crate::files::name::Name;
+use crate::listing::timeline::Head;
+use crate::storage::target::Target;
+use crate::writing::status::{FailedAttempt, Record, Success};
+use crate::{Checksum, Error, LeaderError, RestorePoint, Scan, TimelineId};
+
+/// Keeps the record small, because it is in the log and in every snapshot.
+const MESSAGE_CHARS_MAX: usize = 1000;
+
+pub const FILES_MISSING: &str = "the target lacks the last backup, or an archive file after it";
+
+pub struct Leader<'a> {
+    pub scheduler: &'a Scheduler,
+    pub cluster_id: ClusterId,
+    term: u64,
+    /// The leader's working copy. Its `error` covers only full backups, because the archiver and
+    /// the checker have the next two fields.
+    pub record: Mutex<Record>,
+    pub archive_error: Mutex<Option<FailedAttempt>>,
+    pub check_error: Mutex<Option<FailedAttempt>>,
+    /// Set if the last full backup may not be usable.
+    pub needs_backup: Flag,
+}
+
+impl<'a> Leader<'a> {
+    /// Waits at a read barrier, after which this member has the last record of the previous leader.
+    pub async fn begin(scheduler: &'a Scheduler, term: u64) -> Self {
+        let mut poller = Poller::new();
+        let cluster_id = loop {
+            poller.tick().await;
+            // Only the read barrier matters here, so `Ok(false)` passes, too.
+            if scheduler.source.leads(term).await.is_ok()
+                && let Some(cluster_id) = scheduler.source.known_cluster_id()
+            {
+                break cluster_id;
+            }
+        };
+        let record =
+            Mutex::new(Record { requires_encryption: scheduler.requires_encryption(), ..scheduler.read_record() });
+        Leader {
+            scheduler,
+            cluster_id,
+            term,
+            record,
+            archive_error: Mutex::default(),
+            check_error: Mutex::default(),
+            needs_backup: Flag::default(),
+        }
+    }
+
+    /// Returns the cluster's time. The changes in the archive use the same clock.
+    pub fn now(&self) -> Time {
+        self.scheduler.source.now()
+    }
+
+    /// Confirms with a quorum that this member still leads in its term.
+    pub async fn confirm(&self) -> Result<(), Error> {
+        let leads = self.scheduler.source.leads(self.term).await.map_err(|error| self.backup_error(error))?;
+        if leads { Ok(()) } else { Err(self.backup_error(LeaderError::Deposed)) }
+    }
+
+    pub fn timeline_id(&self) -> TimelineId {
+        self.record.lock().timeline.id
+    }
+
+    /// Returns the newest files that this cluster has verified.
+    pub fn head(&self) -> Head {
+        // Changes are released from the journal once they are archived, so the archive reaches its
+        // start.
+        let released_index = self.scheduler.source.journal().start().index;
+        let record = self.record.lock();
+        let index_of =
+            |success: &Option<Success>| success.as_ref().and_then(Success::name).map_or(0, |name| name.index);
+        let archive_index = index_of(&record.archive).max(released_index);
+        Head { id: record.timeline.id, archive_index, backup_index: index_of(&record.last) }
+    }
+
+    /// Returns a scan of all files of this cluster.
+    pub fn scan<'t>(&self, target: &'t Target) -> Scan<'t> {
+        Scan { is_background: true, ..Scan::all(target, self.cluster_id) }
+    }
+
+    /// Replicates each change of the record.
+    pub async fn replicate_record(&self) {
+        let mut poller = Poller::new();
+        loop {
+            poller.until(|| self.scheduler.read_record() != self.public_record()).await;
+            if let Err(error) = self.replicate(JournalChange::None).await {
+                debug!(%error, "cannot replicate the backup record; retrying");
+            }
+        }
+    }
+
+    /// Replicates the record, together with a change of the journal.
+    pub async fn replicate(&self, change: JournalChange) -> Result<(), Error> {
+        let json = self.public_record().to_json();
+        let replicated = self.scheduler.source.replicate(self.term, &json, change).await;
+        replicated.map_err(|error| self.backup_error(error))
+    }
+
+    /// Returns the record with the first error of the full backups, the archive and the checks.
+    fn public_record(&self) -> Record {
+        let mut record = self.record.lock().clone();
+        record.error = record.error.or(self.archive_error.lock().clone()).or(self.check_error.lock().clone());
+        record
+    }
+
+    /// Advances the newest restorable moment, unless no backup leads to the newest files.
+    pub fn update_newest(&self) {
+        let mut record = self.record.lock();
+        if record.last.is_some() && !record.has_open_gap() {
+            record.newest = record.newest_files().into_iter().map(RestorePoint::end_of).max();
+        }
+    }
+
+    /// Records a gap after the newest restorable moment.
+    pub fn open_gap(&self, reason: &str) {
+        let newest = self.record.lock().newest;
+        self.open_gap_after(newest, reason);
+    }
+
+    /// Records that the newest files are lost. Only a check can tell which earlier ones are left.
+    pub fn report_lost_files(&self) {
+        self.open_gap_after(None, FILES_MISSING);
+    }
+
+    fn open_gap_after(&self, after: Option<RestorePoint>, reason: &str) {
+        let now = self.now();
+        let mut record = self.record.lock();
+        if record.open_gap(after, reason) {
+            warn!(after = after.map(|point| point.to_string()), reason, "the archive has a gap; a full backup follows");
+            record.last_loss = Some(now);
+            self.scheduler.needs_check.set();
+        }
+    }
+
+    /// Describes a verified file for the record.
+    pub fn success(&self, target: &Target, name: Name, checksum: Checksum) -> Success {
+        Success {
+            time: name.time,
+            member: self.scheduler.source.member(),
+            url: target.url_of(name),
+            size_bytes: checksum.bytes,
+            revision: name.revision,
+            checksum: format!("{:032x}", checksum.hash),
+            recipients: self.scheduler.schedule.recipients.fingerprint(),
+        }
+    }
+
+    /// Counts a failure, and describes it for the record.
+    pub fn failure(&self, error: &Error) -> FailedAttempt {
+        self.scheduler.metrics.failures.inc();
+        let message = error.to_string().chars().take(MESSAGE_CHARS_MAX).collect();
+        FailedAttempt { time: self.now(), member: self.scheduler.source.member(), message }
+    }
+
+    /// Adds the target's location to an error.
+    pub fn backup_error(&self, why: impl Into<LeaderError>) -> Error {
+        Error::Leader { location: self.scheduler.schedule.location.to_string(), source: why.into() }
+    }
+}
+
+/// Logs a failure to remove an unfinished file. The failure must not prevent new files, and the
+/// next full backup tries again.
+pub fn warn_if_not_discarded(discarded: Result<(), Error>) {
+    if let Err(error) = discarded {
+        warn!(%error, "cannot remove an unfinished backup");
+    }
+}

@@ -1,0 +1,361 @@
+//! Runs scheduled backups. The leader takes full backups and archives the changes between them, and
+//! every member shows the outcome.
+//!
+//! ```text
+//! full_backups.rs  takes one backup per interval, and one after each gap
+//! archiver.rs      uploads the journal every few seconds, and at a clean stop
+//! writer.rs        claims the timeline before each upload
+//! checker.rs       lists the target, records what it can restore, and applies the retention
+//! verifier.rs      reads the files again
+//! leader.rs        what they share during a term
+//! poller.rs        how they wait
+//! ```
+//!
+//! The *target* is the directory or S3 prefix with the files. The *journal* is the replicated queue
+//! of unarchived changes, and the *record* is the replicated status of the backups. A *gap* is a
+//! period that cannot be restored.
+
+mod archiver;
+mod checker;
+mod full_backups;
+mod leader;
+mod poller;
+mod verifier;
+mod writer;
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, thread};
+
+use bytesize::ByteSize;
+use raftkv_log::DiskUsage;
+use raftkv_store::backup::{BackupSource, JournalChange, ServiceError};
+use raftkv_store::moment::Time;
+use raftkv_store::settings::BACKUP_TO;
+use tokio::sync::OnceCell;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, info, warn};
+
+use self::archiver::Archiver;
+use self::checker::Checker;
+use self::full_backups::FullBackups;
+use self::leader::{Leader, warn_if_not_discarded};
+use self::poller::{Flag, Poller};
+use self::writer::Writer;
+use super::status::{BackupStatus, FailedAttempt, LOG_LACKS_SPACE, Record};
+use crate::listing::scan::start_of_hour;
+use crate::listing::timeline::Tokens;
+use crate::storage::room::Space;
+use crate::{Checksum, Error, LeaderError, Location, Metrics, Name, Parts, Policy, Recipients, Target};
+
+/// The limit for archiving at a clean stop. The whole stop may take 5 s.
+const STOP_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// How often a leader without a schedule checks that the journal is off.
+const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often a member checks whether its backups fill the disk of its log.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Stops the journal, and discards its changes.
+const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
+
+/// Where this member writes backups while it leads. The member must also announce a [`Policy`].
+#[derive(Debug)]
+pub struct Schedule {
+    pub location: Location,
+    /// The time between full backups, in whole seconds and at least 1 s.
+    pub interval: Duration,
+    pub recipients: Recipients,
+    pub verify_interval: VerifyInterval,
+}
+
+/// How often the leader reads all retained files again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VerifyInterval {
+    /// Once per retention, so it reads about as much as it writes.
+    Retention,
+    Every(Duration),
+    Never,
+}
+
+impl Schedule {
+    /// Runs the schedule on a thread and a runtime of its own, so that hashing, encryption and a
+    /// hung target never hold up clients. Awaiting the returned future stops the schedule.
+    ///
+    /// Dropping the future ends the thread without archiving the last writes, because the member
+    /// may have stopped for a corrupt state.
+    pub fn start(
+        self,
+        source: BackupSource,
+        log: DiskUsage,
+        metrics: Arc<Metrics>,
+    ) -> io::Result<impl Future<Output = ()> + use<>> {
+        metrics.show(self.status(&source, Record::default()));
+
+        // `stop` asks for a clean stop, `abort` ends the thread at once, and `stopped` reports its
+        // end.
+        let stop = CancellationToken::new();
+        let abort = CancellationToken::new();
+        let stopped = CancellationToken::new();
+        // Boxed, because copies of this large future would overflow the stack of a debug build.
+        let run = Box::pin(self.run(source, log, metrics, stop.clone()));
+        let run = abort.clone().run_until_cancelled_owned(run);
+        let running = stopped.clone().drop_guard();
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        thread::Builder::new().name("backup".to_owned()).spawn(move || {
+            runtime.block_on(run);
+            // This comes first, because dropping the runtime waits for a hung disk.
+            drop(running);
+        })?;
+
+        let abort = abort.drop_guard();
+        Ok(async move {
+            stop.cancel();
+            stopped.cancelled().await;
+            drop(abort);
+        })
+    }
+
+    /// Runs the schedule until `stop` is cancelled. Then it archives the last writes that this
+    /// member has applied, which needs no quorum and takes less than 5 s.
+    pub async fn run(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>, stop: CancellationToken) {
+        let scheduler = Scheduler {
+            schedule: self,
+            source,
+            log,
+            metrics,
+            target: OnceCell::new(),
+            needs_check: Flag::default(),
+            log_lacks_space: Flag::default(),
+        };
+        stop.run_until_cancelled(scheduler.run()).await;
+        match timeout(STOP_TIMEOUT, archiver::upload_at_stop(&scheduler)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => warn!(%error, "cannot archive the last writes; keep the data directory"),
+            Err(_) => warn!("cannot archive the last writes within {STOP_TIMEOUT:?}; keep the data directory"),
+        }
+    }
+
+    fn status(&self, source: &BackupSource, record: Record) -> BackupStatus {
+        let policy = source.read_settings(Policy::in_effect);
+        BackupStatus {
+            to: self.location.to_string(),
+            interval_seconds: self.interval.as_secs(),
+            retention_seconds: policy.retention.as_secs(),
+            encrypted: !self.recipients.is_empty(),
+            unarchived_bytes: source.journal().size_bytes(),
+            log_lacks_space: false,
+            spans: record.spans(),
+            // The status omits the record's internal fields.
+            record: Record {
+                receipts: Vec::new(),
+                tokens: Tokens::default(),
+                round: None,
+                has_diverged: false,
+                ..record
+            },
+        }
+    }
+}
+
+/// Runs on a member without a schedule. While it leads, it turns the journal off if no voter has a
+/// schedule. Otherwise the journal keeps the changes, up to its limit, for a later leader to
+/// archive.
+pub async fn run_without_schedule(source: BackupSource) {
+    source.while_leading(|term| lead_without_schedule(&source, term)).await;
+}
+
+async fn lead_without_schedule(source: &BackupSource, term: u64) {
+    loop {
+        if let Err(error) = report_missing_target(source, term).await {
+            debug!(%error, "cannot record that this member takes no backups; retrying");
+        }
+        sleep(JOURNAL_CHECK_INTERVAL).await;
+
+        let journal = source.journal();
+        let is_off = !journal.is_recording() && journal.size_bytes() == 0;
+        // The read barrier makes the settings current.
+        if is_off || source.leads(term).await != Ok(true) {
+            continue;
+        }
+
+        let reason = if source.read_settings(|settings| settings.agreed(BACKUP_TO)) == Some(0) {
+            "no voter has --backup-to"
+        } else if source.is_journal_too_large() {
+            "the unarchived changes exceed the limit of the history"
+        } else {
+            warn!("this member leads without --backup-to; it keeps the changes for a leader that has the flag");
+            continue;
+        };
+        match source.replicate(term, &source.record(), JOURNAL_OFF).await {
+            Ok(()) => info!("{reason}: stopped recording changes for the archive"),
+            Err(error) => debug!(%error, "cannot turn the journal off; retrying"),
+        }
+    }
+}
+
+/// Records a failure if the cluster has backups, so that the members with a schedule show it.
+async fn report_missing_target(source: &BackupSource, term: u64) -> Result<(), ServiceError> {
+    let has_backups = source.read_settings(|settings| settings.value(BACKUP_TO)) == Some(1);
+    if !has_backups || !source.leads(term).await? {
+        return Ok(());
+    }
+    let member = source.member();
+    let message = format!("member {member} leads, and has no --backup-to; set it there, or transfer leadership");
+    let mut record = Record::parse(&source.record());
+    if record.error.as_ref().is_some_and(|error| error.message == message) {
+        return Ok(());
+    }
+    record.error = Some(FailedAttempt { time: source.now(), member, message });
+    source.replicate(term, &record.to_json(), JournalChange::None).await
+}
+
+/// A running [`Schedule`], with what its tasks share across terms.
+struct Scheduler {
+    schedule: Schedule,
+    source: BackupSource,
+    log: DiskUsage,
+    metrics: Arc<Metrics>,
+    target: OnceCell<Target>,
+    /// Set if the target may differ from what the record says about it.
+    needs_check: Flag,
+    /// See [`BackupStatus::log_lacks_space`].
+    log_lacks_space: Flag,
+}
+
+impl Scheduler {
+    async fn run(&self) {
+        let lead = self.source.while_leading(|term| self.lead(term));
+        tokio::join!(self.observe(), self.observe_disk(), lead);
+    }
+
+    /// Copies the replicated record of the backups to the status and the metrics.
+    async fn observe(&self) {
+        let mut poller = Poller::new();
+        loop {
+            poller.tick().await;
+            let mut record = self.read_record();
+            // A stopped journal means a gap. A leader without a schedule does not record it, so add
+            // it to this copy.
+            if !self.source.journal().is_recording() {
+                record.open_gap(record.newest, &LeaderError::JournalStopped.to_string());
+            }
+            let status = self.schedule.status(&self.source, record);
+            self.metrics.show(BackupStatus { log_lacks_space: self.log_lacks_space.is_set(), ..status });
+        }
+    }
+
+    /// Reports when the log is short of space beside backups. Followers do so too, because they
+    /// keep the backups from their time as leader.
+    async fn observe_disk(&self) {
+        let Location::Path(path) = &self.schedule.location else { return };
+        loop {
+            sleep(SPACE_CHECK_INTERVAL).await;
+            match self.is_log_short_beside_backups().await {
+                Ok(false) => self.log_lacks_space.clear(),
+                Ok(true) if self.log_lacks_space.is_set() => {}
+                Ok(true) => {
+                    self.log_lacks_space.set();
+                    warn!(directory = %path.display(), "{LOG_LACKS_SPACE}");
+                }
+                Err(error) => debug!(%error, "cannot check the space for the log; the next backup reports why"),
+            }
+        }
+    }
+
+    async fn is_log_short_beside_backups(&self) -> Result<bool, Error> {
+        let target = self.target().await?;
+        let room = target.room(&self.log, self.snapshot_bytes()).await?;
+        Ok(!room.shortage(Space::default()).is_zero() && !target.clusters().await?.is_empty())
+    }
+
+    async fn target(&self) -> Result<&Target, Error> {
+        self.target.get_or_try_init(|| Target::open(&self.schedule.location)).await
+    }
+
+    /// Returns the hour from which a listing includes the last backup, the newest archive file and
+    /// the next archive file.
+    fn newest_since(&self, record: &Record) -> Time {
+        let mut earliest = self.source.now();
+        for name in record.newest_files() {
+            earliest = earliest.min(name.time);
+        }
+        let journal = self.source.journal();
+        if journal.size_bytes() > 0 {
+            earliest = earliest.min(Time(journal.end().unix_millis));
+        }
+        start_of_hour(earliest)
+    }
+
+    fn policy(&self) -> Policy {
+        self.source.read_settings(Policy::in_effect)
+    }
+
+    /// Returns the replicated record.
+    fn read_record(&self) -> Record {
+        Record::parse(&self.source.record())
+    }
+
+    /// Whether new files must be encrypted: either this member has public keys, or an earlier
+    /// leader has encrypted and the voters have not agreed to allow plaintext.
+    fn requires_encryption(&self) -> bool {
+        let allows_plaintext = self.source.read_settings(Policy::agreed).is_some_and(|policy| policy.allows_plaintext);
+        !self.schedule.recipients.is_empty() || (self.read_record().requires_encryption && !allows_plaintext)
+    }
+
+    /// Returns the content of a file as it is stored. The name says whether it must be encrypted.
+    fn encrypt(&self, name: Name, parts: impl Parts) -> Result<impl Parts, Error> {
+        if name.is_encrypted && self.schedule.recipients.is_empty() {
+            return Err(Error::NoRecipients(self.source.member()));
+        }
+        Ok(self.schedule.recipients.encrypt(parts))
+    }
+
+    /// Fails unless the target can take this much more. On the disk of the log, the store must
+    /// still have room to double, because no backup is deleted before it expires.
+    async fn check_room(&self, target: &Target, wanted: Space) -> Result<(), Error> {
+        let url = target.url("");
+        let room = target.room(&self.log, self.snapshot_bytes() + self.source.size_bytes()).await?;
+        match room.shortage(wanted) {
+            Space { bytes: 0, files: 0 } => Ok(()),
+            Space { bytes: 0, .. } => Err(Error::NoInodes { url }),
+            Space { bytes, .. } if room.reserved.is_zero() => Err(Error::NoRoom { url, missing: ByteSize(bytes) }),
+            Space { bytes, .. } => Err(Error::NoRoomBesideLog { url, missing: ByteSize(bytes) }),
+        }
+    }
+
+    /// Estimates the size of a snapshot, which also contains the journal. The journal counts as at
+    /// least the size that triggers an early upload.
+    fn snapshot_bytes(&self) -> u64 {
+        self.source.size_bytes() + self.source.journal().size_bytes().max(archiver::FILE_BYTES)
+    }
+
+    async fn lead(&self, term: u64) {
+        let leader = Leader::begin(self, term).await;
+        let writer = Writer::new(&leader);
+        let archiver = Archiver::new(&leader, &writer);
+        let full_backups = FullBackups { leader: &leader, writer: &writer, archiver: &archiver };
+        let checker = Checker { leader: &leader, writer: &writer };
+        // Boxed, because together they would overflow the stack of a debug build.
+        tokio::join!(
+            Box::pin(full_backups.run()),
+            Box::pin(archiver.run()),
+            archiver.discard_stuck_journal(),
+            Box::pin(checker.run()),
+            Box::pin(verifier::run(&leader)),
+            leader.replicate_record(),
+        );
+    }
+}
+
+/// Writes a file and verifies it. A failure leaves no unfinished file behind.
+async fn put(target: &Target, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
+    let written = target.put(name, about_bytes, parts).await;
+    if written.is_err() {
+        warn_if_not_discarded(target.discard(name).await);
+    }
+    written
+}

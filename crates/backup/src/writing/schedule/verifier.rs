@@ -1,0 +1,136 @@
+//! The leader's task that periodically reads all retained files to detect corruption. It adds a
+//! [`Marker::Corrupt`] beside each corrupt file, which the next check of the target then reports.
+//! It skips manual backups, which are not part of the schedule's retention.
+//!
+//! The hash of its name assigns each file to one of [`ROUNDS`] rounds. So the reads spread over the
+//! interval, and a new leader needs only the number of the next round.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use raftkv_base::Backoff;
+use tokio::time::sleep;
+use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Leader, Poller, VerifyInterval};
+use crate::files::file::{Condition, Marker};
+use crate::reading::verify;
+use crate::storage::room::Space;
+use crate::writing::status::Round;
+use crate::{Damage, Error, Identities, Kind, ListedFile, Target};
+
+const ROUNDS: u64 = 16;
+
+/// However short the interval is, the leader reads at most 100 files and 16 MiB per second.
+const PAUSE_PER_FILE: Duration = Duration::from_millis(10);
+const BYTES_PER_SECOND: f64 = (16 << 20) as f64;
+
+/// A failed round starts over, after a delay that doubles between these.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(60);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(6 * 3600);
+
+pub async fn run(leader: &Leader<'_>) {
+    let scheduler = leader.scheduler;
+    let pause = || match scheduler.schedule.verify_interval {
+        VerifyInterval::Retention => scheduler.policy().retention / ROUNDS as u32,
+        VerifyInterval::Every(interval) => interval / ROUNDS as u32,
+        VerifyInterval::Never => Duration::MAX,
+    };
+    if scheduler.schedule.verify_interval == VerifyInterval::Never {
+        leader.record.lock().verify_error = None;
+        return;
+    }
+
+    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+    let mut poller = Poller::new();
+    poller.until(|| leader.record.lock().last.is_some()).await;
+    loop {
+        let previous = leader.record.lock().round.unwrap_or_default();
+        let elapsed = || Duration::from_millis(scheduler.source.clock_millis().saturating_sub(previous.clock_millis));
+        poller.until(|| elapsed() >= pause()).await;
+        let round = Round { number: (previous.number + 1) % ROUNDS, clock_millis: scheduler.source.clock_millis() };
+        match verify_round(leader, round.number).await {
+            Ok(()) => {
+                backoff.reset();
+                let mut record = leader.record.lock();
+                record.round = Some(round);
+                record.verify_error = None;
+                // The first round has the number 1, so round 0 completes a pass over all files.
+                if round.number == 0 {
+                    record.verified = Some(leader.now());
+                }
+            }
+            Err(error) => {
+                warn!(%error, "cannot verify the backups; retrying");
+                let failure = leader.failure(&error);
+                leader.record.lock().verify_error = Some(failure);
+                sleep(backoff.next_delay().min(pause())).await;
+            }
+        }
+    }
+}
+
+/// Verifies the files of one round, and the corrupt files, which the operator may have repaired.
+async fn verify_round(leader: &Leader<'_>, round: u64) -> Result<(), Error> {
+    let target = leader.scheduler.target().await?;
+    let timeline = leader.record.lock().timeline.clone();
+    let mut changes = 0;
+    let mut hours = leader.scan(target).hours();
+    while let Some(mut files) = hours.try_next().await? {
+        files.retain(|file| timeline.includes(&file.name) && is_due(file, round));
+        for file in files {
+            let was_intact = file.condition == Condition::Usable;
+            let is_intact = verify_file(leader, target, file).await?;
+            if is_intact != was_intact {
+                // Request a check at the first change and after the round, so that a bad disk does
+                // not cause a listing for each file.
+                if changes == 0 {
+                    leader.scheduler.needs_check.set();
+                }
+                changes += 1;
+            }
+            sleep(PAUSE_PER_FILE + Duration::from_secs_f64(file.size_bytes as f64 / BYTES_PER_SECOND)).await;
+        }
+    }
+    if changes > 1 {
+        leader.scheduler.needs_check.set();
+    }
+    Ok(())
+}
+
+fn is_due(file: &ListedFile, round: u64) -> bool {
+    match file.condition {
+        Condition::Usable => {
+            file.name.kind != Kind::Manual && xxh3_64(file.name.to_string().as_bytes()) % ROUNDS == round
+        }
+        Condition::Damaged(Damage::Corrupt) => true,
+        Condition::Damaged(Damage::Missing | Damage::WrongSize) | Condition::Unfinished => false,
+    }
+}
+
+/// Reads a file, and makes its marker say whether it is corrupt. Returns whether it is intact.
+pub async fn verify_file(leader: &Leader<'_>, target: &Target, file: ListedFile) -> Result<bool, Error> {
+    // Members have no private keys. The checksum covers the encrypted bytes, so it needs none.
+    let no_decryption_keys = Identities::default();
+    let mut damage = verify::find_damage(target, file, &no_decryption_keys).await?;
+    if damage != file.damage() {
+        // Read the file again, in case the network has corrupted the download.
+        damage = verify::find_damage(target, file, &no_decryption_keys).await?;
+    }
+    let url = target.url_of(file.name);
+    match (file.damage(), damage) {
+        (None, Some(Damage::Corrupt)) => {
+            warn!(url, "marking a backup as corrupt");
+            leader.scheduler.check_room(target, Space { bytes: 0, files: 1 }).await?;
+            target.add_marker(file.name, Marker::Corrupt).await?;
+        }
+        (Some(_), None) => {
+            info!(url, "a corrupt backup was repaired");
+            target.remove_marker(file.name, Marker::Corrupt).await?;
+        }
+        // A file that has disappeared may have expired. The next check decides that.
+        (None, None | Some(Damage::Missing | Damage::WrongSize)) | (Some(_), Some(_)) => {}
+    }
+    Ok(damage.is_none())
+}

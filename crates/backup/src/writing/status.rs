@@ -1,0 +1,260 @@
+//! The outcome of scheduled backups, as the leader replicates it and as `/status` shows it.
+//!
+//! The leader keeps a [`Record`] in the store. So every member can report on the backups, and a new
+//! leader continues where the last one stopped.
+
+use std::fmt;
+
+use raftkv_base::counted;
+use raftkv_store::moment::Time;
+use serde::{Deserialize, Serialize};
+
+use super::retention::Receipt;
+use crate::listing::timeline::{Timeline, Tokens};
+use crate::{Checksum, Coverage, DamagedFiles, Gap, Name, RestorePoint, Span, TimelineId};
+
+/// The record names at most this many damaged files and other timelines.
+const NAMED_MAX: usize = 8;
+
+/// What [`BackupStatus::log_lacks_space`] means to an operator.
+pub const LOG_LACKS_SPACE: &str =
+    "the log is short of space, and backups share its disk; free some space, or move the backups to another disk";
+
+/// What the leader replicates to all members, as JSON in the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// The last full backup.
+    pub last: Option<Success>,
+    /// The last failure, unless an attempt has succeeded since.
+    pub error: Option<FailedAttempt>,
+    /// The newest archive file.
+    pub archive: Option<Success>,
+    /// The gaps within the retention, from old to new. Only the last can be open.
+    pub gaps: Vec<Gap>,
+    /// The first and the last moment that can be restored. There may be gaps between them.
+    pub oldest: Option<RestorePoint>,
+    pub newest: Option<RestorePoint>,
+    /// Whether a member without public keys must refuse to write.
+    pub requires_encryption: bool,
+    /// When the last complete check of the files' presence and size began.
+    pub checked: Option<Time>,
+    /// When the leader last finished reading all files.
+    pub verified: Option<Time>,
+    /// Why the leader's last attempt to read the files has failed.
+    pub verify_error: Option<FailedAttempt>,
+    /// The number of files whose content only their private key can verify.
+    pub unverifiable_files: u64,
+    /// The number of damaged files.
+    pub damaged_files: u64,
+    /// The newest damaged files, in at most `NAMED_MAX` entries.
+    pub damaged: Vec<DamagedFiles>,
+    /// When the leader last found a new gap or a new damaged file.
+    pub last_loss: Option<Time>,
+    pub timeline: Timeline,
+    pub other_timelines: Vec<OtherTimeline>,
+
+    // The status omits the following fields.
+    /// The proofs of this cluster's backups, from old to new. The retention needs them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) receipts: Vec<Receipt>,
+    /// Identify this cluster, as opposed to a clone, as the writer of its timeline.
+    #[serde(skip_serializing_if = "Tokens::is_empty")]
+    pub(crate) tokens: Tokens,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) round: Option<Round>,
+    /// Whether another history continues the chain, so that the next backup must start a new one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_diverged: bool,
+}
+
+/// The last finished round of the periodic verification. Each round reads a share of the files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Round {
+    pub number: u64,
+    /// The cluster's monotonic clock at its start.
+    pub clock_millis: u64,
+}
+
+/// Another history of this cluster ID in the target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OtherTimeline {
+    pub id: TimelineId,
+    /// Whether a cluster has written it within the last minute.
+    pub is_live: bool,
+}
+
+impl fmt::Display for OtherTimeline {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let id = self.id;
+        if self.is_live {
+            write!(f, "another cluster with this ID writes timeline {id} to the backup target; ")?;
+            write!(f, "stop the clone, or give it another --backup-to")
+        } else {
+            write!(f, "the backup target also has timeline {id}, from a rollback or a clone; ")?;
+            write!(f, "its files never expire, and may include this cluster's past")
+        }
+    }
+}
+
+/// A backup or an archive file that the leader has written and verified.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Success {
+    /// The file has all changes up to this time.
+    pub time: Time,
+    pub member: u64,
+    pub url: String,
+    pub size_bytes: u64,
+    pub revision: u64,
+    /// The XXH3-128 of the file.
+    pub checksum: String,
+    /// A fingerprint of the public keys, if the file is encrypted.
+    pub recipients: Option<String>,
+}
+
+impl Success {
+    pub(crate) fn name(&self) -> Option<Name> {
+        Name::from_url(&self.url)
+    }
+
+    pub(crate) fn checksum(&self) -> Option<Checksum> {
+        Some(Checksum { bytes: self.size_bytes, hash: u128::from_str_radix(&self.checksum, 16).ok()? })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedAttempt {
+    pub time: Time,
+    pub member: u64,
+    pub message: String,
+}
+
+impl Record {
+    /// Parses a record. An unreadable one counts as empty.
+    pub fn parse(json: &str) -> Record {
+        serde_json::from_str(json).unwrap_or_default()
+    }
+
+    pub(crate) fn to_json(&self) -> String {
+        serde_json::to_string(self).expect("a record is serializable")
+    }
+
+    pub fn has_open_gap(&self) -> bool {
+        self.gaps.last().is_some_and(Gap::is_open)
+    }
+
+    /// Returns the moments that can be restored.
+    pub fn spans(&self) -> Vec<Span> {
+        let (Some(from), Some(to)) = (self.oldest, self.newest) else { return Vec::new() };
+        Span { from, to }.without(&self.gaps)
+    }
+
+    /// Adds an open gap, unless one is open already, or the cluster has never had a backup. Returns
+    /// whether it has added the gap.
+    pub(crate) fn open_gap(&mut self, after: Option<RestorePoint>, reason: &str) -> bool {
+        let is_new = self.last.is_some() && !self.has_open_gap();
+        if is_new {
+            self.gaps.push(Gap { after, until: None, reason: reason.to_owned() });
+            Gap::limit(&mut self.gaps);
+        }
+        is_new
+    }
+
+    /// Ends the open gap, if there is one, with a full backup.
+    pub(crate) fn close_gap(&mut self, backup: Name) {
+        if let Some(gap) = self.gaps.last_mut() {
+            gap.until.get_or_insert(RestorePoint::end_of(backup));
+        }
+        Gap::limit(&mut self.gaps);
+    }
+
+    /// Replaces the gaps and the damaged files by those that a check of the target has found. So a
+    /// gap disappears if its files are back. Returns a sentence for each new loss.
+    ///
+    /// `before` is the record as of the start of the check.
+    pub(crate) fn apply_check(
+        &mut self,
+        before: &Record,
+        Coverage { spans, mut gaps, damaged }: Coverage,
+    ) -> Vec<String> {
+        let mut losses = self.set_damaged(damaged);
+
+        // Keep the gaps that are open or have changed during the check, which cannot have seen
+        // their end.
+        let mut later = self.gaps.clone();
+        later.retain(|gap| gap.is_open() || !before.gaps.contains(gap));
+        // An open gap that the check has found is merged into the first kept gap, and supplies its
+        // start.
+        if let Some(next) = later.first_mut()
+            && let Some(open) = gaps.pop_if(|gap| gap.is_open())
+        {
+            next.after = open.after;
+        }
+
+        for gap in &mut gaps {
+            match self.gaps.iter().find(|known| known.contains(gap)) {
+                Some(known) => gap.inherit_reason(known),
+                None => losses.push(gap.to_string()),
+            }
+        }
+        self.gaps = [gaps, later].concat();
+        Gap::limit(&mut self.gaps);
+
+        self.oldest = spans.first().map(|span| span.from);
+        if let Some(open) = self.gaps.last().filter(|gap| gap.is_open()) {
+            self.newest = open.after;
+        }
+        losses
+    }
+
+    /// Returns a sentence for each new damaged file.
+    fn set_damaged(&mut self, mut damaged: Vec<DamagedFiles>) -> Vec<String> {
+        let files = damaged.iter().map(|damaged| damaged.files).sum();
+        damaged.drain(..damaged.len().saturating_sub(NAMED_MAX));
+        let new = damaged.iter().filter(|found| self.damaged.iter().all(|known| known.name != found.name));
+        let mut losses = Vec::from_iter(new.map(ToString::to_string));
+        if losses.is_empty() && files > self.damaged_files {
+            losses.push(format!("found {}", counted(files, "missing or corrupt file")));
+        }
+        self.damaged = damaged;
+        self.damaged_files = files;
+        losses
+    }
+
+    pub(crate) fn set_other_timelines(&mut self, mut others: Vec<OtherTimeline>) {
+        others.sort_by_key(|other| (!other.is_live, other.id));
+        others.truncate(NAMED_MAX);
+        self.other_timelines = others;
+    }
+
+    /// Returns the first backup that the retention keeps. The target may have lost it.
+    pub(crate) fn oldest_backup(&self) -> Option<Name> {
+        self.receipts.first()?.name()
+    }
+
+    pub(crate) fn last_backup(&self) -> Option<Name> {
+        self.last.as_ref()?.name()
+    }
+
+    /// Returns the names of the last backup and of the newest archive file.
+    pub(crate) fn newest_files(&self) -> Vec<Name> {
+        self.last.iter().chain(&self.archive).filter_map(Success::name).collect()
+    }
+}
+
+/// The field `backup` of `/status`.
+#[derive(Debug, Clone, Serialize)]
+pub struct BackupStatus {
+    pub to: String,
+    pub interval_seconds: u64,
+    pub retention_seconds: u64,
+    pub encrypted: bool,
+    /// The size of the changes that are not archived yet.
+    pub unarchived_bytes: u64,
+    /// Whether this member has backups on the disk of its log, and the log may outgrow the rest.
+    pub log_lacks_space: bool,
+    /// The moments that can be restored, from old to new.
+    pub spans: Vec<Span>,
+    #[serde(flatten)]
+    pub record: Record,
+}
