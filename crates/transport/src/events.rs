@@ -20,8 +20,8 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::IO_TIMEOUT;
-use crate::header::Packet;
-use crate::rejection::PeerRejection;
+use crate::protocol::header::Packet;
+use crate::protocol::rejection::PeerRejection;
 
 /// An event for the node.
 ///

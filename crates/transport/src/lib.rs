@@ -27,51 +27,29 @@
 //!
 //! # Reading order
 //!
-//! 1. Formats, without I/O: `header`, `frame`, `propose`, `rejection`, `handshake`,
-//!    `versioned_report`.
-//! 2. State: `events`, `outbox`, `snapshot/progress`, `reverse_slot`, `peer`,
-//!    `known_peers`, `inbound_peers`, `tasks`, `shared`.
-//! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
-//! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
-//! 5. Requests: `forward`, `send_snapshot`, `receive_snapshot`, and `listener`, which
-//!    serves them. `startup_port` takes its place until raft starts.
+//! 1. `protocol`: the formats, without I/O.
+//! 2. `events` and `snapshot`: what the node receives and sends.
+//! 3. `state`: what the tasks share.
+//! 4. `connections`: the tasks for one peer.
+//! 5. `supervisor`, which starts those tasks for each peer.
+//! 6. `requests`: forwarded writes and snapshots, and the listener that serves them.
 //!
-//! Each file imports only files that come before it.
+//! Each module imports only those that come before it.
 
 #![warn(clippy::disallowed_types)]
 
-mod dial;
-mod discover;
+mod connections;
 mod events;
-mod exchange;
-mod forward;
-pub mod frame;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/fuzzing.rs"]
 pub mod fuzzing;
-mod handshake;
-mod header;
-mod inbound_peers;
-mod known_peers;
-mod listener;
-mod outbox;
-mod peer;
-mod probe;
-mod propose;
-mod receive_snapshot;
-mod rejection;
-mod reverse;
-mod reverse_slot;
-mod send_snapshot;
-mod shared;
+mod protocol;
+mod requests;
 mod snapshot;
-mod startup_port;
-mod stream;
+mod state;
 mod supervisor;
-mod tasks;
 #[cfg(test)]
 mod tests;
-mod versioned_report;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -88,18 +66,19 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-pub use self::discover::{discover, find_duplicate, invite, join, possible_urls, verify_joiner};
+pub use self::connections::discover::{discover, find_duplicate, invite, join, possible_urls, verify_joiner};
+pub use self::connections::exchange::ForwardError;
+pub use self::connections::probe::unix_micros;
 pub use self::events::{Event, PeerCheck};
-pub use self::exchange::ForwardError;
-pub use self::header::{DiskLatency, Hashes, Header, Health, Packet};
-pub use self::inbound_peers::InboundPeers;
-pub use self::probe::unix_micros;
-pub use self::rejection::PeerRejection;
-use self::shared::Shared;
+pub use self::protocol::frame;
+pub use self::protocol::header::{DiskLatency, Hashes, Header, Health, Packet};
+pub use self::protocol::rejection::PeerRejection;
+pub use self::protocol::versioned_report::VersionedReport;
+pub use self::requests::startup_port::{StartupPort, record_inbound_peer};
 pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
-pub use self::startup_port::{StartupPort, record_inbound_peer};
+pub use self::state::inbound_peers::InboundPeers;
+use self::state::shared::Shared;
 use self::supervisor::Supervisor;
-pub use self::versioned_report::VersionedReport;
 
 /// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -147,7 +126,7 @@ impl Transport {
         let supervisor = Supervisor::new(shared.clone());
         let reporter = shared.clone();
         shared.tasks.spawn(async move { reporter.events.send_unreachable().await });
-        shared.tasks.spawn_stopping(listener::serve(supervisor.clone(), listeners));
+        shared.tasks.spawn_stopping(requests::listener::serve(supervisor.clone(), listeners));
         supervisor.set_members(peers);
         Transport { supervisor }
     }
@@ -245,17 +224,17 @@ impl Peers for Transport {
 
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
         let peer = self.supervisor.peer(message.to);
-        send_snapshot::send_snapshot(&self.supervisor.shared, peer, message, snapshot);
+        requests::send_snapshot::send_snapshot(&self.supervisor.shared, peer, message, snapshot);
     }
 
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
         let supervisor = self.supervisor.clone();
-        Box::pin(async move { forward::propose(&supervisor, leader, &proposals).await })
+        Box::pin(async move { requests::forward::propose(&supervisor, leader, &proposals).await })
     }
 
     fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
         let supervisor = self.supervisor.clone();
-        Box::pin(async move { forward::call(&supervisor, peer, body).await })
+        Box::pin(async move { requests::forward::call(&supervisor, peer, body).await })
     }
 
     fn set_leader(&self, leader: u64) {
@@ -292,7 +271,7 @@ impl Peers for Transport {
 
     fn system_clocks(&self) -> Vec<u64> {
         let peers = self.supervisor.peers().into_iter().filter_map(|peer| peer.system_clock());
-        std::iter::once(probe::system_clock()).chain(peers).map(|time| time.as_millis() as u64).collect()
+        std::iter::once(connections::probe::system_clock()).chain(peers).map(|time| time.as_millis() as u64).collect()
     }
 
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

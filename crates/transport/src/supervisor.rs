@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{ClusterId, Member, PeerUrl, metrics};
 
-use crate::discover::{discover, find_duplicate, possible_urls};
-use crate::handshake::{Incarnation, Requester};
-use crate::peer::Peer;
-use crate::rejection::{PeerRejection, RequestError};
-use crate::shared::Shared;
-use crate::{probe, stream};
+use crate::connections::discover::{discover, find_duplicate, possible_urls};
+use crate::connections::{probe, stream};
+use crate::protocol::handshake::{Incarnation, Requester};
+use crate::protocol::rejection::{PeerRejection, RequestError};
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 
 /// The maximum number of connected peers that the log does not list yet.
 const UNLISTED_PEERS_MAX: usize = 64;

@@ -8,12 +8,12 @@ use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use raft::eraftpb::Message;
 use raftkv_cluster::Process;
 
-use crate::frame;
-use crate::frame::testing::{FRAME_OVERHEAD_BYTES, decode_one};
-use crate::frame::{Decoder, Frame, FrameError, KEEP_ALIVE};
-use crate::handshake::{LocalIdentity, PROPOSE, Requester};
-use crate::propose::{decode_proposals, decode_results, encode_proposals, encode_results};
-use crate::rejection::{PeerRejection, REJECTION};
+use crate::protocol::frame;
+use crate::protocol::frame::testing::{FRAME_OVERHEAD_BYTES, decode_one};
+use crate::protocol::frame::{Decoder, Frame, FrameError, KEEP_ALIVE};
+use crate::protocol::handshake::{LocalIdentity, PROPOSE, Requester};
+use crate::protocol::propose::{decode_proposals, decode_results, encode_proposals, encode_results};
+use crate::protocol::rejection::{PeerRejection, REJECTION};
 
 fn process() -> Process {
     Process { directory_id: 0xabc, boot: 7, ..Process::default() }

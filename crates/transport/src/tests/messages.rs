@@ -1,6 +1,8 @@
 //! Tests of messages between members.
 
 use super::*;
+use crate::connections::stream;
+use crate::state::peer;
 
 #[tokio::test]
 async fn members_exchange_messages_in_both_directions() {

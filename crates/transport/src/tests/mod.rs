@@ -24,9 +24,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
-use crate::forward::CALL_BYTES_MAX;
-use crate::frame::{Decoder, encode};
-use crate::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, SNAPSHOT, STREAM};
+use crate::protocol::frame::{Decoder, encode};
+use crate::protocol::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, SNAPSHOT, STREAM};
+use crate::requests::forward::CALL_BYTES_MAX;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;
 const DEADLINE: Duration = Duration::from_secs(20);

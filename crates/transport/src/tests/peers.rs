@@ -1,8 +1,8 @@
 //! Tests of peers that start, restart, move and leave.
 
 use super::*;
-use crate::dial::{dial, is_connection_refused};
-use crate::peer::Peer;
+use crate::connections::dial::{dial, is_connection_refused};
+use crate::state::peer::Peer;
 
 /// The other members are already dialing it. Its connections make them retry immediately.
 #[tokio::test]

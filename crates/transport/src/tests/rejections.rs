@@ -3,7 +3,7 @@
 use raftkv_cluster::discovery::Report;
 
 use super::*;
-use crate::frame::FRAME_ENTRIES_MAX;
+use crate::protocol::frame::FRAME_ENTRIES_MAX;
 
 #[tokio::test]
 async fn rejected_request_gets_status_and_token() {

@@ -12,9 +12,9 @@ use raftkv_channels::RequestId;
 use tokio::time::timeout;
 
 use crate::IO_TIMEOUT;
-use crate::exchange::{ForwardError, describe_failure, exchange};
-use crate::handshake::{CALL, PROPOSE};
-use crate::propose::{ProposalResult, decode_results, encode_proposals};
+use crate::connections::exchange::{ForwardError, describe_failure, exchange};
+use crate::protocol::handshake::{CALL, PROPOSE};
+use crate::protocol::propose::{ProposalResult, decode_results, encode_proposals};
 use crate::supervisor::Supervisor;
 
 /// The size limit of a call and of its response.

@@ -22,20 +22,23 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::discover::{discover, verify_joiner};
+use super::forward::CALL_BYTES_MAX;
+use super::receive_snapshot::receive_snapshot;
+use crate::IO_TIMEOUT;
+use crate::connections::discover::{discover, verify_joiner};
+use crate::connections::probe::Probe;
+use crate::connections::reverse;
+use crate::connections::stream::send::MessageStream;
 use crate::events::Event;
-use crate::forward::CALL_BYTES_MAX;
-use crate::handshake::{CALL, DISCOVERY, JOIN, PROBING, PROPOSE, REVERSE, SNAPSHOT, STREAM, check_host_and_version};
-use crate::peer::Peer;
-use crate::probe::Probe;
-use crate::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
-use crate::receive_snapshot::receive_snapshot;
-use crate::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
-use crate::shared::Shared;
-use crate::stream::send::MessageStream;
+use crate::protocol::handshake::{
+    CALL, DISCOVERY, JOIN, PROBING, PROPOSE, REVERSE, SNAPSHOT, STREAM, check_host_and_version,
+};
+use crate::protocol::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
+use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
+use crate::protocol::versioned_report::VersionedReport;
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 use crate::supervisor::Supervisor;
-use crate::versioned_report::VersionedReport;
-use crate::{IO_TIMEOUT, reverse};
 
 /// The header timeout of a connection's first request. Silent connections would otherwise exhaust
 /// the connection limit and lock out members.

@@ -8,7 +8,7 @@ use hyper::{Method, StatusCode};
 use raftkv_cluster::advice::MOVE_FROM_0_2;
 use strum::VariantArray;
 
-use crate::frame::FrameError;
+use super::frame::FrameError;
 
 /// The header that carries the error token.
 pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-rejection");

@@ -17,7 +17,7 @@ use raftkv_net::{Connection, DialError, Port, Tls};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use crate::peer::{Peer, Route};
+use crate::state::peer::{Peer, Route};
 
 /// The timeout for a DNS lookup, and for each connection attempt.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

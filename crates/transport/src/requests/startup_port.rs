@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::IO_TIMEOUT;
-use crate::handshake::DISCOVERY;
-use crate::inbound_peers::InboundPeers;
-use crate::rejection::NEEDS_TLS_RESPONSE;
-use crate::versioned_report::VersionedReport;
+use crate::protocol::handshake::DISCOVERY;
+use crate::protocol::rejection::NEEDS_TLS_RESPONSE;
+use crate::protocol::versioned_report::VersionedReport;
+use crate::state::inbound_peers::InboundPeers;
 
 /// Bounds the memory of stalled TLS handshakes.
 const CONNECTIONS_MAX: usize = 256;

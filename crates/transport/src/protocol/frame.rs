@@ -15,14 +15,14 @@
 //! duplicate message has the sequence number of the original.
 
 #[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/frame.rs"]
+#[path = "../../testing/frame.rs"]
 pub mod testing;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
 
-use crate::header::Packet;
+use super::header::Packet;
 
 /// The largest `length` of a frame. It is not configurable, because all members must agree on it.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;

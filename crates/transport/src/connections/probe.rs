@@ -14,10 +14,10 @@ use raftkv_cluster::metrics;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::exchange::{PeerResponse, describe_failure, exchange};
-use crate::handshake::PROBING;
-use crate::peer::Peer;
-use crate::shared::Shared;
+use super::exchange::{PeerResponse, describe_failure, exchange};
+use crate::protocol::handshake::PROBING;
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
 /// After a longer round trip, the peer's clock is known too imprecisely for the cluster's time.

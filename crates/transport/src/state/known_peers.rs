@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 
 use crate::events::{Event, EventSender};
-use crate::handshake::{Incarnation, Sender};
-use crate::rejection::RequestError;
+use crate::protocol::handshake::{Incarnation, Sender};
+use crate::protocol::rejection::RequestError;
 
 /// Caches each accepted peer, so that not every connection has to ask the node.
 #[derive(Default)]

@@ -14,10 +14,10 @@ use hyper::body::{Body, Frame};
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::frame::{KEEP_ALIVE, encode};
-use crate::outbox::Taken;
-use crate::peer::Peer;
-use crate::shared::Shared;
+use crate::protocol::frame::{KEEP_ALIVE, encode};
+use crate::state::outbox::Taken;
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 
 /// An idle stream sends a keep-alive at this interval. The reader times out after 5 s, so it
 /// tolerates two late ones.

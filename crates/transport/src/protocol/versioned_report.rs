@@ -10,7 +10,7 @@ use raftkv_cluster::discovery::{DiscoveryError, Report};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::handshake::{VERSION_OF_0_2, VERSIONS};
+use super::handshake::{VERSION_OF_0_2, VERSIONS};
 
 /// A report as a process serves it.
 #[derive(Debug, Serialize)]

@@ -15,12 +15,12 @@ use raftkv_net::{DialError, Tls, explain, is_other_protocol};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::timeout;
 
+use super::dial::{dial_url, drive, handshake};
+use super::exchange::{describe_failure, read_response};
 use crate::IO_TIMEOUT;
-use crate::dial::{dial_url, drive, handshake};
-use crate::exchange::{describe_failure, read_response};
-use crate::handshake::{discovery_request, invitation, join_request};
-use crate::rejection::needs_tls;
-use crate::versioned_report::parse_report;
+use crate::protocol::handshake::{discovery_request, invitation, join_request};
+use crate::protocol::rejection::needs_tls;
+use crate::protocol::versioned_report::parse_report;
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);

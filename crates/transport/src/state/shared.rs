@@ -12,16 +12,16 @@ use raftkv_net::{Connection, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use super::inbound_peers::InboundPeers;
+use super::known_peers::KnownPeers;
+use super::peer::Peer;
+use super::tasks::Tasks;
 use crate::Settings;
 use crate::events::{Event, EventSender};
-use crate::frame::{Frame, FrameError};
-use crate::handshake::LocalIdentity;
-use crate::header::Packet;
-use crate::inbound_peers::InboundPeers;
-use crate::known_peers::KnownPeers;
-use crate::peer::Peer;
+use crate::protocol::frame::{Frame, FrameError};
+use crate::protocol::handshake::LocalIdentity;
+use crate::protocol::header::Packet;
 use crate::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
-use crate::tasks::Tasks;
 
 /// The memory limit of all request bodies. The listener rejects further requests with 503.
 pub const BODY_BYTES_MAX: usize = 64 << 20;

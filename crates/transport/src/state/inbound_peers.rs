@@ -12,8 +12,8 @@ use hyper::HeaderMap;
 use parking_lot::Mutex;
 use raftkv_cluster::PeerUrl;
 
-use crate::handshake;
-use crate::rejection::{PeerRejection, RequestError};
+use crate::protocol::handshake;
+use crate::protocol::rejection::{PeerRejection, RequestError};
 
 /// Further URLs are ignored until the next [`InboundPeers::take`]. Their members will connect
 /// again.

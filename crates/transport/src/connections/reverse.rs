@@ -2,7 +2,7 @@
 //!
 //! For example, a firewall blocks the peer port of member 3, but member 3 can dial member 1. Member
 //! 3 opens a connection and upgrades it with `GET /raft/reverse`, which swaps the roles of client
-//! and server. Member 1 keeps the connection in a [`ReverseSlot`](crate::reverse_slot::ReverseSlot)
+//! and server. Member 1 keeps the connection in a [`ReverseSlot`](crate::state::reverse_slot::ReverseSlot)
 //! until it has a request to send. Member 3 serves that request like any other, and opens the next
 //! reverse connection.
 //!
@@ -22,11 +22,11 @@ use hyper_util::rt::TokioIo;
 use raftkv_net::Connection;
 use tokio::time::{sleep, timeout};
 
+use super::dial::{CONNECT_TIMEOUT, drive, handshake};
 use crate::IO_TIMEOUT;
-use crate::dial::{CONNECT_TIMEOUT, drive, handshake};
-use crate::handshake::REVERSE;
-use crate::peer::Peer;
-use crate::shared::Shared;
+use crate::protocol::handshake::REVERSE;
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 
 /// An unused connection is replaced at this interval, before a NAT gateway forgets it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -20,7 +20,7 @@ use raftkv_cluster::{
     ClusterId, LogSummary, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids, parse_hex,
 };
 
-use crate::rejection::{PeerRejection, RequestError};
+use super::rejection::{PeerRejection, RequestError};
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of proposals.

@@ -12,12 +12,12 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::{HeaderMap, Request, Response};
 use tokio::time::timeout;
 
+use super::dial::{connect, handshake};
 use crate::IO_TIMEOUT;
-use crate::dial::{connect, handshake};
-use crate::handshake::Responder;
-use crate::peer::Peer;
-use crate::rejection::{PeerRejection, RequestError};
-use crate::shared::Shared;
+use crate::protocol::handshake::Responder;
+use crate::protocol::rejection::{PeerRejection, RequestError};
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 
 /// The maximum number of idle connections per peer.
 const IDLE_MAX: usize = 4;

@@ -18,16 +18,16 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::events::Event;
-use crate::frame::{Decoder, Frame};
-use crate::header::Packet;
-use crate::peer::Peer;
-use crate::rejection::RequestError;
-use crate::shared::Shared;
+use crate::protocol::frame::{Decoder, Frame};
+use crate::protocol::header::Packet;
+use crate::protocol::rejection::RequestError;
 use crate::snapshot::progress::Meter;
 use crate::snapshot::{
     ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT, SnapshotFiles,
     SnapshotSink,
 };
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 
 type Sink = Box<dyn SnapshotSink>;
 

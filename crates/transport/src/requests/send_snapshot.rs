@@ -17,16 +17,16 @@ use raftkv_base::blocking::WriteFn;
 use raftkv_channels::WriteSnapshot;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use crate::dial::{connect, drive, handshake};
+use crate::connections::dial::{connect, drive, handshake};
+use crate::connections::exchange::{describe_failure, read_response, verify_response};
 use crate::events::Event;
-use crate::exchange::{describe_failure, read_response, verify_response};
-use crate::frame::encode;
-use crate::handshake::SNAPSHOT;
-use crate::peer::Peer;
-use crate::rejection::{REJECTION, RequestError};
-use crate::shared::Shared;
+use crate::protocol::frame::encode;
+use crate::protocol::handshake::SNAPSHOT;
+use crate::protocol::rejection::{REJECTION, RequestError};
 use crate::snapshot::progress::Meter;
 use crate::snapshot::{ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
+use crate::state::peer::Peer;
+use crate::state::shared::Shared;
 
 /// The response size limit. An error is one line of text.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;

@@ -23,11 +23,11 @@ use raftkv_cluster::{ClusterId, PeerUrl, metrics};
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::frame::FrameError;
-use crate::handshake::Incarnation;
-use crate::outbox::Outbox;
-use crate::rejection::PeerRejection;
-use crate::reverse_slot::ReverseSlot;
+use super::outbox::Outbox;
+use super::reverse_slot::ReverseSlot;
+use crate::protocol::frame::FrameError;
+use crate::protocol::handshake::Incarnation;
+use crate::protocol::rejection::PeerRejection;
 use crate::snapshot::progress::Transfers;
 
 /// The size of the deduplication window. Frames on different connections may be reordered by this

@@ -18,15 +18,16 @@ use raftkv_net::Connection;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::reconnect::Reconnect;
-use crate::dial::{describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure};
+use crate::IO_TIMEOUT;
+use crate::connections::dial::{describe_error, dial, drive, handshake, is_connection_refused, is_handshake_failure};
+use crate::connections::exchange::{trusted_rejection, verify_response};
+use crate::connections::reverse;
 use crate::events::Event;
-use crate::exchange::{trusted_rejection, verify_response};
-use crate::frame::{Decoder, FrameError};
-use crate::handshake::STREAM;
-use crate::peer::{Peer, Route, StreamState};
-use crate::rejection::{PeerRejection, needs_tls};
-use crate::shared::Shared;
-use crate::{IO_TIMEOUT, reverse};
+use crate::protocol::frame::{Decoder, FrameError};
+use crate::protocol::handshake::STREAM;
+use crate::protocol::rejection::{PeerRejection, needs_tls};
+use crate::state::peer::{Peer, Route, StreamState};
+use crate::state::shared::Shared;
 
 /// The backoff resets after a stream has been open for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::IO_TIMEOUT;
-use crate::header::Packet;
+use crate::protocol::header::Packet;
 
 /// The queue length limit.
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
