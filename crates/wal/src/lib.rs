@@ -16,8 +16,7 @@
 //!
 //! 1. Write: `record` encodes frames, `segment` is a file of frames, `log` appends frames to
 //!    segments, `spare` prepares the next segment, and [`writer`] runs the log on its own thread.
-//! 2. Read: `recovery` reads the segments back with `frame_reader`, `replay` applies their records,
-//!    and `entries` returns the entries.
+//! 2. Read: `recovery` reads the segments back, and returns the entries.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
 //!    [`set_aside`] keeps the bad ones. `from_0_2` refuses the directories of that version.
@@ -28,9 +27,7 @@ pub mod disk;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/disk_memory.rs"]
 pub mod disk_memory;
-mod entries;
 mod error;
-mod frame_reader;
 mod from_0_2;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/fuzzing.rs"]
@@ -41,13 +38,11 @@ mod log;
 pub mod mark;
 pub mod record;
 mod recovery;
-mod replay;
 mod scrubber;
 mod segment;
 pub mod set_aside;
 pub mod snapshot;
 mod spare;
-mod terms;
 #[cfg(test)]
 mod tests;
 pub mod writer;
@@ -61,11 +56,11 @@ use raft::eraftpb::{Entry, HardState};
 use raftkv_cluster::{BOOTSTRAP, LogPosition, Member};
 
 use self::disk::Disk;
-pub use self::entries::Entries;
 pub use self::error::Error;
 pub use self::from_0_2::reject_directory_of_0_2;
 pub use self::log::Wal;
-use self::replay::Replay;
+pub use self::recovery::entries::Entries;
+use self::recovery::replay::Replay;
 pub use self::scrubber::{ScrubError, Scrubber};
 pub use self::segment::SEGMENT_BYTES_MIN;
 

@@ -23,7 +23,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
 use crate::identity::IDENTITY;
 use crate::record::FRAME_BYTES_MAX;
-use crate::replay::Replay;
+use crate::recovery::replay::Replay;
 use crate::segment::{ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
 use crate::spare::Spare;
 use crate::{Append, FreeSpace, Options, Recovered, record, recovery, segment, spare};

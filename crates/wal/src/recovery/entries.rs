@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use raft::eraftpb::Entry;
 
+use super::frame_reader::FrameReader;
+use super::terms::Terms;
 use crate::disk::Disk;
 use crate::error::Error;
-use crate::frame_reader::FrameReader;
 use crate::record::Record;
-use crate::terms::Terms;
 use crate::{record, recovery, segment};
 
 /// The entries that a log held when it was opened.

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use raft::eraftpb::HardState;
 use raftkv_cluster::{BOOTSTRAP, LogPosition, Member};
 
+use super::terms::Terms;
 use crate::record::Record;
-use crate::terms::Terms;
 
 /// The state built from the records applied so far.
 #[derive(Debug, Default)]

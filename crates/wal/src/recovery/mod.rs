@@ -11,17 +11,25 @@
 //! returned. For example, the log ends with the frames 7, 8 and 9. If frame 8 is invalid and the
 //! header of frame 9 is there, frame 8 had been synced, so it is corrupt. If frame 9 is invalid and
 //! nothing follows, the power may have failed while it was written.
+//!
+//! `frame_reader` reads the frames of a segment, and `replay` applies their records. `entries` then
+//! returns the entries, whose `terms` are known by then.
+
+pub mod entries;
+pub mod frame_reader;
+pub mod replay;
+pub mod terms;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 
 use raftkv_base::blocking::Throttle;
 
+use self::frame_reader::{FrameReader, READ_BYTES};
+use self::replay::Replay;
 use crate::disk::{Disk, DiskError, DiskFile};
 use crate::error::Error;
-use crate::frame_reader::{FrameReader, READ_BYTES};
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
-use crate::replay::Replay;
 use crate::segment::{BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
 use crate::{record, segment};
 

@@ -14,7 +14,7 @@
 
 mod log_thread;
 #[cfg(any(debug_assertions, feature = "testing"))]
-#[path = "../testing/manual_writer.rs"]
+#[path = "../../testing/manual_writer.rs"]
 mod manual_writer;
 mod spare_thread;
 
