@@ -7,7 +7,7 @@
 use raftkv_etcd as etcd;
 use raftkv_http::rest;
 use raftkv_node as node;
-use raftkv_store::store;
+use raftkv_store::state;
 use raftkv_transport as transport;
 use raftkv_wal as wal;
 
@@ -58,7 +58,7 @@ fn admit_step(bytes: &[u8]) {
 /// Reads snapshot files and the states in them.
 fn snapshot_file(bytes: &[u8]) {
     wal::fuzzing::snapshot(bytes);
-    store::fuzzing::state_snapshot(bytes);
+    state::fuzzing::state_snapshot(bytes);
     node::fuzzing::start_from_meta(bytes);
 }
 
@@ -71,7 +71,7 @@ fn http_target(bytes: &[u8]) {
 /// Parses HTTP request bodies and store commands.
 fn api_body(bytes: &[u8]) {
     rest::fuzzing::addresses_body(bytes);
-    store::fuzzing::command(bytes);
+    state::fuzzing::command(bytes);
 }
 
 /// Reads what members send each other outside of raft: proposals, membership changes and
@@ -136,7 +136,7 @@ mod tests {
     fn initial_inputs_pass() {
         let [admit_step, metas, changes] = node::fuzzing::seeds();
         let [wal_frame, wal_recover, files] = wal::fuzzing::seeds();
-        let [commands, states] = store::fuzzing::seeds();
+        let [commands, states] = state::fuzzing::seeds();
         let [frames, proposals, headers] = transport::fuzzing::seeds();
         let [http_target, addresses] = rest::fuzzing::seeds();
         let seeds = [

@@ -9,7 +9,7 @@ use raftkv_channels::Writes;
 use raftkv_cluster::BOOTSTRAP;
 use raftkv_log::testing::apply_entry;
 use raftkv_log::{Entry, StateMachine};
-use raftkv_store::{Store, store};
+use raftkv_store::{Store, state as store};
 use raftkv_wal::snapshot::{Meta, Snapshots};
 
 use super::disk::PlainDisk;

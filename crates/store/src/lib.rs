@@ -21,8 +21,8 @@ pub mod duration;
 pub mod moment;
 mod service;
 pub mod settings;
+pub mod state;
 mod state_machine;
-pub mod store;
 #[cfg(any(debug_assertions, feature = "testing"))]
 #[path = "../testing/member.rs"]
 pub mod testing;

@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use chrono::DateTime;
 use serde::{Deserialize, Serialize};
 
-pub use crate::store::Moment;
+pub use crate::state::Moment;
 
 /// The forms that [`parse`] accepts, for use in an error message.
 pub const FORMS: &str = "a revision, a time like 2026-03-06T17:00:00Z, or a duration ago like 10m";

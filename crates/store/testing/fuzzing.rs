@@ -5,8 +5,7 @@ use arbitrary::{Result, Unstructured};
 use raftkv_log::{Entry, LogPosition};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::state::State;
-use super::{Results, read_snapshot, write_snapshot};
+use super::{Results, State, read_snapshot, write_snapshot};
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op, Proof,
     ROOT, Script,

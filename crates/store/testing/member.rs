@@ -11,8 +11,8 @@ use raftkv_memory_budget::Budget;
 use tokio::sync::{mpsc, watch};
 
 use crate::command::Envelope;
+use crate::state::{Results, State};
 use crate::state_machine::Store;
-use crate::store::{Results, State};
 use crate::{Caller, Leadership, Membership, Service, Session};
 
 /// Returns a caller with a memory budget of its own.

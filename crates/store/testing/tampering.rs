@@ -1,7 +1,7 @@
 //! Changes a state outside of the log, so that tests can provoke integrity findings.
 
-use super::state::State;
-use super::value::hash;
+use super::State;
+use super::map::value::hash;
 
 impl State {
     /// Flips a bit of a value, as faulty memory would. The state no longer matches its hash.

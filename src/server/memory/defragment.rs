@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use raftkv_base::Backoff;
 use raftkv_front_end::metrics::Metrics;
-use raftkv_store::store::Defragmentation;
+use raftkv_store::state::Defragmentation;
 use raftkv_store::{DataMemory, Service};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use raftkv_front_end::metrics::Metrics;
-use raftkv_store::store::HISTORY_BYTES_MIN;
+use raftkv_store::state::HISTORY_BYTES_MIN;
 use raftkv_store::{DataMemory, MemoryStatus, Service};
 use tokio::sync::watch;
 

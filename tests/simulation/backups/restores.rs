@@ -7,7 +7,7 @@ use raftkv_backup::fetch::Fetch;
 use raftkv_backup::{BackupStatus, Identities, Location};
 use raftkv_log::ClusterId;
 use raftkv_store::Moment;
-use raftkv_store::store::State;
+use raftkv_store::state::State;
 use tempfile::TempDir;
 
 use super::files::Coverage;

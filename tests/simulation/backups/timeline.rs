@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use raftkv_log::Timestamp;
-use raftkv_store::store::State;
+use raftkv_store::state::State;
 
 use crate::models::store::StoreModel;
 

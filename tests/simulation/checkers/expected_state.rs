@@ -11,7 +11,7 @@ use raftkv_cluster::{BOOTSTRAP, LogPosition};
 use raftkv_log::testing::WINDOW_SIZE;
 use raftkv_log::{Entry, StateMachine};
 use raftkv_store::command::{Command, Envelope};
-use raftkv_store::store::{CommandResult, HISTORY_BYTES_MIN, State, read_snapshot};
+use raftkv_store::state::{CommandResult, HISTORY_BYTES_MIN, State, read_snapshot};
 use raftkv_store::{Header, Store};
 
 use crate::models::auth::AuthModel;

@@ -14,7 +14,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use raftkv_channels::Commit;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition};
-use raftkv_store::store::{CommandResult, Page, State};
+use raftkv_store::state::{CommandResult, Page, State};
 use raftkv_store::{Block, Event, Header, KeyRange, Query, WatchPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

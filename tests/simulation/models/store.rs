@@ -9,7 +9,7 @@ use raftkv_log::Timestamp;
 use raftkv_store::command::{
     Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation,
 };
-use raftkv_store::store::{
+use raftkv_store::state::{
     ApplyError, CommandResult, EXPIRED_MAX, KEPT_MILLIS, KeyEntry, KeyValue, OpResult, Output, Page, Results,
     Revisions, State, TxnResult,
 };

@@ -13,7 +13,7 @@ use raftkv_log::testing::startup::decision::WaitsFor;
 use raftkv_log::testing::{Applier, DataDir};
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
 use raftkv_store::Store;
-use raftkv_store::store::State;
+use raftkv_store::state::State;
 use raftkv_wal::disk::Disk as _;
 use raftkv_wal::disk_memory::MemoryDisk;
 use raftkv_wal::identity::{Identity, LOG_DIR};

@@ -14,7 +14,7 @@ use raftkv_store::command::{
     Block, Command, Compare, Envelope, JournalChange, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,
     Relation, Script,
 };
-use raftkv_store::store::{
+use raftkv_store::state::{
     Cost, HISTORY_BYTES_MIN, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot,
     write_snapshot,
 };

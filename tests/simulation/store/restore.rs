@@ -18,7 +18,7 @@ use raftkv_store::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, PasswordHash, Proof,
     ROOT,
 };
-use raftkv_store::store::{
+use raftkv_store::state::{
     Cost, HistoryCursor, HistoryQuery, Moment, PastChange, Results, State, WorkLimit, read_snapshot, write_snapshot,
 };
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_store::store::State;
+use raftkv_store::state::State;
 use raftkv_store::{JournalChange, JournalPosition, Moment, Service};
 use tokio::time::{sleep, timeout};
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_store::store::{CommandResult, Output};
+use raftkv_store::state::{CommandResult, Output};
 use raftkv_store::{
     ApplyError, Block, Compare, Consistency, Error, KeyRange, LeaseOption, Op, OpResult, Operand, Order, OrderBy, Page,
     Query, Relation, Revisioned, Service, rest_after,

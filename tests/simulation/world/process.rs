@@ -22,7 +22,7 @@ use raftkv_log::{Handle, StartError, StateMachine};
 use raftkv_node as node;
 use raftkv_node::Replay;
 use raftkv_store::command::{Command, Envelope};
-use raftkv_store::store::Results;
+use raftkv_store::state::Results;
 use raftkv_store::{Service, Store};
 use raftkv_transport::Event;
 use raftkv_wal as wal;

@@ -32,7 +32,7 @@ use raftkv_log::Handle;
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
 use raftkv_log::testing::Applier;
 use raftkv_memory_budget::Budget;
-use raftkv_store::store::{Results, State};
+use raftkv_store::state::{Results, State};
 use raftkv_store::testing::caller;
 use raftkv_store::{Caller, Service, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

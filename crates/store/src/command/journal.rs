@@ -1,6 +1,6 @@
 //! The commands with which the leader controls the journal.
 //!
-//! The [journal](crate::store::Journal) is the replicated queue of changes that the leader has not
+//! The [journal](crate::state::Journal) is the replicated queue of changes that the leader has not
 //! yet uploaded to the backup archive.
 
 use serde::{Deserialize, Serialize};

@@ -17,7 +17,7 @@ use super::error::DISK_FULL;
 use super::retry::{Proposed, Retry};
 use super::{Caller, Error, Outcome, Session};
 use crate::command::{Block, Command, Envelope, KeyRange, Op, quote_key};
-use crate::store::{ApplyError, CommandResult, Denial, OpResult, Output, Requirement, TxnResult};
+use crate::state::{ApplyError, CommandResult, Denial, OpResult, Output, Requirement, TxnResult};
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 

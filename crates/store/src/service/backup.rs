@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::lists::PinnedState;
 use super::quota::Quota;
 use super::{AuditEvent, AuditOutcome, Caller, Error, Result, Revisioned, Service, Session};
-use crate::store::{Requirement, State, write_snapshot};
+use crate::state::{Requirement, State, write_snapshot};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
 const CHUNKS_MAX: usize = 4;

@@ -16,7 +16,7 @@ use super::{Error, Service};
 use crate::command::{Command, JournalChange};
 use crate::moment::Time;
 use crate::settings::{HISTORY_BYTES, SharedSettings};
-use crate::store::{HISTORY_BYTES_MIN, Journal, State};
+use crate::state::{HISTORY_BYTES_MIN, Journal, State};
 
 /// A running member, as scheduled backups see it. It cannot write keys.
 ///

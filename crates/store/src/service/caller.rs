@@ -10,7 +10,7 @@ use std::sync::Arc;
 use raftkv_memory_budget::Account;
 
 use crate::command::{Identity, Proof, TokenHash, is_valid_name};
-use crate::store::{Denial, Requirement, State};
+use crate::state::{Denial, Requirement, State};
 
 /// The client of a request, as a front end has identified it.
 #[derive(Debug, Clone)]

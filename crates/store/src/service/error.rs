@@ -8,7 +8,7 @@ use raftkv_memory_budget::OverBudget;
 
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
 use crate::moment::Time;
-use crate::store::{ApplyError, OldestMoment};
+use crate::state::{ApplyError, OldestMoment};
 
 /// The log's disk is full. Unlike the log's other rejections, this leaves reads and deletions
 /// working.

@@ -5,7 +5,7 @@
 
 use super::session::Guarded;
 use super::{Consistency, Error, KeyRange, Result, Session};
-use crate::store::{HistoryPage, HistoryQuery, Moment, OldestMoment, Requirement, WorkLimit};
+use crate::state::{HistoryPage, HistoryQuery, Moment, OldestMoment, Requirement, WorkLimit};
 
 /// How far a requested time may be in the future, because a client's clock may be slightly ahead.
 const FUTURE_MILLIS_MAX: u64 = 1000;

@@ -7,7 +7,7 @@ use super::session::Guarded;
 use super::writes::unexpected;
 use super::{Consistency, Result, Session, Timestamp};
 use crate::command::Command;
-use crate::store::{ApplyError, KeyEntry, Output, Requirement, WorkLimit};
+use crate::state::{ApplyError, KeyEntry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.
 const LISTED_LEASE_BYTES: usize = 32;

@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::session::Guarded;
 use super::{Caller, Consistency, Error, Result, Service, Session};
 use crate::command::Query;
-use crate::store::{Page, Requirement, State, WorkLimit};
+use crate::state::{Page, Requirement, State, WorkLimit};
 
 const PART_KEYS_MAX: Threshold<u64> = Threshold { normal: 1000, tiny: 2 };
 const PART_BYTES_MAX: Threshold = Threshold { normal: 256 << 10, tiny: 120 };

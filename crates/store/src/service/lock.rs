@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Caller, Consistency, Error, Event, Login, Result, Revisioned, Service, Session, WatchPosition};
 use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
-use crate::store::{ApplyError, KeyEntry, OpResult, Requirement};
+use crate::state::{ApplyError, KeyEntry, OpResult, Requirement};
 
 /// TTL of the lease that a client gets if it supplies none.
 const DEFAULT_TTL_MILLIS: u64 = 60_000;

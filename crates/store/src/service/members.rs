@@ -9,7 +9,7 @@ use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, 
 
 use super::shared_call::SharedCall;
 use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
-use crate::store::Requirement;
+use crate::state::Requirement;
 
 /// The requests that this member sends to its peers on behalf of clients. Any user can cause them,
 /// so concurrent clients share one request of each kind.

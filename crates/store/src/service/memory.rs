@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::Service;
-use crate::store::Defragmentation;
+use crate::state::Defragmentation;
 
 /// One step of a defragmentation holds the store's lock for as long as it takes to copy this much.
 const STEP_BYTES: usize = 64 << 10;

@@ -89,12 +89,12 @@ pub use crate::command::{
     OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
 use crate::settings::{QUOTA_BYTES, SettingStatus};
-use crate::state_machine::{Claims, Store};
-use crate::store::State;
-pub use crate::store::{
+use crate::state::State;
+pub use crate::state::{
     ApplyError, AuthError, Author, Denial, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue, Moment,
     OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
 };
+use crate::state_machine::{Claims, Store};
 
 /// How long a long write or a script may wait for its turn.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);

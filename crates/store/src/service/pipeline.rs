@@ -24,7 +24,7 @@ use super::retry::{Proposed, Retry};
 use super::writes::{is_read_only, txn_command, txn_result};
 use super::{Consistency, Error, Session, TxnContext};
 use crate::command::{Block, Command, Envelope, size_bytes};
-use crate::store::{Requirement, TxnResult};
+use crate::state::{Requirement, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 150 };
@@ -357,7 +357,7 @@ mod tests {
     async fn run(
         member: &mut Member,
         ops: Vec<Op<'_>>,
-        log: impl FnMut(&Member, Request<crate::store::Results>),
+        log: impl FnMut(&Member, Request<crate::state::Results>),
     ) -> Vec<Result<Option<u8>, PipelineError>> {
         let service = member.service.clone();
         let caller = caller();
@@ -391,7 +391,7 @@ mod tests {
         assert_eq!(requests, 1);
     }
 
-    fn full_disk(member: &Member, request: Request<crate::store::Results>) {
+    fn full_disk(member: &Member, request: Request<crate::state::Results>) {
         match request {
             Request::Write { command, reply, .. } if Envelope::decode(&command).unwrap().space() == Space::Takes => {
                 reply.send(Err(Failure::Rejected(Rejection::DiskFull))).unwrap();

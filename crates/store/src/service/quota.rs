@@ -21,8 +21,8 @@ use tracing::{info, warn};
 use super::Error;
 use crate::command::{Block, Command, KeyRange, Op};
 use crate::settings::{QUOTA_BYTES, UNLIMITED};
+use crate::state::{ApplyError, added_bytes};
 use crate::state_machine::Store;
-use crate::store::{ApplyError, added_bytes};
 
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 const CAPACITY_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use super::session::{Guarded, attach_to_result};
 use super::writes::check_key;
 use super::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::command::to_bytes;
-use crate::store::{ApplyError, KeyCount, KeyValue, Page, Requirement, WorkLimit};
+use crate::state::{ApplyError, KeyCount, KeyValue, Page, Requirement, WorkLimit};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.
 const PAGE_BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 250 };

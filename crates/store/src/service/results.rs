@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftkv_memory_budget::{Account, Charge, OverBudget, UNRESERVED_BYTES_MAX};
 
 use crate::command::{Envelope, KEY_BYTES_MAX, KeyRange, Op, VALUE_BYTES_MAX};
-use crate::store::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Page, Results};
+use crate::state::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Page, Results};
 
 /// Returns the most memory that the store allocates for the keys and values that an envelope
 /// returns.

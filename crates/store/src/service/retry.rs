@@ -15,7 +15,7 @@ use raftkv_log::Applied;
 
 use super::error::{DISK_FULL, Error};
 use crate::command::Envelope;
-use crate::store::Results;
+use crate::state::Results;
 
 /// How to propose a command again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

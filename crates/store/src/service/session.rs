@@ -16,7 +16,7 @@ use raftkv_memory_budget::{Account, Charge, SMALL_BYTES_MAX};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};
-use crate::store::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
+use crate::state::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest
 /// value.

@@ -28,7 +28,7 @@ use crate::command::{
     Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
     size_bytes, to_bytes,
 };
-use crate::store::{
+use crate::state::{
     ApplyError, CommandResult, Cost, KeyEntry, OpResult, Output, Page, Requirement, Results, TxnResult, WorkLimit,
 };
 

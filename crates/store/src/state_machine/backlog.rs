@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::store::{Chunk, FREED_INLINE_CHANGES_MAX, Observer};
+use crate::state::{Chunk, FREED_INLINE_CHANGES_MAX, Observer};
 
 /// The dropped chunks that watchers still need. By default it keeps nothing.
 #[derive(Debug, Default)]

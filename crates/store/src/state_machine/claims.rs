@@ -30,7 +30,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::command::{Claim, Command, KeyRange};
-use crate::store::CommandResult;
+use crate::state::CommandResult;
 
 /// No write waits longer for claims.
 const WAIT_MAX: Duration = Duration::from_secs(3);

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use self::backlog::Backlog;
 pub(crate) use self::claims::Claims;
 use crate::command::{Command, Envelope, FORMAT};
-use crate::store::{Defragmentation, Results, State, read_snapshot, write_snapshot};
+use crate::state::{Defragmentation, Results, State, read_snapshot, write_snapshot};
 
 /// A member's store: the replicated [`State`], and local data that no command reads.
 #[derive(Debug, Clone)]

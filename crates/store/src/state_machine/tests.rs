@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::command::Command;
-use crate::store::{CommandResult, Output};
+use crate::state::{CommandResult, Output};
 
 fn written(revision: u64) -> Results {
     [CommandResult::new(revision, Ok(Output::Put))].into()

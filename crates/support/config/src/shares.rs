@@ -2,7 +2,7 @@
 
 use raftkv_process::MemoryLimit;
 use raftkv_store::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting};
-use raftkv_store::store::HISTORY_BYTES_MIN;
+use raftkv_store::state::HISTORY_BYTES_MIN;
 use tracing::{info, warn};
 
 use crate::{Config, HISTORY_BYTES_DEFAULT, MEMORY_BYTES_MIN};

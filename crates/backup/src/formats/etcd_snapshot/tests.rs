@@ -7,7 +7,7 @@ use raftkv_etcd_proto::authpb::{Permission, Role, User, UserAddOptions};
 use raftkv_etcd_proto::etcdserverpb::AlarmMember;
 use raftkv_store::KeyRange;
 use raftkv_store::backup::{Access, PasswordHash, StateBuilder, read_snapshot};
-use raftkv_store::store::{Cost, WorkLimit, write_snapshot};
+use raftkv_store::state::{Cost, WorkLimit, write_snapshot};
 use tempfile::NamedTempFile;
 
 use super::write::change_name;

@@ -20,8 +20,8 @@ use super::passwords::{Attempt, LastPassword, Passwords, random_bytes};
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
 use crate::service::watch::Watchers;
 use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Login, Result, Session};
+use crate::state::{AuthError, Requirement, Token};
 use crate::state_machine::Store;
-use crate::store::{AuthError, Requirement, Token};
 
 /// The response to a wrong password waits this long.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use crate::command::{
 };
 use crate::service::session::Guarded;
 use crate::service::{Consistency, Error, Result, Service, Session};
-use crate::store::{Auth, AuthError, Requirement, Role, User, WorkLimit};
+use crate::state::{Auth, AuthError, Requirement, Role, User, WorkLimit};
 
 /// Whether authentication is on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

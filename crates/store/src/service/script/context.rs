@@ -18,7 +18,7 @@ use crate::command::{
     Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, RANGE_COMPARES_MAX, Relation, Script, size_bytes,
 };
 use crate::service::{Error, Session, check_key};
-use crate::store::{ApplyError, Cost, Output, Requirement, State, TxnResult, WorkLimit};
+use crate::state::{ApplyError, Cost, Output, Requirement, State, TxnResult, WorkLimit};
 
 /// The memory of a script's command besides its conditions and writes.
 const SCRIPT_BYTES: usize = 256;

@@ -38,8 +38,8 @@ use tokio::time::sleep;
 use self::pacer::Pacer;
 use super::{Caller, KeyRange};
 use crate::command::{TokenHash, size_bytes};
+use crate::state::{ApplyError, Change, Cost, KeyValue, Requirement, WorkLimit};
 use crate::state_machine::Store;
-use crate::store::{ApplyError, Change, Cost, KeyValue, Requirement, WorkLimit};
 
 /// Maximum number of changes to read while holding the store lock.
 const CHANGES_MAX: Threshold = Threshold { normal: 1000, tiny: 3 };

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::command::{Block, Command, Envelope, LeaseOption, Op};
-use crate::store::{Results, State};
+use crate::state::{Results, State};
 
 fn text(text: &'static str) -> Cow<'static, [u8]> {
     text.as_bytes().into()

@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine};
 use raftkv_client::{Client, Entry, Error, Range};
 use raftkv_store::KEY_BYTES_MAX;
-use raftkv_store::store::KEY_OVERHEAD_BYTES;
+use raftkv_store::state::KEY_OVERHEAD_BYTES;
 use serde_json::{Value, json};
 
 use crate::source;

@@ -9,7 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 use crate::command::{AuthChange, Envelope, Identity, PasswordHash, ROOT};
-use crate::store::{Results, TOKEN_TTL_MILLIS};
+use crate::state::{Results, TOKEN_TTL_MILLIS};
 use crate::testing::{Member, caller};
 use crate::{ApplyError, Denial, KeyRange, Requirement};
 

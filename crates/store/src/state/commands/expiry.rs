@@ -1,0 +1,219 @@
+//! The store's clock, and what expires with it. See `docs/design/time.md`.
+//!
+//! Each entry with commands carries the leader's time. It first advances the clock and expires what
+//! is overdue, and then runs its commands. For example:
+//!
+//! ```text
+//! entry 7, at 100.000 s   writes a key with a TTL of 5 s
+//! entry 8, at 104.000 s   writes another key
+//! entry 9, at 105.001 s   a tick, because no client writes: the first key expires
+//! ```
+//!
+//! A *tick* is an entry without commands. The *cluster's time* is the time in the entries. The
+//! *store's time* follows it, but skips most of an outage while leases exist, because clients
+//! cannot renew their leases then. All deadlines refer to the store's time.
+
+use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
+use raftkv_log::{Entry, Timestamp};
+
+use crate::command::{Block, Command, Envelope, Op};
+use crate::state::State;
+use crate::state::history::Author;
+use crate::state::journal::Record;
+
+/// An entry stops expiring leases after this many keys or empty leases, because its commands wait
+/// meanwhile. The same limit applies to stored results, and to tokens.
+pub const EXPIRED_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1000, tiny: 1 };
+
+/// While a deadline exists, the leader writes an entry at least this often.
+const TICK_INTERVAL_MILLIS_MAX: u64 = 5000;
+
+/// A tick follows the previous entry by at least this much, so close deadlines share an fsync.
+const TICK_INTERVAL_MILLIS_MIN: u64 = 3;
+
+/// While leases exist, the store's clock advances by at most this much between two entries. A
+/// longer gap means that the log could not commit a tick, so clients could not renew either.
+const GAP_MILLIS_MAX: u64 = TICK_INTERVAL_MILLIS_MAX + 1000;
+
+/// After an unplanned election, clients find the new leader within this time. So the election
+/// extends the leases by a *grace period*: this time, plus the gap since the last entry.
+const GRACE_MILLIS: u64 = 5000;
+
+impl State {
+    /// Returns the store's time as of the last entry.
+    pub fn time(&self) -> Timestamp {
+        Timestamp { clock_millis: self.clock_millis, ..self.log_time }
+    }
+
+    /// Returns the cluster's time as of the last entry. Unlike [`State::time`], its clock includes
+    /// the gaps that did not count.
+    pub fn log_time(&self) -> Timestamp {
+        self.log_time
+    }
+
+    /// Returns the store's time for an entry with this time of the cluster.
+    pub fn time_at(&self, log_time: Timestamp) -> Timestamp {
+        let log_time = self.log_time.advance_to(log_time);
+        let gap = log_time.clock_millis - self.log_time.clock_millis;
+        let counted = if self.leases.is_empty() { gap } else { gap.min(GAP_MILLIS_MAX) };
+        Timestamp { clock_millis: self.clock_millis + counted, ..log_time }
+    }
+
+    /// Converts a cluster time from before the last entry to the store's time. A script's TTLs
+    /// start at such a time, because the script ran before its entry was written.
+    ///
+    /// This counts back from the last entry, so a TTL has lost exactly the time that has passed
+    /// since. [`State::time_at`] on the script's copy of the state could return too early a time:
+    /// it may skip part of a gap that later entries have filled.
+    pub(crate) fn time_back_at(&self, log_time: Timestamp) -> Timestamp {
+        let uncounted = self.log_time.clock_millis - self.clock_millis;
+        Timestamp { clock_millis: log_time.clock_millis.saturating_sub(uncounted), ..log_time }
+    }
+
+    /// Returns the term of the last entry that had a time.
+    pub fn time_term(&self) -> u64 {
+        self.time_term
+    }
+
+    /// Returns whether an entry at the store's time `now` would expire a key.
+    pub fn is_overdue(&self, key: &[u8], now: Timestamp) -> bool {
+        if !self.leases.deadlines().has_overdue(now.clock_millis) {
+            return false;
+        }
+        let Some(value) = self.keys.get(key) else { return false };
+        let deadline = self.leases.deadline_millis(value.revisions().lease);
+        deadline.is_some_and(|deadline| deadline < now.clock_millis)
+    }
+
+    /// Returns when the leader must write a tick, on the store's clock. Returns `None` if nothing
+    /// has a deadline.
+    pub fn next_tick_millis(&self) -> Option<u64> {
+        let now = self.clock_millis;
+        let leases = self.leases.deadlines();
+        let all = [leases, self.stored_results.deadlines(), self.auth.tokens.deadlines()];
+        let earliest = all.iter().filter_map(|deadlines| deadlines.first()).min()?;
+        if earliest < now {
+            return Some(now);
+        }
+        // Only leases must expire on time. Stored results and tokens wait for the next entry.
+        // A lease is overdue 1 ms after its deadline.
+        let wait = leases.first().map_or(u64::MAX, |first| (first - now).saturating_add(1));
+        Some(now.saturating_add(wait.clamp(TICK_INTERVAL_MILLIS_MIN, TICK_INTERVAL_MILLIS_MAX)))
+    }
+
+    /// Sets the clock to the time of an entry, and expires a bounded part of what is overdue then.
+    pub(crate) fn advance_time(&mut self, entry: &Entry<'_>) {
+        let Some(log_time) = entry.time() else { return };
+        let now = self.time_at(log_time).clock_millis;
+        // A planned election is a leadership transfer with no other term in between.
+        let is_planned = entry.is_transferred() && entry.term == self.time_term + 1;
+        if entry.term > self.time_term && !is_planned {
+            // Since its last entry, the previous leader may have been without a quorum.
+            let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now - self.clock_millis);
+            self.leases.on_election(entry.term, grace_millis as u32);
+        }
+
+        let is_first_entry = self.revision == 1 && self.time_term == 0;
+        if is_first_entry {
+            self.history_start_millis = log_time.unix_millis;
+        }
+        let log_time = self.log_time.advance_to(log_time);
+        if log_time.unix_millis < self.log_time.unix_millis {
+            // The leader has set Unix time back. A point-in-time restore must know where.
+            self.journal.step_back = (entry.index, log_time.unix_millis);
+        }
+        self.clock_millis = now;
+        self.log_time = log_time;
+        self.time_term = entry.term;
+
+        self.stored_results.expire(now, EXPIRED_MAX.get());
+        self.auth.tokens.expire(now, EXPIRED_MAX.get());
+        self.expire_leases(EXPIRED_MAX.get());
+    }
+
+    /// Expires the overdue leases and keys that an envelope refers to.
+    ///
+    /// An entry expires only [`EXPIRED_MAX`] keys, so others may still be overdue. No command may
+    /// see such a key.
+    pub(crate) fn expire_named(&mut self, envelope: &Envelope<'_>) {
+        if !self.leases.deadlines().has_overdue(self.clock_millis) {
+            return;
+        }
+
+        let blocks = || envelope.commands.iter().flat_map(Command::blocks);
+        let compared = blocks().flat_map(|block| &block.when).map(|compare| compare.keys.clone());
+        let read = blocks().flat_map(Block::ops).filter(|op| !op.is_write()).filter_map(Op::keys);
+        let written = envelope.commands.iter().flat_map(Command::written_keys);
+        let ranges = Vec::from_iter(written.chain(compared).chain(read));
+
+        let leases_of_keys =
+            ranges.iter().flat_map(|keys| self.current_values(keys)).map(|value| value.revisions().lease);
+        let keys_max = ranges.len() + EXPIRED_MAX.get();
+        let mut leases = Vec::from_iter(leases_of_keys.take(keys_max + 1));
+        if leases.len() > keys_max {
+            count_reached("expiry: a large range expires all overdue leases");
+            // Each command would have to search the large range again. Expiring all overdue leases
+            // is work that is done only once.
+            return self.expire_leases(usize::MAX);
+        }
+
+        for command in &envelope.commands {
+            add_named_leases(command, &mut leases);
+        }
+        for lease in leases {
+            // The first round may only add a grace period, which may have passed as well.
+            while self.leases.get(lease).is_some_and(|lease| lease.deadline_millis < self.clock_millis) {
+                count_reached("expiry: a command names an overdue lease");
+                self.expire_lease(lease);
+            }
+        }
+    }
+
+    fn expire_leases(&mut self, keys_max: usize) {
+        let mut keys = 0;
+        while keys < keys_max
+            && let Some(lease) = self.leases.first_overdue(self.clock_millis)
+        {
+            // A lease without keys takes time, too.
+            keys += self.expire_lease(lease).max(1);
+        }
+    }
+
+    /// Ends an overdue lease, unless an election has extended it. Returns the number of deleted
+    /// keys.
+    fn expire_lease(&mut self, lease: u64) -> usize {
+        if self.leases.apply_grace(lease) {
+            count_reached("expiry: an election has extended a lease");
+            return 0;
+        }
+        let keys = self.end_lease(lease);
+        if keys > 0 {
+            self.history.record_origin(self.revision, self.log_time.unix_millis, Author::Expiry);
+        }
+        self.journal_changes(None, vec![Record::LeaseEnd(lease)]);
+        keys
+    }
+}
+
+fn add_named_leases(command: &Command<'_>, leases: &mut Vec<u64>) {
+    match command {
+        Command::Grant { lease, .. } | Command::Revoke { lease } => leases.push(*lease),
+        Command::Renew { leases: renewed } => leases.extend(renewed),
+        Command::Txn(_) | Command::Script(_) => {
+            let ops = command.blocks().iter().flat_map(Block::ops);
+            leases.extend(ops.filter_map(Op::attached_lease));
+        }
+        Command::Put { .. }
+        | Command::Compact { .. }
+        | Command::Settings { .. }
+        | Command::Alarm { .. }
+        | Command::Auth(_)
+        | Command::IssueToken(_)
+        | Command::RenewTokens(_)
+        | Command::RecordBackup { .. }
+        | Command::RevokeToken(_) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,124 @@
+//! What happens when more is overdue than one entry expires. `tests/simulation` covers the rest.
+
+use std::sync::LazyLock;
+
+use super::*;
+use crate::command::{Compare, KeyRange, LeaseOption, Operand, Query, Relation, Script};
+use crate::state::{ApplyError, KEPT_MILLIS, OpResult, Output, TxnResult, read_snapshot, write_snapshot};
+
+/// The last key to expire.
+const LAST: &[u8] = b"last";
+
+fn txn(op: Op<'_>) -> Command<'_> {
+    Command::Txn(vec![Block { then: vec![op], ..Block::default() }])
+}
+
+fn put(key: &[u8], lease: LeaseOption) -> Op<'_> {
+    Op::Put { key: key.into(), value: Some(b"7".into()), lease, prev: false }
+}
+
+/// A store in which 3,000 keys expire after 5 ms, and lease 7 with the key `LAST` after 6 ms.
+static STORE: LazyLock<State> = LazyLock::new(|| {
+    let mut state = State::bootstrapped(1);
+    for name in 0..3 * EXPIRED_MAX.get() as u16 {
+        state.apply_one(txn(put(&name.to_be_bytes(), LeaseOption::TtlMillis(5))));
+    }
+    state.apply_one(Command::Grant { lease: 7, ttl_millis: 6 });
+    state.apply_one(txn(put(LAST, LeaseOption::Lease(7))));
+    state
+});
+
+/// Runs a command in the first entry after all deadlines. Returns its result and the remaining
+/// keys.
+fn run_late(command: Command<'_>) -> (Result<Output, ApplyError>, usize) {
+    let mut state = STORE.clone();
+    (state.apply_after(10, command).remove(0).result, state.len())
+}
+
+#[test]
+fn mass_expiry_takes_several_ticks() {
+    let mut state = STORE.clone();
+    assert_eq!(state.next_tick_millis(), Some(6));
+    state.apply_after(10, Envelope::default());
+    let mut data = Vec::new();
+    write_snapshot(&state, &mut data).unwrap();
+    let mut state = read_snapshot(&data[..]).unwrap();
+    for left in [2 * EXPIRED_MAX.get() + 1, EXPIRED_MAX.get() + 1, 1] {
+        assert_eq!((state.len(), state.next_tick_millis()), (left, Some(10)));
+        state.apply_one(Envelope::default());
+    }
+    assert_eq!((state.len(), state.next_tick_millis()), (0, None));
+}
+
+#[test]
+fn no_command_sees_an_overdue_key_or_lease() {
+    let left = 2 * EXPIRED_MAX.get();
+    let done = |succeeded, results| Ok(Output::Txn(TxnResult { succeeded, results }));
+    let add = txn(Op::Add { key: LAST.into(), by: 1 });
+    assert_eq!(run_late(add), (done(true, vec![OpResult::Added { number: 1 }]), left + 1));
+    let keys = KeyRange::Prefix(b"la".into());
+    let when = vec![Compare { keys, relation: Relation::Greater, operand: Operand::Version(0) }];
+    assert_eq!(run_late(Command::Txn(vec![Block { when, ..Block::default() }])), (done(false, Vec::new()), left));
+    let list = txn(Op::Get(Query::new(KeyRange::ALL)));
+    assert_eq!(run_late(list), (done(true, vec![OpResult::Got(Default::default())]), 0));
+    assert_eq!(run_late(Command::Renew { leases: vec![7] }), (Ok(Output::Renewed(vec![None])), left));
+    assert_eq!(run_late(Command::Revoke { lease: 7 }), (Err(ApplyError::LeaseNotFound(7)), left));
+    assert_eq!(run_late(txn(put(b"new", LeaseOption::Lease(7)))), (Err(ApplyError::LeaseNotFound(7)), left));
+}
+
+#[test]
+fn stored_results_expire_without_other_writes() {
+    let (mut state, put) = (State::bootstrapped(1), Command::Put { key: b"a", value: b"1" });
+    for id in 0..=EXPIRED_MAX.get() as u16 {
+        state.apply_one(Envelope { idempotency_key: Some(&id.to_be_bytes()), ..put.clone().into() });
+    }
+    let mut ticks = 0;
+    while let Some(due) = state.next_tick_millis() {
+        state.apply_after(due - state.clock_millis, Envelope::default());
+        ticks += 1;
+    }
+    assert_eq!((ticks, state.clock_millis), (14, KEPT_MILLIS + TICK_INTERVAL_MILLIS_MAX));
+}
+
+/// The disk was full or hung, so no client could renew its lease.
+#[test]
+fn minute_without_entries_ends_no_lease() {
+    let mut state = State::bootstrapped(1);
+    state.apply_one(Command::Grant { lease: 7, ttl_millis: 10_000 });
+    let renewed = state.apply_after(60_000, Command::Renew { leases: vec![7] }).remove(0).result;
+    assert_eq!(renewed, Ok(Output::Renewed(vec![Some(10_000)])));
+}
+
+/// The disk was full for a minute, but reads still worked. Then a tick commits before the script.
+#[test]
+fn ttl_of_script_at_end_of_gap_is_whole() {
+    let mut state = State::bootstrapped(1);
+    state.apply_one(Command::Grant { lease: 7, ttl_millis: 100_000 });
+    let mut log_time = state.log_time();
+    log_time.clock_millis += 60_000;
+    let block = Block { then: vec![put(b"lock", LeaseOption::TtlMillis(1000))], ..Block::default() };
+
+    state.apply_after(50_000, Envelope::default());
+    state.apply_after(10_100, Command::Script(Script { log_time, block, ..Script::default() }.into()));
+    state.apply_after(900, Envelope::default());
+    assert_eq!(state.len(), 1, "a second has passed since the script began");
+    state.apply_after(1, Envelope::default());
+    assert_eq!(state.len(), 0);
+}
+
+#[test]
+fn tick_follows_deadline_within_its_intervals() {
+    for (ttl_millis, due) in [(0, 103), (50, 151), (9000, 5100)] {
+        let mut state = State::bootstrapped(1);
+        state.apply_after(100, Command::Grant { lease: 7, ttl_millis });
+        assert_eq!(state.next_tick_millis(), Some(due));
+    }
+}
+
+#[test]
+fn history_begins_at_time_of_first_entry() {
+    let mut state = State::bootstrapped(1);
+    state.apply_after(100, Envelope::default());
+    state.apply_after(100, Command::Put { key: b"a", value: b"1" });
+    assert_eq!([99, 100, 199, 200].map(|millis| state.revision_at(millis)), [None, Some(1), Some(1), Some(2)]);
+}

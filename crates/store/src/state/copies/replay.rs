@@ -1,0 +1,252 @@
+//! Writes the effects of commands to the [`Journal`], and replays them during a restore.
+//!
+//! The leader uploads the journal's records as archive files. A point-in-time restore loads a full
+//! backup, and passes each later archive file to [`State::replay`].
+
+use std::iter;
+
+use crate::command::{self, Command, JournalChange, JournalPosition};
+use crate::state::State;
+use crate::state::history::{Author, History, Origin};
+use crate::state::journal::{Journal, Record};
+use crate::state::leases::Leases;
+use crate::state::map::value::{Value, try_unpack};
+use crate::state::queries::past::{Moment, PastChange};
+use crate::state::result::Output;
+
+/// Why records cannot be replayed. The state is then unusable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ReplayError {
+    #[error("it does not continue the file before it")]
+    Discontinuity,
+    #[error("it has an invalid record")]
+    InvalidRecord,
+    #[error("the keys after its changes differ from the hash in its header")]
+    StateMismatch,
+}
+
+impl State {
+    /// Returns the changes that are waiting for the archive.
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    pub(crate) fn change_journal(&mut self, change: JournalChange) {
+        match change {
+            JournalChange::None => {}
+            JournalChange::Reset { bytes_max } => {
+                self.journal.reset(self.journal_position(self.unix_millis_of(self.revision)), bytes_max);
+            }
+            JournalChange::Release(position) => self.journal.release(position),
+        }
+    }
+
+    /// Returns the position of the current state, except for its offset. `revision_millis` is the
+    /// Unix time at which the current revision was written.
+    fn journal_position(&self, revision_millis: u64) -> JournalPosition {
+        JournalPosition {
+            offset: 0,
+            index: self.applied,
+            revision: self.revision,
+            unix_millis: self.log_time.unix_millis,
+            revision_millis,
+            step_back: self.journal.step_back,
+            log_hash: self.log_hash,
+            content_hash: self.content_hash,
+        }
+    }
+
+    /// Appends the effects of a successful command.
+    ///
+    /// Renewals of granted leases are left out, so that an idle cluster archives nothing. The
+    /// renewal of a key's TTL is recorded, because no client renews that TTL after a restore.
+    pub(crate) fn journal_command(&mut self, command: &Command<'_>, output: &Output, user: &str) {
+        let mut records = Vec::new();
+        match command {
+            Command::Grant { .. } => {
+                if let Output::Granted { lease: id, .. } = *output
+                    && let Some(lease) = self.leases.get(id)
+                {
+                    records.push(Record::Lease { id, lease, owner: user });
+                }
+            }
+            Command::Revoke { lease } => records.push(Record::LeaseEnd(*lease)),
+            Command::Renew { leases } => records.extend(leases.iter().filter_map(|id| ttl_record(&self.leases, *id))),
+            Command::Auth(change) => records.push(Record::Auth(change.clone())),
+            // `journal_changes` takes the changes of keys from the history.
+            Command::Put { .. }
+            | Command::Txn(_)
+            | Command::Compact { .. }
+            | Command::Script(_)
+            | Command::Settings { .. }
+            | Command::Alarm { .. }
+            | Command::IssueToken(_)
+            | Command::RenewTokens(_)
+            | Command::RecordBackup { .. }
+            | Command::RevokeToken(_) => {}
+        }
+        self.journal_changes(Some(user), records);
+    }
+
+    /// Appends the newest revision if the journal lacks it, and then the `other` records.
+    /// An expiry has no `user`.
+    pub(crate) fn journal_changes(&mut self, user: Option<&str>, other: Vec<Record<'_>>) {
+        let end = self.journal.end();
+        let has_revision = self.revision > end.revision;
+        if !self.journal.is_recording() || (!has_revision && other.is_empty()) {
+            return;
+        }
+        let revision_millis = if has_revision { self.log_time.unix_millis } else { end.revision_millis };
+        let position = self.journal_position(revision_millis);
+
+        // The records of each log entry and of each archive file start with the time.
+        let needs_time = end.index != self.applied || self.journal.size_bytes() == 0;
+        let time = needs_time.then_some(Record::Time { clock_millis: self.clock_millis, log_time: self.log_time });
+        let changes = self.history.of_newest(end.revision + 1).flat_map(|change| {
+            let ttl = change.after.parts().and_then(|(revisions, _)| ttl_record(&self.leases, revisions.lease));
+            ttl.into_iter().chain(iter::once(Record::Key { key: change.key, packed: change.after.packed() }))
+        });
+        let revision = has_revision.then_some(Record::Revision(self.revision, user));
+        self.journal.append(time.into_iter().chain(revision).chain(changes).chain(other), position);
+    }
+
+    /// Applies the `records` that a journal had between two positions to a backup, and stops at the
+    /// moment `until`. Appends the changes of the wanted keys to `changes`. Returns whether it has
+    /// applied all records.
+    ///
+    /// The result has no history, and lacks the renewals of leases.
+    pub fn replay(
+        &mut self,
+        [start, end]: [JournalPosition; 2],
+        mut records: &[u8],
+        until: Option<Moment>,
+        is_wanted: &dyn Fn(&[u8]) -> bool,
+        changes: &mut Vec<PastChange>,
+    ) -> Result<bool, ReplayError> {
+        if self.journal.end() != start {
+            return Err(ReplayError::Discontinuity);
+        }
+
+        // If the leader has set Unix time back, records with a later time may precede the last
+        // revision at `until`. The replay must not stop at those.
+        let revision_min = match until {
+            Some(Moment::UnixMillis(millis)) => Journal::revision_at(records, millis).unwrap_or(0),
+            Some(Moment::Revision(_)) | None => 0,
+        };
+        let mut is_complete = true;
+        let mut author = Author::Expiry;
+        while !records.is_empty() {
+            let record: Record<'_> = command::take_compact(&mut records).ok_or(ReplayError::InvalidRecord)?;
+            if self.revision >= revision_min && until.is_some_and(|until| self.is_after(&record, until)) {
+                is_complete = false;
+                break;
+            }
+
+            let mut wanted = None;
+            if let Record::Key { key, .. } = record
+                && is_wanted(key)
+            {
+                wanted = Some((key, self.get(key)));
+            }
+            if let Record::Revision(_, user) = record {
+                author = user.map_or(Author::Expiry, |user| Author::Client(user.into()));
+            }
+            self.replay_record(record).ok_or(ReplayError::InvalidRecord)?;
+            if let Some((key, before)) = wanted {
+                let revision = self.revision;
+                let origin = Origin { first: revision, unix_millis: self.log_time.unix_millis, author: author.clone() };
+                changes.push(PastChange { revision, origin, key: key.to_vec().into(), before, after: self.get(key) });
+            }
+        }
+
+        if is_complete && (self.revision, self.content_hash) != (end.revision, end.content_hash) {
+            return Err(ReplayError::StateMismatch);
+        }
+        self.forget_history();
+        self.journal = Journal::at(if is_complete { end } else { JournalPosition::default() });
+        Ok(is_complete)
+    }
+
+    /// Gives each granted lease its full TTL. Call it after the last replay, which lacks their
+    /// renewals.
+    pub fn renew_granted_leases(&mut self) {
+        for (id, _) in self.leases.clone().granted() {
+            self.leases.renew(id, self.clock_millis, self.time_term);
+        }
+    }
+
+    /// Returns whether the next record happened after a moment.
+    ///
+    /// A replay never stops at the record of a key or a lease, which could split a revision.
+    fn is_after(&self, record: &Record<'_>, moment: Moment) -> bool {
+        match (moment, record) {
+            (Moment::UnixMillis(until), Record::Time { log_time, .. }) => log_time.unix_millis > until,
+            (Moment::Revision(until), Record::Revision(next, _)) => *next > until,
+            (Moment::Revision(until), Record::Time { .. } | Record::Auth(_)) => self.revision >= until,
+            (Moment::UnixMillis(_), Record::Revision(..) | Record::Auth(_))
+            | (_, Record::Key { .. } | Record::Lease { .. } | Record::LeaseEnd(_)) => false,
+        }
+    }
+
+    /// Applies one record. Returns `None` if no store could have written the record in this state.
+    fn replay_record(&mut self, record: Record<'_>) -> Option<()> {
+        match record {
+            Record::Time { clock_millis, log_time } => {
+                // The store's clock skips outages, so it is never ahead of the cluster's.
+                if clock_millis > log_time.clock_millis {
+                    return None;
+                }
+                self.clock_millis = clock_millis;
+                self.log_time = log_time;
+            }
+            Record::Revision(revision, _) => {
+                if revision <= self.revision {
+                    return None;
+                }
+                self.revision = revision;
+                // A restore needs no history, so do not let it grow with the replayed changes.
+                self.history = History::default();
+                self.deleted = Default::default();
+            }
+            Record::Key { key, packed } => {
+                let mut after = None;
+                if let Some(packed) = packed {
+                    let (revisions, value) = try_unpack(packed)?;
+                    let is_lease_valid = revisions.lease == 0 || self.leases.get(revisions.lease).is_some();
+                    if !is_lease_valid || revisions.modify != self.revision {
+                        return None;
+                    }
+                    after = Some(Value::new(value, revisions));
+                }
+                let before = self.keys.replace(key, after.clone());
+                self.record(&key.into(), before.as_ref(), after.as_ref());
+            }
+            Record::Lease { id, lease, .. } if self.leases.get(id).is_some() => self.leases.replace(id, lease),
+            Record::Lease { id, lease, owner } => {
+                self.leases.add(id, lease);
+                self.leases.set_owner(id, owner);
+            }
+            Record::LeaseEnd(id) => {
+                if self.leases.keys(id).next().is_some() {
+                    return None;
+                }
+                // The lease of a single key has ended with the key.
+                if self.leases.get(id).is_some() {
+                    self.leases.remove(id);
+                }
+            }
+            Record::Auth(change) => self.auth.change(*change).ok()?,
+        }
+        Some(())
+    }
+}
+
+/// Returns the record of a single-key lease, or `None` for any other lease ID.
+fn ttl_record<'a>(leases: &Leases, id: u64) -> Option<Record<'a>> {
+    if id == 0 {
+        return None;
+    }
+    let lease = leases.get(id)?;
+    lease.is_of_key.then_some(Record::Lease { id, lease, owner: "" })
+}

@@ -1,0 +1,338 @@
+//! A chunk of the history: the changes of consecutive revisions, packed into one buffer.
+//!
+//! Each change has this layout in [`Chunk::bytes`]. All numbers are varints.
+//!
+//! ```text
+//! change    key length, key, age, version before, version after
+//! age       the revisions since the key's previous change, or 0 if that is unknown
+//! version   ABSENT                           the key did not exist
+//!           LARGE, index into Chunk::large   the value is shared
+//!           SMALL + length, packed value     the value is copied
+//! ```
+//!
+//! A *packed* value is a key's revisions, followed by the bytes of its value.
+
+use std::cmp::Ordering;
+use std::sync::{Arc, OnceLock};
+
+use integer_encoding::VarIntWriter;
+use raftkv_base::rare_paths::ReplicatedThreshold;
+
+use super::{Change, Side, Version};
+use crate::state::map::relocation::{Defragmentation, MOVED_BYTES_MAX, Relocate, VISIT_BYTES};
+use crate::state::map::steps::count_step;
+use crate::state::map::value::{Value, take_number, try_unpack};
+
+/// A chunk copies values up to this size. It shares larger ones with the tree and with the key's
+/// next change, which halves their memory.
+const COPIED_VALUE_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 256, tiny: 8 };
+/// Once a chunk's whole buffer exceeds this size, the chunk shares further values of any size.
+const COPIED_BYTES_MAX: ReplicatedThreshold = ReplicatedThreshold { normal: 1 << 20, tiny: 60 };
+
+/// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
+/// the history, so they must not depend on the platform.
+const START_BYTES: usize = 12;
+const SHARED_BYTES: usize = 32;
+
+/// The lengths, the age and the tags of a change rarely take more than this.
+const NUMBERS_BYTES: usize = 16;
+
+/// The tags in front of a version.
+const ABSENT: u64 = 0;
+const LARGE: u64 = 1;
+const SMALL: u64 = 2;
+
+/// The changes of consecutive revisions. A revision never spans two chunks.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Chunk {
+    /// The first revision.
+    pub(crate) first: u64,
+    /// One for each change, in the order of the operations.
+    pub(in crate::state) starts: Vec<Start>,
+    pub(in crate::state) bytes: Vec<u8>,
+    /// Values that are too large to be copied.
+    pub(in crate::state) large: Vec<Value>,
+    pub(super) large_bytes: usize,
+    /// When and by whom the revisions were written, in order. See `origin.rs`.
+    pub(in crate::state) origins: Vec<Origin>,
+    pub(super) origin_bytes: u64,
+    /// The lowest time in `origins`.
+    pub(super) earliest_millis: Option<u64>,
+    pub(super) has_deletions: bool,
+    pub(super) has_creations: bool,
+    pub(super) index: KeyIndex,
+}
+
+/// The time and the cause of the revisions from this one to the next origin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    pub(in crate::state) first: u64,
+    /// The cluster's time, in milliseconds since 1970.
+    pub unix_millis: u64,
+    /// What made the changes.
+    pub author: Author<Box<str>>,
+}
+
+/// What made a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Author<Name> {
+    /// A client with this user name, which is empty while authentication is off.
+    Client(Name),
+    /// The store has deleted the key, because its lease or TTL has expired.
+    Expiry,
+}
+
+/// Where a change begins.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Start {
+    /// The revision minus the first one of the chunk.
+    pub revision: u32,
+    /// The position of the change in [`Chunk::bytes`].
+    pub offset: u32,
+    /// Allows a binary search by key within a revision. For the revision's nth change, this is the
+    /// distance to the change with the nth smallest key. If one transaction puts `b`, then `c`,
+    /// then `a`, the distances are 2, -1 and -1.
+    pub sorted: i32,
+}
+
+/// The changes of a chunk by key, then by revision. `key_index.rs` builds and searches it.
+#[derive(Debug, Default)]
+pub struct KeyIndex(pub(super) OnceLock<Box<[Slot]>>);
+
+/// An entry of a [`KeyIndex`].
+#[derive(Debug)]
+pub struct Slot {
+    /// The position of the change in its chunk.
+    pub nth: u32,
+    /// The keys that were created minus those that were deleted, up to and including this slot.
+    pub growth: i32,
+}
+
+/// A clone starts without an index, because a chunk is usually cloned to be changed.
+impl Clone for KeyIndex {
+    fn clone(&self) -> Self {
+        KeyIndex::default()
+    }
+}
+
+/// The index is not part of the replicated state, so it never makes two chunks differ.
+impl PartialEq for KeyIndex {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Chunk {
+    /// Returns the last revision.
+    pub fn last(&self) -> u64 {
+        self.first + self.starts.last().map_or(0, |start| u64::from(start.revision))
+    }
+
+    /// Returns the number of changes.
+    pub fn len(&self) -> usize {
+        self.starts.len()
+    }
+
+    /// Returns the changes that delete a key.
+    pub(in crate::state) fn deletions(&self) -> impl Iterator<Item = Change<'_>> {
+        let searched = if self.has_deletions { self.len() } else { 0 };
+        (0..searched).map(|nth| self.nth(nth)).filter(|change| !change.after.exists())
+    }
+
+    pub(crate) fn size_bytes(&self) -> u64 {
+        let changes = self.bytes.len() + self.starts.len() * START_BYTES;
+        (changes + self.large_bytes + self.large.len() * SHARED_BYTES) as u64 + self.origin_bytes
+    }
+
+    /// Allocates the memory for changes that replace a value.
+    pub(super) fn reserve(&mut self, changes: usize, key_bytes: usize) {
+        self.starts.reserve_exact(changes);
+        self.large.reserve_exact(changes);
+        self.bytes.reserve_exact(key_bytes + changes * NUMBERS_BYTES + COPIED_BYTES_MAX.get());
+    }
+
+    fn put_number(&mut self, number: u64) {
+        // Most numbers take one byte.
+        if number < 0x80 {
+            self.bytes.push(number as u8);
+        } else {
+            self.bytes.write_varint(number).expect("writing to a Vec succeeds");
+        }
+    }
+
+    /// Starts a change. Its two versions must follow. `previous` is the revision of the key's
+    /// previous change, or 0 if that is unknown.
+    pub(super) fn put_start(&mut self, revision: u64, key: &[u8], previous: u64) {
+        let age = if previous == 0 { 0 } else { revision - previous };
+        let offset = u32::try_from(self.bytes.len()).expect("a transaction changes less than 4 GiB");
+        let revision = u32::try_from(revision - self.first).expect("a chunk is short");
+        // The new change invalidates the key index.
+        self.index.0.take();
+        self.starts.push(Start { revision, offset, sorted: 0 });
+        self.put_number(key.len() as u64);
+        self.bytes.extend_from_slice(key);
+        self.put_number(age);
+    }
+
+    /// Puts a version of another chunk.
+    pub(super) fn put_version(&mut self, version: Version<'_>) {
+        match version {
+            Version::Absent => self.put_number(ABSENT),
+            Version::Small(packed) => self.put_small(packed),
+            Version::Shared(value) => self.put_shared(value),
+        }
+    }
+
+    fn put_small(&mut self, packed: &[u8]) {
+        self.put_number(SMALL + packed.len() as u64);
+        self.bytes.extend_from_slice(packed);
+    }
+
+    fn put_shared(&mut self, value: &Value) {
+        self.put_number(LARGE);
+        self.put_number(self.large.len() as u64);
+        self.large.push(value.clone());
+        self.large_bytes += value.packed().len();
+    }
+
+    pub(super) fn put_value(&mut self, value: Option<&Value>) {
+        let Some(value) = value else { return self.put_number(ABSENT) };
+        let packed = value.packed();
+        // A change of very many keys shares all values, so that its chunk stays small.
+        if packed.len() > COPIED_VALUE_BYTES_MAX.get() || self.bytes.len() > COPIED_BYTES_MAX.get() {
+            self.put_shared(value);
+        } else {
+            self.put_small(packed);
+        }
+    }
+
+    /// Returns the changes from this revision on, without the first `skip` of them.
+    pub fn since(&self, revision: u64, skip: usize) -> impl Iterator<Item = Change<'_>> {
+        (self.position(revision).saturating_add(skip)..self.starts.len()).map(|nth| self.nth(nth))
+    }
+
+    /// Returns the change at this position.
+    pub(in crate::state) fn nth(&self, nth: usize) -> Change<'_> {
+        count_step();
+        self.change(nth).expect("the chunk is valid").0
+    }
+
+    /// Returns the key of the change at this position.
+    pub(in crate::state) fn key(&self, nth: usize) -> &[u8] {
+        take_bytes(&mut &self.bytes[self.starts[nth].offset as usize..]).expect("the chunk is valid")
+    }
+
+    /// Returns the position of the first change from this revision on.
+    pub(in crate::state) fn position(&self, revision: u64) -> usize {
+        self.starts.partition_point(|start| self.first + u64::from(start.revision) < revision)
+    }
+
+    /// Returns the change of `key` at this revision.
+    pub(super) fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
+        let mut from = self.position(revision);
+        let mut to = self.position(revision + 1);
+        while from < to {
+            let middle = from.midpoint(to);
+            let position = middle.wrapping_add_signed(self.starts[middle].sorted as isize);
+            match self.key(position).cmp(key) {
+                Ordering::Less => from = middle + 1,
+                Ordering::Greater => to = middle,
+                Ordering::Equal => return Some(self.nth(position)),
+            }
+        }
+        None
+    }
+
+    /// Finds the change of `key` at this revision, and returns the index of one of its versions in
+    /// `large`. Returns `None` if that version is not shared.
+    pub(super) fn large_index(&self, revision: u64, key: &[u8], side: Side) -> Option<usize> {
+        let change = self.find(revision, key)?;
+        let version = match side {
+            Side::Before => change.before,
+            Side::After => change.after,
+        };
+        let Version::Shared(value) = version else { return None };
+        // `value` points into `large`.
+        let offset_bytes = std::ptr::from_ref(value).addr() - self.large.as_ptr().addr();
+        Some(offset_bytes / size_of::<Value>())
+    }
+
+    /// Returns the `nth` change, and the bytes after it.
+    fn change(&self, nth: usize) -> Option<(Change<'_>, &[u8])> {
+        let start = self.starts[nth];
+        let mut rest = self.bytes.get(start.offset as usize..)?;
+        let revision = self.first + u64::from(start.revision);
+        let key = take_bytes(&mut rest)?;
+        let previous = match take_number(&mut rest)? {
+            0 => 0,
+            age => revision.checked_sub(age)?,
+        };
+        let before = self.take_version(&mut rest)?;
+        let after = self.take_version(&mut rest)?;
+        Some((Change { revision, key, previous, before, after }, rest))
+    }
+
+    fn take_version<'a>(&'a self, bytes: &mut &'a [u8]) -> Option<Version<'a>> {
+        match take_number(bytes)? {
+            ABSENT => Some(Version::Absent),
+            LARGE => {
+                let index = usize::try_from(take_number(bytes)?).ok()?;
+                self.large.get(index).map(Version::Shared)
+            }
+            tag => {
+                let len = usize::try_from(tag - SMALL).ok()?;
+                bytes.split_off(..len).map(Version::Small)
+            }
+        }
+    }
+
+    /// Sets the fields that follow from the changes.
+    pub(super) fn summarize(&mut self) {
+        self.large_bytes = self.large.iter().map(|value| value.packed().len()).sum();
+        let has_deletions = self.since(0, 0).any(|change| !change.after.exists());
+        self.has_deletions = has_deletions;
+        let has_creations = self.since(0, 0).any(|change| !change.before.exists());
+        self.has_creations = has_creations;
+    }
+
+    /// Checks a chunk from a snapshot: the changes must fill it, in order.
+    pub(super) fn is_valid(&self) -> bool {
+        self.starts.first().is_some_and(|first| first.revision == 0 && first.offset == 0)
+            && self.starts.is_sorted_by_key(|start| start.revision)
+            && self.origins.first().is_some_and(|origin| origin.first == self.first)
+            && self.origins.is_sorted_by(|one, next| one.first < next.first && next.first <= self.last())
+            && (0..self.starts.len()).all(|nth| self.is_valid_change(nth))
+    }
+
+    /// Returns whether the `nth` change can be decoded, and ends where the next change begins.
+    fn is_valid_change(&self, nth: usize) -> bool {
+        let sorted = nth.checked_add_signed(self.starts[nth].sorted as isize);
+        if sorted.is_none_or(|sorted| sorted >= self.starts.len()) {
+            return false;
+        }
+        let Some((change, rest)) = self.change(nth) else { return false };
+
+        let end = self.bytes.len() - rest.len();
+        let next_start = self.starts.get(nth + 1).map_or(self.bytes.len(), |next| next.offset as usize);
+        let is_valid = |version: Version<'_>| match version {
+            Version::Small(packed) => try_unpack(packed).is_some(),
+            Version::Absent | Version::Shared(_) => true,
+        };
+        end == next_start && is_valid(change.before) && is_valid(change.after)
+    }
+}
+
+fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = take_number(bytes)?;
+    bytes.split_off(..usize::try_from(len).ok()?)
+}
+
+impl Relocate for Arc<Chunk> {
+    fn relocate(&mut self, pass: &mut Defragmentation) {
+        let bytes = self.bytes.len() + self.large.len() * VISIT_BYTES;
+        if Arc::strong_count(self) == 1 && bytes <= MOVED_BYTES_MAX {
+            pass.count(bytes);
+            *self = Arc::new(Chunk::clone(self));
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! The journal: a queue of the changes that the leader has not yet uploaded to the backup archive.
+//! See `docs/design/backups.md`.
+//!
+//! The journal is part of the replicated state. So a new leader continues where its predecessor
+//! stopped, and neither a compaction nor a restart loses a change. Unlike the history, it also has
+//! the changes of leases, users and roles. An entry that puts a key with a TTL appends:
+//!
+//! ```text
+//! Time, Revision, Lease, Key
+//! ```
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use raftkv_base::rare_paths::Threshold;
+use raftkv_log::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::leases::Lease;
+use crate::command::{self, AuthChange, JournalPosition};
+
+/// The open block is sealed at this size. That bounds what a write must copy while a clone of the
+/// state shares the block.
+const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
+
+/// One step from a state to the next. Archive files contain these, so variants are only appended.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Record<'a> {
+    /// The following records come from a log entry with this time.
+    Time { clock_millis: u64, log_time: Timestamp },
+    /// The following changes of keys have this revision, and this user. An expiry has no user.
+    Revision(u64, #[serde(borrow)] Option<&'a str>),
+    /// A key has this packed value now, or was deleted.
+    Key {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        #[serde(borrow, with = "serde_bytes")]
+        packed: Option<&'a [u8]>,
+    },
+    /// A lease was created, or a single-key lease was renewed.
+    Lease { id: u64, lease: Lease, owner: &'a str },
+    /// The lease with this ID was revoked or has expired.
+    LeaseEnd(u64),
+    /// The users or the roles have changed.
+    Auth(Box<AuthChange>),
+}
+
+/// A queue of encoded records. A clone is cheap.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Journal {
+    /// The size limit, or 0 if the journal is stopped. A command that would exceed the limit stops
+    /// the journal.
+    bytes_max: u64,
+    start: JournalPosition,
+    end: JournalPosition,
+    /// The log index and the Unix time of the last entry at which the leader set the time back, or
+    /// zeros. The next position carries it. A stopped journal tracks it, too.
+    pub(super) step_back: (u64, u64),
+    /// The full blocks of records, oldest first.
+    #[serde(skip)]
+    pub(super) sealed: Arc<VecDeque<Bytes>>,
+    /// The block to which records are appended.
+    #[serde(skip)]
+    pub(super) open: Arc<Vec<u8>>,
+}
+
+impl Journal {
+    /// Returns whether new changes are appended. If not, the store may be ahead of
+    /// [`Journal::end`].
+    pub fn is_recording(&self) -> bool {
+        self.bytes_max > 0
+    }
+
+    /// Returns the position before the first record. The archive ends there.
+    pub fn start(&self) -> JournalPosition {
+        self.start
+    }
+
+    /// Returns the position after the last record.
+    pub fn end(&self) -> JournalPosition {
+        self.end
+    }
+
+    /// Returns the size of the records.
+    pub fn size_bytes(&self) -> u64 {
+        self.end.offset - self.start.offset
+    }
+
+    /// Returns the records in blocks. Joined, they are the input of
+    /// [`State::replay`](super::State::replay).
+    pub fn blocks(&self) -> impl Iterator<Item = Bytes> + use<> {
+        VecDeque::clone(&self.sealed).into_iter().chain([Bytes::copy_from_slice(&self.open)])
+    }
+
+    /// Returns the last revision in `records` that was written at or before a time. The search ends
+    /// at an invalid record, which a replay reports.
+    pub fn revision_at(mut records: &[u8], unix_millis: u64) -> Option<u64> {
+        let mut found = None;
+        let mut is_later = true;
+        while let Some(record) = command::take_compact(&mut records) {
+            match record {
+                Record::Time { log_time, .. } => is_later = log_time.unix_millis > unix_millis,
+                Record::Revision(revision, _) if !is_later => found = Some(revision),
+                Record::Revision(..)
+                | Record::Key { .. }
+                | Record::Lease { .. }
+                | Record::LeaseEnd(_)
+                | Record::Auth(_) => {}
+            }
+        }
+        found
+    }
+
+    /// Returns an empty journal that is stopped at `position`.
+    pub(super) fn at(position: JournalPosition) -> Self {
+        Journal { start: position, end: position, step_back: position.step_back, ..Journal::default() }
+    }
+
+    /// Discards all records, and continues from the state at `position` with a new limit.
+    pub(super) fn reset(&mut self, position: JournalPosition, bytes_max: u64) {
+        *self = Journal { bytes_max, ..Journal::at(JournalPosition { offset: self.end.offset, ..position }) };
+    }
+
+    /// Appends the records of one command, which lead to the state at `position`. If they do not
+    /// fit, it appends none and stops.
+    pub(super) fn append<'a>(&mut self, records: impl Iterator<Item = Record<'a>>, position: JournalPosition) {
+        let room_bytes = self.bytes_max - self.size_bytes();
+        let open = Arc::make_mut(&mut self.open);
+        let before = open.len();
+        for record in records {
+            command::append_compact(open, &record);
+            if (open.len() - before) as u64 > room_bytes {
+                open.truncate(before);
+                open.shrink_to_fit();
+                self.bytes_max = 0;
+                return;
+            }
+        }
+        self.end = JournalPosition { offset: self.end.offset + (open.len() - before) as u64, ..position };
+        if open.len() >= BLOCK_BYTES.get() {
+            let full = mem::take(open).into_boxed_slice();
+            Arc::make_mut(&mut self.sealed).push_back(full.into());
+        }
+    }
+
+    /// Discards the records before `position`, which was the end of this journal earlier. Does
+    /// nothing if the position is outside the journal, for example because it was released before.
+    pub(super) fn release(&mut self, position: JournalPosition) {
+        if position.offset <= self.start.offset || position.offset > self.end.offset {
+            return;
+        }
+        let mut bytes = (position.offset - self.start.offset) as usize;
+        let sealed = Arc::make_mut(&mut self.sealed);
+        while let Some(block) = sealed.pop_front_if(|block| block.len() <= bytes) {
+            bytes -= block.len();
+        }
+        match sealed.front_mut() {
+            Some(block) => block.advance(bytes),
+            None => {
+                Arc::make_mut(&mut self.open).drain(..bytes);
+            }
+        }
+        self.start = position;
+    }
+
+    /// Checks a journal from a snapshot: its blocks must fill the space between its positions.
+    pub(super) fn is_valid(&self) -> bool {
+        let bytes = (self.sealed.iter().map(Bytes::len).sum::<usize>() + self.open.len()) as u64;
+        self.end.offset.checked_sub(self.start.offset) == Some(bytes)
+            && (!self.is_recording() || bytes <= self.bytes_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const VALUE: &[u8] = &[7; BLOCK_BYTES.normal / 3];
+
+    fn append(journal: &mut Journal, key: u8) -> JournalPosition {
+        let record = Record::Key { key: &[key], packed: Some(VALUE) };
+        journal.append([record].into_iter(), JournalPosition::default());
+        journal.end()
+    }
+
+    fn content(journal: &Journal) -> Vec<u8> {
+        Vec::from_iter(journal.blocks()).concat()
+    }
+
+    /// A release may be repeated, or arrive after a later one.
+    #[test]
+    fn releases_in_any_order_keep_the_later_records() {
+        let mut whole = Journal { bytes_max: u64::MAX, ..Journal::default() };
+        let ends = Vec::from_iter((0..8).map(|key| append(&mut whole, key)));
+        assert_eq!(whole.sealed.len(), 2);
+        for first in &ends {
+            for second in &ends {
+                let mut journal = whole.clone();
+                journal.release(*first);
+                journal.release(*second);
+                journal.release(JournalPosition { offset: whole.end.offset + 1, ..*first });
+                let start = first.offset.max(second.offset) as usize;
+                assert!(journal.is_valid() && content(&journal) == content(&whole)[start..], "{first:?} {second:?}");
+            }
+        }
+        assert!(!Journal { start: ends[0], ..whole.clone() }.is_valid());
+        assert!(!Journal { bytes_max: 1, ..whole }.is_valid());
+    }
+
+    #[test]
+    fn time_includes_the_changes_of_its_millisecond() {
+        let mut records = Vec::new();
+        for (revision, unix_millis) in [(2, 10), (3, 20)] {
+            let log_time = Timestamp { unix_millis, ..Timestamp::default() };
+            command::append_compact(&mut records, &Record::Time { clock_millis: 0, log_time });
+            command::append_compact(&mut records, &Record::Revision(revision, None));
+        }
+        let revisions = [9, 10, 19, 20].map(|millis| Journal::revision_at(&records, millis));
+        assert_eq!(revisions, [None, Some(2), Some(2), Some(3)]);
+    }
+
+    #[test]
+    fn journal_fills_to_its_limit_and_then_stops() {
+        let record_bytes = append(&mut Journal { bytes_max: u64::MAX, ..Journal::default() }, 0).offset;
+        let mut journal = Journal { bytes_max: 2 * record_bytes, ..Journal::default() };
+        for (records, is_recording) in [(1, true), (2, true), (2, false)] {
+            append(&mut journal, 0);
+            assert_eq!((journal.size_bytes(), journal.is_recording()), (records * record_bytes, is_recording));
+            assert!(journal.is_valid());
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Leases and the keys that they keep alive.
+//!
+//! A client cannot renew its lease while the cluster has lost its leader. So each unplanned
+//! election extends the leases that exist by a grace period. The store adds the grace to a lease
+//! lazily, when the lease's deadline has passed, so an election takes no time per lease.
+//!
+//! A key with a TTL has a *single-key lease*, which other keys cannot share and elections do not
+//! extend.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::map::deadlines::{Deadlines, prefixed};
+use super::map::key::Key;
+use super::map::relocation::{Defragment, Relocate};
+use super::map::tree::{Count, Countable, Seek, Tree};
+
+/// Memory for a lease, and for each of its keys besides the name.
+pub(super) const LEASE_BYTES: u64 = 128;
+pub(super) const ATTACHED_KEY_BYTES: u64 = 48;
+
+/// The most that elections add to a lease between two renewals. So a lease whose owner is gone
+/// expires even if elections never stop.
+const GRACE_MILLIS_MAX: u32 = 15_000;
+
+/// A time to live that keys share.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// The time that each renewal grants.
+    pub ttl_millis: u64,
+    /// Whether this is a single-key lease: the TTL of one key, which ends with the next write of
+    /// that key.
+    pub is_of_key: bool,
+    /// When the lease expires unless it is renewed, on the store's clock.
+    pub deadline_millis: u64,
+    /// The term of the last renewal. Only later elections extend the lease, so a single-key lease
+    /// has `u64::MAX`.
+    pub term: u64,
+    /// The grace that the deadline already includes.
+    pub grace_millis: u32,
+}
+
+impl Lease {
+    /// Returns a lease that an entry of this term grants or renews at the time `now`.
+    pub fn renewable(ttl_millis: u64, now: u64, term: u64) -> Self {
+        Lease { is_of_key: false, term, ..Lease::of_key(ttl_millis, now) }
+    }
+
+    /// Returns the time to live of a key that is written at the time `now`. No election extends it.
+    pub fn of_key(ttl_millis: u64, now: u64) -> Self {
+        let deadline_millis = now.saturating_add(ttl_millis);
+        Lease { ttl_millis, is_of_key: true, deadline_millis, term: u64::MAX, grace_millis: 0 }
+    }
+}
+
+/// The tree counts the leases that clients have granted.
+impl Countable for Lease {
+    fn is_counted(&self) -> bool {
+        !self.is_of_key
+    }
+}
+
+/// An unplanned election, which extends the leases that were last renewed in an earlier term.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct Election {
+    pub term: u64,
+    pub grace_millis: u32,
+}
+
+/// All leases, with their keys, owners and deadlines.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Leases {
+    /// By ID, in big-endian order.
+    leases: Tree<Lease, Count>,
+    /// The keys of all leases, each prefixed with its lease ID.
+    keys: Tree<()>,
+    /// The users that have granted leases, by ID.
+    owners: Tree<Arc<str>>,
+    /// The number of leases of each of those users.
+    counts: Tree<u32>,
+    /// The length of the names in `keys` and `owners`.
+    name_bytes: u64,
+    deadlines: Deadlines,
+    /// Increases with each generated ID.
+    pub generated_ids: u64,
+    /// The last unplanned elections, oldest first.
+    pub(super) elections: Vec<Election>,
+}
+
+impl Leases {
+    pub fn len(&self) -> usize {
+        self.leases.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    /// Returns the approximate memory usage.
+    pub fn size_bytes(&self) -> u64 {
+        self.leases.len() as u64 * LEASE_BYTES
+            + (self.keys.len() + self.owners.len()) as u64 * ATTACHED_KEY_BYTES
+            + self.name_bytes
+    }
+
+    pub fn get(&self, id: u64) -> Option<Lease> {
+        self.leases.get(&id.to_be_bytes()).copied()
+    }
+
+    /// Returns all leases in the order of their IDs.
+    pub fn iter(&self) -> impl Iterator<Item = (u64, Lease)> {
+        self.leases.iter().map(|(id, lease)| (id_of(id), *lease))
+    }
+
+    /// Returns the leases that clients have granted, without visiting those of single keys.
+    pub fn granted(&self) -> impl Iterator<Item = (u64, Lease)> {
+        self.leases.seek(Seek::From(&[]), |Count(granted)| granted > 0).map(|(id, lease)| (id_of(id), *lease))
+    }
+
+    /// Returns when a lease expires, including the grace that its deadline does not include yet.
+    pub fn deadline_millis(&self, id: u64) -> Option<u64> {
+        self.get(id).map(|lease| lease.deadline_millis.saturating_add(self.pending_grace_millis(lease).into()))
+    }
+
+    fn pending_grace_millis(&self, lease: Lease) -> u32 {
+        let since_renewal = self.elections.iter().filter(|election| election.term > lease.term);
+        total_grace_millis(since_renewal).saturating_sub(lease.grace_millis)
+    }
+
+    /// Records the grace period of the election that began `term`.
+    pub fn on_election(&mut self, term: u64, grace_millis: u32) {
+        self.elections.push(Election { term, grace_millis });
+        // The oldest election no longer matters once the later ones add up to the maximum.
+        while total_grace_millis(self.elections.iter().skip(1)) == GRACE_MILLIS_MAX {
+            self.elections.remove(0);
+        }
+    }
+
+    /// Postpones the deadline of a lease by its pending grace. Returns false if it has none.
+    pub fn apply_grace(&mut self, id: u64) -> bool {
+        let lease = self.get(id).expect("the caller has found it");
+        let more = self.pending_grace_millis(lease);
+        if more == 0 {
+            return false;
+        }
+        let deadline_millis = lease.deadline_millis.saturating_add(more.into());
+        self.replace(id, Lease { deadline_millis, grace_millis: lease.grace_millis + more, ..lease });
+        true
+    }
+
+    /// Prepares the leases for a new cluster, whose terms start over.
+    pub fn begin_new_cluster(&mut self) {
+        self.elections.clear();
+        for (id, lease) in self.clone().granted() {
+            self.replace(id, Lease { term: 0, grace_millis: 0, ..lease });
+        }
+    }
+
+    /// Returns the keys of a lease.
+    pub fn keys(&self, id: u64) -> impl Iterator<Item = &[u8]> {
+        self.keys_from(id, &[])
+    }
+
+    /// Returns the keys of a lease that are not before `start`.
+    pub fn keys_from<'l>(&'l self, id: u64, start: &[u8]) -> impl Iterator<Item = &'l [u8]> + use<'l> {
+        let keys = self.keys.range(&prefixed(id, start)).map(|(key, ())| key.split_at(8));
+        keys.take_while(move |(prefix, _)| id_of(prefix) == id).map(|(_, key)| key)
+    }
+
+    /// Returns an unused lease ID.
+    ///
+    /// The ID is a hash and not a counter. Clients may choose small IDs themselves, which would
+    /// collide with single-key leases that they cannot list. The ID has 53 bits, because many JSON
+    /// parsers cannot represent larger integers.
+    ///
+    /// The time seeds the hash, so a restored cluster does not repeat an ID that a client of the
+    /// old cluster still holds. A client could invert the hash, so its input must reveal nothing
+    /// about keys.
+    pub fn choose_id(&mut self, unix_millis: u64) -> u64 {
+        loop {
+            self.generated_ids += 1;
+            let id = xxh3_64_with_seed(&self.generated_ids.to_le_bytes(), unix_millis) >> (u64::BITS - 53);
+            if id != 0 && self.get(id).is_none() {
+                return id;
+            }
+        }
+    }
+
+    /// Adds a lease with a new ID.
+    pub fn add(&mut self, id: u64, lease: Lease) {
+        self.leases.insert(Key::from(&id.to_be_bytes()[..]), lease);
+        self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
+    }
+
+    /// Returns the user that has granted a lease, if authentication was on.
+    pub fn owner(&self, id: u64) -> Option<&str> {
+        self.owners.get(&id.to_be_bytes()).map(|owner| &**owner)
+    }
+
+    /// Returns the number of leases that a user owns.
+    pub fn count_of(&self, user: &str) -> u32 {
+        self.counts.get(user.as_bytes()).copied().unwrap_or(0)
+    }
+
+    /// Records the user that has granted a new lease, unless the name is empty.
+    pub fn set_owner(&mut self, id: u64, user: &str) {
+        if !user.is_empty() {
+            self.owners.insert(Key::from(&id.to_be_bytes()[..]), user.into());
+            let count = self.counts.remove(user.as_bytes()).unwrap_or(0);
+            self.counts.insert(user.as_bytes().into(), count + 1);
+            self.name_bytes += user.len() as u64;
+        }
+    }
+
+    /// Restarts a lease's countdown in an entry of this term. Returns its time to live.
+    pub fn renew(&mut self, id: u64, now: u64, term: u64) -> Option<u64> {
+        let Lease { ttl_millis, is_of_key, .. } = self.get(id)?;
+        let renewed = if is_of_key { Lease::of_key(ttl_millis, now) } else { Lease::renewable(ttl_millis, now, term) };
+        self.replace(id, renewed);
+        Some(ttl_millis)
+    }
+
+    /// Replaces a lease that exists.
+    pub fn replace(&mut self, id: u64, lease: Lease) {
+        let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
+        self.deadlines.remove(&id.to_be_bytes(), old.deadline_millis);
+        self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
+    }
+
+    /// Removes a lease without keys.
+    pub fn remove(&mut self, id: u64) {
+        assert!(self.keys(id).next().is_none(), "lease {id} has keys");
+        let lease = self.leases.remove(&id.to_be_bytes()).expect("the lease exists");
+        if let Some(owner) = self.owners.remove(&id.to_be_bytes()) {
+            self.name_bytes -= owner.len() as u64;
+            // A user's count is removed with the last lease, and decremented otherwise.
+            if let Some(count @ 2..) = self.counts.remove(owner.as_bytes()) {
+                self.counts.insert(owner.as_bytes().into(), count - 1);
+            }
+        }
+        self.deadlines.remove(&id.to_be_bytes(), lease.deadline_millis);
+    }
+
+    pub fn attach(&mut self, id: u64, key: &[u8]) {
+        self.keys.insert(prefixed(id, key), ());
+        self.name_bytes += key.len() as u64;
+    }
+
+    /// Detaches a key from its lease, and removes a single-key lease.
+    pub fn detach(&mut self, id: u64, key: &[u8]) {
+        let removed = self.keys.remove(&prefixed(id, key));
+        assert!(removed.is_some(), "the key has the lease {id}");
+        self.name_bytes -= key.len() as u64;
+        if self.get(id).is_some_and(|lease| lease.is_of_key) {
+            self.remove(id);
+        }
+    }
+
+    /// Returns the earliest overdue lease.
+    pub fn first_overdue(&self, now: u64) -> Option<u64> {
+        self.deadlines.first_overdue(now).map(|id| id_of(&id))
+    }
+
+    /// Returns the ID of each overdue lease, followed by its keys. Their number estimates the work
+    /// of expiring them.
+    pub fn overdue(&self, now: u64) -> impl Iterator<Item = &[u8]> {
+        self.deadlines.overdue(now).flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
+    }
+
+    /// Returns the trees that grow with the number of leases.
+    pub(super) fn trees(&mut self) -> [&mut dyn Defragment; 4] {
+        [&mut self.leases, &mut self.keys, &mut self.owners, self.deadlines.tree()]
+    }
+
+    pub fn deadlines(&self) -> &Deadlines {
+        &self.deadlines
+    }
+}
+
+/// Returns the sum of the grace periods, up to [`GRACE_MILLIS_MAX`].
+fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e Election>) -> u32 {
+    let total = elections.map(|election| election.grace_millis).fold(0, u32::saturating_add);
+    total.min(GRACE_MILLIS_MAX)
+}
+
+fn id_of(bytes: &[u8]) -> u64 {
+    u64::from_be_bytes(bytes.try_into().expect("an ID has eight bytes"))
+}
+
+impl Relocate for Lease {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn owner_is_counted_until_its_leases_end() {
+        let mut leases = Leases::default();
+        for id in 1..=3 {
+            leases.add(id, Lease::renewable(5, 0, 1));
+            leases.set_owner(id, "app");
+        }
+        for left in [2, 1, 0] {
+            leases.remove(left + 1);
+            assert_eq!(u64::from(leases.count_of("app")), left);
+            assert_eq!(leases.size_bytes(), left * (LEASE_BYTES + ATTACHED_KEY_BYTES + 3));
+        }
+    }
+
+    #[test]
+    fn grace_is_limited_and_restarts_in_new_cluster() {
+        let mut leases = Leases::default();
+        leases.add(7, Lease::renewable(100, 0, 1));
+        leases.attach(7, b"key");
+        for (term, deadline) in (1..).zip([100, 6100, 12_100, 15_100, 15_100]) {
+            leases.on_election(term, 6000);
+            assert_eq!(leases.deadline_millis(7), Some(deadline));
+            leases.apply_grace(7);
+            assert_eq!([deadline, deadline + 1].map(|now| leases.overdue(now).count()), [0, 2]);
+        }
+        leases.begin_new_cluster();
+        leases.on_election(1, 6000);
+        assert_eq!(leases.deadline_millis(7), Some(21_100));
+    }
+
+    #[test]
+    fn chosen_id_skips_an_existing_lease() {
+        let mut leases = Leases::default();
+        let taken = leases.clone().choose_id(0);
+        leases.add(taken, Lease::renewable(5, 0, 1));
+        assert_ne!(leases.choose_id(0), taken);
+    }
+}

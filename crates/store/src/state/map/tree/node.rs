@@ -1,0 +1,304 @@
+//! The nodes of the copy-on-write B+ [`Tree`](super::Tree), and how they split and merge.
+//!
+//! A node is a sorted array of *slots*. In a leaf, a slot is a key with its value. In an inner
+//! node, it is a separator key with a child. Clones of a tree share their nodes until
+//! `Arc::make_mut` copies a node for a write.
+
+use std::hint::black_box;
+
+use arrayvec::ArrayVec;
+use triomphe::Arc;
+
+use super::{CACHE_LINE_BYTES, Summary};
+use crate::state::map::key::Key;
+
+/// A leaf takes 1 KiB if a value is a pointer, and an inner node 1.5 KiB.
+pub const LEAF_SLOTS: usize = 31;
+pub const INNER_SLOTS: usize = 27;
+
+/// A subtree. All leaves are equally deep.
+#[derive(Debug, Clone)]
+pub struct Node<V, S> {
+    pub slots: Slots<V, S>,
+    /// The number of keys in the subtree, and the summary of their values.
+    pub len: usize,
+    pub summary: S,
+}
+
+#[derive(Debug, Clone)]
+pub enum Slots<V, S> {
+    Leaf(Arc<Entries<V>>),
+    Inner(Arc<Children<V, S>>),
+}
+
+pub type Entries<V> = ArrayVec<(Key, V), LEAF_SLOTS>;
+
+/// Each child with its separator: a lower bound for its keys that is above all keys in earlier
+/// children. The first separator equals the node's own separator in its parent, and is empty in the
+/// root.
+pub type Children<V, S> = ArrayVec<(Key, Node<V, S>), INNER_SLOTS>;
+
+impl<V, S: Summary<V>> Default for Node<V, S> {
+    fn default() -> Self {
+        Node { slots: Slots::Leaf(Arc::new(ArrayVec::new())), len: 0, summary: S::default() }
+    }
+}
+
+impl<V, S: Summary<V>> Node<V, S> {
+    pub fn inner(children: Children<V, S>) -> Self {
+        let (len, summary) = totals(&children);
+        Node { slots: Slots::Inner(Arc::new(children)), len, summary }
+    }
+
+    /// Returns the summary of some entries of this leaf.
+    pub fn summary_of(&self, entries: &[(Key, V)]) -> S {
+        let mut summary = S::default();
+        // If the whole leaf has the empty summary, so do the entries. That saves a cache miss for
+        // each value.
+        if self.summary != summary {
+            for (_, value) in entries {
+                summary.add(S::of(value));
+            }
+        }
+        summary
+    }
+
+    /// Records that `len` keys with this summary have left the subtree.
+    fn exclude(&mut self, len: usize, summary: S) {
+        self.len -= len;
+        self.summary = self.summary.without(summary).unwrap_or_else(|| match &self.slots {
+            Slots::Leaf(leaf) => self.summary_of(leaf),
+            Slots::Inner(inner) => totals(inner).1,
+        });
+    }
+
+    pub fn slot_count(&self) -> usize {
+        match &self.slots {
+            Slots::Leaf(leaf) => leaf.len(),
+            Slots::Inner(inner) => inner.len(),
+        }
+    }
+
+    fn slots_max(&self) -> usize {
+        match self.slots {
+            Slots::Leaf(_) => LEAF_SLOTS,
+            Slots::Inner(_) => INNER_SLOTS,
+        }
+    }
+
+    /// Returns the value of a key in this leaf.
+    pub fn value(&self, key: &[u8]) -> Option<&V> {
+        match &self.slots {
+            Slots::Leaf(leaf) => find(leaf, key).ok().map(|i| &leaf[i].1),
+            Slots::Inner(_) => None,
+        }
+    }
+
+    /// Loads the node into the CPU cache.
+    pub fn touch(&self) {
+        match &self.slots {
+            Slots::Leaf(leaf) => touch(leaf),
+            Slots::Inner(inner) => touch(inner),
+        }
+    }
+}
+
+impl<V: Clone, S: Summary<V>> Node<V, S> {
+    /// Returns the value of a key, and passes the summary of each node on its path to `visit`.
+    pub fn descend(&mut self, key: &[u8], visit: impl Fn(&mut S)) -> Option<&mut V> {
+        let mut node = self;
+        loop {
+            visit(&mut node.summary);
+            match &mut node.slots {
+                Slots::Leaf(leaf) => {
+                    let leaf = Arc::make_mut(leaf);
+                    return find(leaf, key).ok().map(|i| &mut leaf[i].1);
+                }
+                Slots::Inner(inner) => {
+                    let inner = Arc::make_mut(inner);
+                    let i = child(inner, key);
+                    node = &mut inner[i].1;
+                }
+            }
+        }
+    }
+
+    /// Inserts an entry with its summary. If the node was full, returns its upper part for the
+    /// parent. `is_last` says that no key of the tree comes after this node.
+    pub fn insert(&mut self, entry: (Key, V), summary: S, is_last: bool) -> Option<(Key, Self)> {
+        self.len += 1;
+        self.summary.add(summary);
+        let key = &entry.0;
+        let (separator, upper) = match &mut self.slots {
+            Slots::Leaf(leaf) => {
+                let leaf = Arc::make_mut(leaf);
+                let appends = is_last && is_after(leaf, key);
+                let i = if appends { leaf.len() } else { find(leaf, key).expect_err("a key is added once") };
+                // Here and below, `?` returns early on success: the node did not have to split.
+                let upper = insert_or_split(leaf, i, entry, is_last)?;
+                let len = upper.len();
+                let summary = self.summary_of(&upper);
+                (separator(&upper), Node { slots: Slots::Leaf(Arc::new(upper)), len, summary })
+            }
+            Slots::Inner(inner) => {
+                let inner = Arc::make_mut(inner);
+                let i = if is_last && is_after(inner, key) { inner.len() - 1 } else { child(inner, key) };
+                let is_last = is_last && i + 1 == inner.len();
+                let split = inner[i].1.insert(entry, summary, is_last)?;
+                let upper = insert_or_split(inner, i + 1, split, is_last)?;
+                (separator(&upper), Node::inner(upper))
+            }
+        };
+        self.exclude(upper.len, upper.summary);
+        Some((separator, upper))
+    }
+
+    /// Removes an existing key, whose value has this summary.
+    pub fn remove(&mut self, key: &[u8], summary: S) -> V {
+        let value = match &mut self.slots {
+            Slots::Leaf(leaf) => {
+                let i = find(leaf, key).expect("the caller has found it");
+                Arc::make_mut(leaf).remove(i).1
+            }
+            Slots::Inner(inner) => {
+                let inner = Arc::make_mut(inner);
+                let i = child(inner, key);
+                let value = inner[i].1.remove(key, summary);
+                merge(inner, i);
+                merge(inner, i.saturating_sub(1));
+                value
+            }
+        };
+        self.exclude(1, summary);
+        value
+    }
+
+    /// See [`Tree::remove_range`](super::Tree::remove_range).
+    pub fn remove_range(
+        &mut self,
+        start: &[u8],
+        is_in_range: &impl Fn(&[u8]) -> bool,
+        removed: &mut impl FnMut(Key, V),
+    ) {
+        match &mut self.slots {
+            Slots::Leaf(leaf) => {
+                let first = find(leaf, start).unwrap_or_else(|i| i);
+                let end = first + leaf[first..].partition_point(|(key, _)| is_in_range(key));
+                let mut summary = S::default();
+                for (key, value) in Arc::make_mut(leaf).drain(first..end) {
+                    summary.add(S::of(&value));
+                    removed(key, value);
+                }
+                self.exclude(end - first, summary);
+            }
+            Slots::Inner(inner) => {
+                let inner = Arc::make_mut(inner);
+                // The range may start before this node, and `child` needs a key within it.
+                let first = child(inner, start.max(&inner[0].0));
+                let end = first + 1 + inner[first + 1..].partition_point(|(separator, _)| is_in_range(separator));
+                for (_, node) in &mut inner[first..end] {
+                    node.remove_range(start, is_in_range, removed);
+                }
+
+                // Drop empty children. The first stays, because its separator is also that of this
+                // node.
+                let mut is_first = true;
+                inner.retain(|(_, node)| {
+                    let stays = is_first || node.len > 0;
+                    is_first = false;
+                    stays
+                });
+                // What is left of the first and the last child may fit into their neighbors.
+                let neighbors = first.saturating_sub(1)..inner.len().min(first + 2);
+                for i in neighbors.rev() {
+                    merge(inner, i);
+                }
+                (self.len, self.summary) = totals(inner);
+            }
+        }
+    }
+
+    /// Adds everything that the next node holds.
+    fn append(&mut self, next: Self) {
+        self.len += next.len;
+        self.summary.add(next.summary);
+        match (&mut self.slots, next.slots) {
+            (Slots::Leaf(leaf), Slots::Leaf(next)) => Arc::make_mut(leaf).extend(Arc::unwrap_or_clone(next)),
+            (Slots::Inner(inner), Slots::Inner(next)) => Arc::make_mut(inner).extend(Arc::unwrap_or_clone(next)),
+            (Slots::Leaf(_), Slots::Inner(_)) | (Slots::Inner(_), Slots::Leaf(_)) => {
+                unreachable!("neighbors are equally deep")
+            }
+        }
+    }
+}
+
+/// Returns the number of keys below these children, and the summary of their values.
+fn totals<V, S: Summary<V>>(children: &Children<V, S>) -> (usize, S) {
+    let mut summary = S::default();
+    let mut len = 0;
+    for (_, child) in children {
+        len += child.len;
+        summary.add(child.summary);
+    }
+    (len, summary)
+}
+
+/// Returns the separator of a node. It is not a clone, because defragmentation skips shared keys.
+fn separator<T>(slots: &[(Key, T)]) -> Key {
+    Key::from(&slots[0].0[..])
+}
+
+/// Returns the index of the key, or an error with its insertion point.
+pub fn find<V>(leaf: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
+    leaf.binary_search_by(|(other, _)| other[..].cmp(key))
+}
+
+/// Whether the key is after all slots. Keys in order, as in a snapshot, then need no search.
+fn is_after<T>(slots: &[(Key, T)], key: &Key) -> bool {
+    slots.last().is_some_and(|(last, _)| last < key)
+}
+
+/// Returns the index of the child that may contain the key.
+pub fn child<T>(inner: &[(Key, T)], key: &[u8]) -> usize {
+    inner.partition_point(|(separator, _)| separator[..] <= *key) - 1
+}
+
+/// Touches each cache line, so that a search finds the slots in the cache.
+fn touch<T>(slots: &[(Key, T)]) {
+    let slots_per_line = (CACHE_LINE_BYTES / size_of::<(Key, T)>()).max(1);
+    black_box(slots.iter().step_by(slots_per_line).fold(0, |sum, (key, _)| sum ^ key.len()));
+}
+
+/// Adds a slot. A full node is split, and its upper part is returned.
+///
+/// The upper part is half of the node. If keys are written in order, the node stays full instead,
+/// because it will receive no further keys.
+fn insert_or_split<T, const N: usize>(
+    slots: &mut ArrayVec<(Key, T), N>,
+    i: usize,
+    slot: (Key, T),
+    is_last: bool,
+) -> Option<ArrayVec<(Key, T), N>> {
+    if !slots.is_full() {
+        slots.insert(i, slot);
+        return None;
+    }
+    let middle = if is_last && i == N { N } else { N / 2 };
+    let mut upper: ArrayVec<(Key, T), N> = slots.drain(middle..).collect();
+    if i < middle {
+        slots.insert(i, slot);
+    } else {
+        upper.insert(i - middle, slot);
+    }
+    Some(upper)
+}
+
+/// Joins the child at `i` and the next one, if they fit into one node.
+fn merge<V: Clone, S: Summary<V>>(inner: &mut Children<V, S>, i: usize) {
+    if let [(_, one), (_, next), ..] = &inner[i..]
+        && one.slot_count() + next.slot_count() <= one.slots_max()
+    {
+        let (_, next) = inner.remove(i + 1);
+        inner[i].1.append(next);
+    }
+}

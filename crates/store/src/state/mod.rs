@@ -1,0 +1,603 @@
+//! The replicated [`State`], and the commands that change it.
+//!
+//! It reads no system clock, randomness, I/O or local setting. Time comes from the log entries.
+//! So all members that apply the same log have the same state.
+//!
+//! Old changes leave the history in two ways. A client can *compact* it explicitly, which raises
+//! `next_compaction`. The store also drops them automatically when the history exceeds the largest
+//! of `history_bytes_max`, `HISTORY_BYTES_MIN` and an eighth of the live data. Both ways raise
+//! `compacted`, the oldest readable revision.
+//!
+//! All members must get the same result from an entry. So a constant that affects a result, the
+//! counted work or the size of the history is part of the command format, and cannot be tuned. If
+//! the simulation varies such a constant, its type is `ReplicatedThreshold` instead of `Threshold`.
+//!
+//! ```text
+//! commands/   apply entries to it      map/           the sorted map, its keys and its values
+//! queries/    ranges and the past      history/       past changes
+//! copies/     snapshots and restores   deletions.rs   what the history has dropped
+//! result.rs   results                  leases.rs      leases
+//! cost.rs     limits the work          auth/          users and roles
+//! observer.rs side effects             journal.rs     unarchived changes
+//! defragment.rs  frees pages           stored_results.rs  idempotency
+//! ```
+
+mod auth;
+mod commands;
+mod copies;
+mod cost;
+mod defragment;
+mod deletions;
+#[cfg(any(debug_assertions, feature = "testing"))]
+#[path = "../../testing/fuzzing.rs"]
+pub mod fuzzing;
+mod history;
+mod journal;
+mod leases;
+mod map;
+mod observer;
+mod queries;
+mod result;
+mod stored_results;
+#[cfg(any(debug_assertions, feature = "testing"))]
+#[path = "../../testing/tampering.rs"]
+mod tampering;
+
+use std::mem;
+use std::sync::Arc;
+
+use raftkv_base::rare_paths::{ReplicatedThreshold, count_reached};
+use raftkv_log::Timestamp;
+
+pub use self::auth::authorize::Requirement;
+pub use self::auth::role::{Permissions, Role};
+use self::auth::tokens::Tokens;
+pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
+pub use self::auth::{Auth, User};
+#[cfg(any(debug_assertions, feature = "testing"))]
+pub use self::commands::expiry::EXPIRED_MAX;
+pub use self::copies::builder::StateBuilder;
+pub use self::copies::replay::ReplayError;
+pub use self::copies::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
+pub use self::cost::{Cost, WorkLimit};
+use self::deletions::Deletions;
+use self::history::History;
+pub use self::history::{Author, Change, Origin, Version};
+pub(crate) use self::history::{Chunk, FREED_INLINE_CHANGES_MAX};
+pub use self::journal::Journal;
+pub use self::leases::Lease;
+use self::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES, Leases};
+use self::map::key::Key;
+pub use self::map::relocation::Defragmentation;
+use self::map::tree::{Count, Max, Tree};
+pub(crate) use self::map::value::COPIED_VALUE_BYTES_MAX;
+pub use self::map::value::{KeyValue, Revisions};
+use self::map::value::{Value, hash};
+pub(crate) use self::observer::Observer;
+pub use self::queries::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
+pub use self::result::{
+    ApplyError, AuthError, CommandResult, Denial, KeyCount, KeyEntry, OpResult, Output, Page, Results, TxnResult,
+};
+pub use self::stored_results::KEPT_MILLIS;
+use self::stored_results::StoredResults;
+use crate::command;
+use crate::command::{Command, Identity, LeaseOption, Op};
+
+/// The history keeps at least this much, whatever its limit is.
+pub const HISTORY_BYTES_MIN: ReplicatedThreshold<u64> = ReplicatedThreshold { normal: 32 << 20, tiny: 1 << 10 };
+/// The history also keeps at least the size of the live data, divided by this.
+const HISTORY_DIVISOR: u64 = 8;
+
+/// Memory for each key besides its name and its value.
+pub const KEY_OVERHEAD_BYTES: u64 = 88;
+/// The part of [`KEY_OVERHEAD_BYTES`] that is in the nodes of the tree.
+const KEY_SLOT_BYTES: u64 = 48;
+
+/// Memory that the deletion of a key takes besides its name, until the history drops it.
+const DELETION_BYTES: u64 = 96;
+
+/// While a copy of the state exists, a write copies a tree node. That takes up to this many times
+/// the size of the write's change in the history.
+const COPIED_NODE_FACTOR: u64 = 32;
+
+/// Bytes per key in a snapshot, besides its name and its value.
+const KEY_SNAPSHOT_BYTES: u64 = 40;
+
+/// All replicated data. A clone is cheap, however many keys there are.
+///
+/// Start with [`State::bootstrapped`]: the default has revision 0, which no cluster has.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct State {
+    /// The newest version of each key. The tree counts those with a lease.
+    keys: Tree<Value, Count>,
+    /// The revision of the deletion, for each deleted key in the history.
+    deleted: Tree<u64, Max>,
+    history: History,
+    /// The Unix time of the store's first revision, or of the last one that it has skipped to.
+    history_start_millis: u64,
+    /// A summary of the deletions that the history has dropped because of its size limit.
+    deletions: Deletions,
+    leases: Leases,
+    stored_results: StoredResults,
+    auth: Auth,
+    revision: u64,
+    /// The oldest revision that can be read. It rises when a client compacts the history, and when
+    /// the state drops old changes.
+    compacted: u64,
+    /// The lowest revision that a client may still compact to. Automatic compaction does not change
+    /// it, so it may be below `compacted`.
+    next_compaction: u64,
+    /// Above this size, the history drops its oldest changes.
+    history_bytes_max: u64,
+    /// The store's clock, to which all deadlines refer.
+    clock_millis: u64,
+    /// The time and the term of the last entry that had a time.
+    log_time: Timestamp,
+    time_term: u64,
+    /// The member in whose name an operator has raised the `NOSPACE` alarm.
+    alarm: Option<u64>,
+    /// The outcome of scheduled backups. The store does not interpret it.
+    backup_record: Arc<str>,
+    journal: Journal,
+    /// Bytes of all keys and values.
+    live_bytes: u64,
+    /// Bytes of all keys, without their values.
+    key_bytes: u64,
+    /// The index of the last applied log entry.
+    applied: u64,
+    content_hash: u64,
+    log_hash: u64,
+    /// Not replicated. Its reference count tells whether a copy of this state exists.
+    copies: Arc<()>,
+}
+
+impl State {
+    /// Returns the state of a new cluster. Its first entry follows the index `applied`.
+    pub fn bootstrapped(applied: u64) -> Self {
+        State { revision: 1, compacted: 1, history_bytes_max: HISTORY_BYTES_MIN.get(), applied, ..State::default() }
+    }
+
+    /// Returns a copy for transactions on the current keys. Its writes copy no chunk of the
+    /// history.
+    pub(crate) fn without_history(&self) -> Self {
+        State {
+            keys: self.keys.clone(),
+            deleted: Tree::default(),
+            history: History::default(),
+            deletions: Deletions::default(),
+            backup_record: self.backup_record.clone(),
+            journal: Journal::default(),
+            leases: self.leases.clone(),
+            stored_results: StoredResults::default(),
+            auth: self.auth.clone(),
+            compacted: self.revision,
+            copies: self.copies.clone(),
+            ..*self
+        }
+    }
+
+    /// Returns a copy without the values that were replaced or deleted, which no restore uses.
+    pub fn for_backup(&self) -> Self {
+        let mut copy = State { journal: Journal::at(self.journal.end()), ..self.clone() };
+        copy.forget_history();
+        copy
+    }
+
+    /// Sets a key. This is the fast path for a transaction with a single `Put`.
+    fn put(&mut self, key: &[u8], value: &[u8]) {
+        self.revision += 1;
+        let revision = self.revision;
+        let lease = match self.keys.get_mut(key) {
+            Some(entry) => {
+                let (before, old_value) = entry.parts();
+                let revisions = before.next(revision);
+                let old_hash = hash(key, old_value, before);
+                let new_hash = hash(key, value, revisions);
+                self.content_hash = self.content_hash.wrapping_sub(old_hash).wrapping_add(new_hash);
+                self.live_bytes = self.live_bytes + value.len() as u64 - old_value.len() as u64;
+                self.history.begin(revision, key, before.modify, Some(entry));
+                entry.replace(value, revisions);
+                self.history.end(Some(entry));
+                before.lease
+            }
+            None => {
+                let revisions = Revisions::first(revision);
+                self.content_hash = self.content_hash.wrapping_add(hash(key, value, revisions));
+                self.live_bytes += (key.len() + value.len()) as u64;
+                self.key_bytes += key.len() as u64;
+                let entry = Value::new(value, revisions);
+                let deleted = self.deleted.remove(key).unwrap_or(0);
+                self.history.begin(revision, key, deleted, None);
+                self.history.end(Some(&entry));
+                self.keys.insert(key.into(), entry);
+                0
+            }
+        };
+        // A plain put detaches the key from its lease.
+        if lease != 0 {
+            self.leases.detach(lease, key);
+            // The tree counts one key with a lease less.
+            self.keys.update_count(key, Count(1), Count(0));
+        }
+    }
+
+    /// Updates the hash, the sizes, the history and the leases after the caller has changed a key
+    /// in `keys` at the current revision.
+    fn record(&mut self, key: &Key, before: Option<&Value>, after: Option<&Value>) {
+        let size_bytes = |value: &[u8]| (key.len() + value.len()) as u64;
+        let mut old_lease = 0;
+        let mut new_lease = 0;
+        let mut previous = None;
+        if let Some((revisions, value)) = before.map(Value::parts) {
+            self.content_hash = self.content_hash.wrapping_sub(hash(key, value, revisions));
+            self.live_bytes -= size_bytes(value);
+            self.key_bytes -= key.len() as u64;
+            old_lease = revisions.lease;
+            previous = Some(revisions.modify);
+        }
+        if let Some((revisions, value)) = after.map(Value::parts) {
+            self.content_hash = self.content_hash.wrapping_add(hash(key, value, revisions));
+            self.live_bytes += size_bytes(value);
+            self.key_bytes += key.len() as u64;
+            new_lease = revisions.lease;
+        }
+
+        let previous = previous.or_else(|| self.deleted.remove(key)).unwrap_or(0);
+        self.history.begin(self.revision, key, previous, before);
+        self.history.end(after);
+        if after.is_none() {
+            self.deleted.insert(key.clone(), self.revision);
+        }
+
+        if old_lease != new_lease {
+            if new_lease != 0 {
+                self.leases.attach(new_lease, key);
+            }
+            if old_lease != 0 {
+                self.leases.detach(old_lease, key);
+            }
+        }
+    }
+
+    /// Discards the history before a revision.
+    fn compact(&mut self, revision: u64, observer: &dyn Observer) -> Result<Output, ApplyError> {
+        if revision > self.revision {
+            return Err(ApplyError::FutureRevision { revision, newest: self.revision });
+        }
+        if revision < self.next_compaction {
+            return Err(ApplyError::Compacted { revision, oldest: self.compacted });
+        }
+        self.next_compaction = revision + 1;
+        // Automatic compaction may already be further ahead.
+        if revision >= self.compacted {
+            self.compacted = revision;
+            self.deletions = Deletions::default();
+            let mut dropped = Vec::new();
+            while let Some(chunk) = self.history.drop_oldest(|chunk| chunk.last() < revision) {
+                dropped.push(chunk);
+            }
+            // The changes of the revision itself stay, because a watcher may start with them.
+            dropped.extend(self.history.trim(revision));
+            observer.on_dropped(&dropped);
+            self.forget_deletions(&dropped, revision);
+        }
+        Ok(Output::Compacted)
+    }
+
+    /// Returns whether the history exceeds its limit. The newest chunk always stays.
+    fn must_drop_changes(&self) -> bool {
+        self.history.bytes() > self.history_bytes_max.max(self.history_bytes_min()) && self.history.chunk_count() > 1
+    }
+
+    /// Returns how much the history can grow before it drops a change after `revision`.
+    pub fn history_room_bytes(&self, revision: u64) -> u64 {
+        self.history_bytes_max.max(self.history_bytes_min()).saturating_sub(self.history.bytes_after(revision))
+    }
+
+    /// Drops old chunks until the history is within its limit. It stops early at a chunk with more
+    /// than `changes_max` changes, which would take long to free.
+    pub(crate) fn shorten_history(&mut self, changes_max: usize, observer: &dyn Observer) {
+        let mut dropped = Vec::new();
+        while self.must_drop_changes()
+            && let Some(chunk) = self.history.drop_oldest(|chunk| chunk.len() <= changes_max)
+        {
+            for change in chunk.deletions() {
+                self.deletions.add(change.key, change.revision);
+            }
+            dropped.push(chunk);
+        }
+        if !dropped.is_empty() {
+            count_reached("store: the history reaches its limit");
+            let first = self.history.first().expect("the newest chunk stays");
+            self.compacted = self.compacted.max(first);
+            observer.on_dropped(&dropped);
+            self.forget_deletions(&dropped, first);
+        }
+    }
+
+    /// Removes the deletions before `revision` from `self.deleted`, after the history has `dropped`
+    /// their chunks.
+    fn forget_deletions(&mut self, dropped: &[Arc<Chunk>], revision: u64) {
+        let changes: usize = dropped.iter().map(|chunk| chunk.len()).sum();
+        // Rebuilding the tree is faster than removing a large part of it.
+        if changes > self.deleted.len() / 4 {
+            let all = mem::take(&mut self.deleted);
+            for (key, deleted_at) in all.iter() {
+                if *deleted_at >= revision {
+                    self.deleted.insert(key.clone(), *deleted_at);
+                }
+            }
+            return;
+        }
+        let changes = dropped.iter().flat_map(|chunk| chunk.deletions());
+        for change in changes.filter(|change| change.revision < revision) {
+            if self.deleted.get(change.key) == Some(&change.revision) {
+                self.deleted.remove(change.key);
+            }
+        }
+    }
+
+    /// Creates a lease with the ID `lease`, or with a generated ID if that is 0.
+    fn grant(&mut self, term: u64, lease: u64, ttl_millis: u64, user: &str) -> Result<Output, ApplyError> {
+        let lease = match lease {
+            0 => self.leases.choose_id(self.time().unix_millis),
+            id if self.leases.get(id).is_some() => return Err(ApplyError::LeaseExists(id)),
+            id => id,
+        };
+        self.leases.add(lease, Lease::renewable(ttl_millis, self.clock_millis, term));
+        // Without authentication, the name is unverified.
+        self.leases.set_owner(lease, if self.auth.is_enabled() { user } else { "" });
+        Ok(Output::Granted { lease, ttl_millis })
+    }
+
+    /// Prepares the state for a new cluster that starts at a higher `revision`, at the time
+    /// `unix_millis`.
+    ///
+    /// Clients of the old cluster may have seen later revisions. So the revision jumps past any
+    /// that the old cluster can have reached, and all earlier ones count as compacted. Clients then
+    /// cannot mistake an old result for a new one, and watchers learn that they missed events.
+    ///
+    /// All tokens end, because a backup does not know which of them have been revoked since.
+    pub fn begin_new_cluster(&mut self, revision: u64, unix_millis: u64) {
+        self.auth.tokens = Tokens::default();
+        self.backup_record = Arc::default();
+        self.journal = Journal::default();
+        self.leases.begin_new_cluster();
+        self.time_term = 0;
+        assert!(revision > self.revision, "revision {revision} does not follow {}", self.revision);
+        self.revision = revision;
+        self.forget_history();
+        self.history_start_millis = unix_millis;
+    }
+
+    /// Makes the current revision the only readable one.
+    fn forget_history(&mut self) {
+        self.compacted = self.revision;
+        self.history_start_millis = self.log_time.unix_millis;
+        self.next_compaction = self.revision + 1;
+        self.history = History::default();
+        self.deleted = Tree::default();
+        self.deletions = Deletions::default();
+    }
+
+    /// Returns the keys with their values, in order.
+    pub fn iter(&self) -> impl Iterator<Item = (&[u8], KeyValue)> {
+        self.keys.iter().map(|(key, value)| (&key[..], value.read()))
+    }
+
+    /// Returns the approximate size of a snapshot.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.live_bytes + self.keys.len() as u64 * KEY_SNAPSHOT_BYTES + self.history.bytes() + self.journal.size_bytes()
+    }
+
+    /// Returns the current version of a key.
+    pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
+        self.keys.get(key).map(Value::read)
+    }
+
+    /// Returns the revision of a key's last write, or 0 if it is missing.
+    pub fn mod_revision(&self, key: &[u8]) -> u64 {
+        self.keys.get(key).map_or(0, |value| value.revisions().modify)
+    }
+
+    /// Returns whether a key exists, or existed as far as the history reaches.
+    pub fn knows(&self, key: &[u8]) -> bool {
+        self.keys.get(key).is_some() || self.deleted.get(key).is_some()
+    }
+
+    /// Returns the number of keys.
+    pub fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Returns the approximate memory usage of all keys, values and leases, plus the history that
+    /// compaction can free.
+    pub fn size_bytes(&self) -> u64 {
+        self.live_memory_bytes() + self.history.bytes().saturating_sub(self.history_bytes_min())
+    }
+
+    /// Returns the approximate memory usage of all keys, values and leases.
+    pub fn live_memory_bytes(&self) -> u64 {
+        self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES + self.leases.size_bytes()
+    }
+
+    /// Returns the approximate memory usage of the history and its index of deleted keys.
+    pub fn history_memory_bytes(&self) -> u64 {
+        self.history.bytes() + self.deleted.len() as u64 * KEY_SLOT_BYTES
+    }
+
+    /// Returns the further memory that it takes to delete this many average keys in one revision.
+    pub fn deletion_bytes(&self, keys: usize) -> u64 {
+        keys as u64 * (DELETION_BYTES + self.key_bytes.checked_div(self.keys.len() as u64).unwrap_or(0))
+    }
+
+    /// Returns the approximate memory usage of the results that are stored for retries.
+    pub fn stored_results_bytes(&self) -> u64 {
+        self.stored_results.size_bytes()
+    }
+
+    /// Estimates the memory that only this copy holds, now that the store has moved on to
+    /// `current`.
+    pub fn unshared_bytes(&self, current: &State) -> u64 {
+        let whole_bytes = self.size_bytes() + self.history.bytes().min(self.history_bytes_min());
+        let Some(changed_bytes) = current.history.recorded_bytes().checked_sub(self.history.recorded_bytes()) else {
+            // The member has installed a snapshot, which resets the count and shares nothing.
+            return whole_bytes;
+        };
+        let tree_bytes = self.keys.len() as u64 * KEY_SLOT_BYTES;
+        let copied_node_bytes = tree_bytes.min(changed_bytes * COPIED_NODE_FACTOR);
+        whole_bytes.min(changed_bytes + copied_node_bytes)
+    }
+
+    /// Returns a work limit, in keys, that is enough to count and sort all keys at any revision.
+    pub fn full_read_keys(&self) -> usize {
+        // This allows at least 11 visits per key (88 bytes or more), and 4 per change in the
+        // history (16 bytes or more).
+        Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
+    }
+
+    /// Returns how much of the history stays, whatever its limit is.
+    fn history_bytes_min(&self) -> u64 {
+        HISTORY_BYTES_MIN.get().max(self.live_bytes / HISTORY_DIVISOR)
+    }
+
+    /// Returns the limit of the history.
+    pub fn history_bytes_max(&self) -> u64 {
+        self.history_bytes_max
+    }
+
+    /// Returns whether the history's limit should be set to `bytes_max`: it differs, and the
+    /// history is large enough that the limit will soon matter.
+    pub fn lacks_history_limit(&self, bytes_max: u64) -> bool {
+        self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN.get() / 8
+    }
+
+    /// Returns whether the store has no keys.
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Returns the current revision. A new store has revision 1.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the oldest revision that can be read. Explicit compactions and the history's limit
+    /// raise it.
+    pub fn compacted(&self) -> u64 {
+        self.compacted
+    }
+
+    /// Returns the changes from this revision on, without the first `skip` of that revision.
+    pub fn changes(&self, revision: u64, skip: usize) -> impl Iterator<Item = Change<'_>> {
+        self.history.since(revision, skip)
+    }
+
+    /// Returns the chunks of the history that have changes from this revision on.
+    pub(crate) fn chunks_from(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
+        self.history.chunks_from(revision)
+    }
+
+    /// Returns the record of scheduled backups, which is empty until a leader has written one.
+    pub fn backup_record(&self) -> &str {
+        &self.backup_record
+    }
+
+    /// Returns the revision of the last compaction that a client has asked for, or 0.
+    pub fn explicitly_compacted(&self) -> u64 {
+        self.next_compaction.saturating_sub(1)
+    }
+
+    /// Returns the member in whose name an operator has raised the `NOSPACE` alarm.
+    pub fn alarm(&self) -> Option<u64> {
+        self.alarm
+    }
+
+    /// Checks that a client may do something in this state.
+    pub fn authorize(&self, identity: Identity<'_>, requirement: Requirement<'_>) -> Result<(), Denial> {
+        self.auth.authorize(&self.leases, identity, requirement)
+    }
+
+    /// Returns the users, roles and tokens.
+    pub fn auth(&self) -> &Auth {
+        &self.auth
+    }
+
+    /// Returns whether no client has ever changed a key, a user or a role.
+    pub fn is_new(&self) -> bool {
+        self.revision == 1 && self.auth.version() == 0
+    }
+
+    /// Returns all leases, including those of single keys.
+    pub fn leases(&self) -> &Leases {
+        &self.leases
+    }
+
+    /// Returns the result of the first write with this `Idempotency-Key`, if any. If that write had
+    /// another command, the result is [`ApplyError::OtherCommand`].
+    pub(crate) fn stored_result(&self, id: &[u8], command_hash: u64, work_limit: &WorkLimit) -> Option<CommandResult> {
+        let stored = self.stored_results.get(id)?;
+        if stored.command != command_hash {
+            return Some(CommandResult::new(self.revision, Err(ApplyError::OtherCommand)));
+        }
+        if let Err(error) = work_limit.copy(stored.result.len()) {
+            return Some(CommandResult::new(self.revision, Err(error)));
+        }
+        let first = command::from_bytes(&stored.result).expect("the result was encoded here");
+        Some(CommandResult { is_retry: true, ..first })
+    }
+
+    /// Returns the index of the last entry applied.
+    pub fn applied(&self) -> u64 {
+        self.applied
+    }
+
+    /// Returns a hash of all keys with their values, revisions and leases.
+    pub fn content_hash(&self) -> u64 {
+        self.content_hash
+    }
+
+    /// Returns a hash of all entries applied, in order.
+    pub fn log_hash(&self) -> u64 {
+        self.log_hash
+    }
+}
+
+/// Returns how much a command can add to the live data in [`State::size_bytes`], if each key is
+/// new.
+pub fn added_bytes(command: &Command<'_>) -> u64 {
+    let of_key = |key: &[u8], value: &[u8]| (key.len() + value.len()) as u64 + KEY_OVERHEAD_BYTES;
+    let of_lease = |key: &[u8], lease| match lease {
+        LeaseOption::None | LeaseOption::Keep { .. } => 0,
+        LeaseOption::Lease(_) => key.len() as u64 + ATTACHED_KEY_BYTES,
+        LeaseOption::TtlMillis(_) | LeaseOption::UnixMillis(_) => key.len() as u64 + ATTACHED_KEY_BYTES + LEASE_BYTES,
+    };
+    let of_op = |op: &Op<'_>| match op {
+        Op::Put { key, value, lease, .. } => of_key(key, value.as_deref().unwrap_or_default()) + of_lease(key, *lease),
+        Op::Append { key, value } => of_key(key, value),
+        // The longest possible sum is `i64::MIN`.
+        Op::Add { key, .. } => of_key(key, b"-9223372036854775808"),
+        Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => 0,
+    };
+    let of_ops = |ops: &[Op<'_>]| ops.iter().map(of_op).sum::<u64>();
+    match command {
+        Command::Put { key, value } => of_key(key, value),
+        Command::Txn(_) | Command::Script(_) => {
+            command.blocks().iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum()
+        }
+        Command::Grant { .. } => LEASE_BYTES,
+        Command::Compact { .. }
+        | Command::Revoke { .. }
+        | Command::Renew { .. }
+        | Command::Settings { .. }
+        | Command::Alarm { .. }
+        | Command::Auth(_)
+        | Command::IssueToken(_)
+        | Command::RenewTokens(_)
+        | Command::RecordBackup { .. }
+        | Command::RevokeToken(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests;
