@@ -11,7 +11,7 @@ use raftkv_log::ClusterId;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::lists::CHARGE_INTERVAL;
+use super::operations::lists::CHARGE_INTERVAL;
 use super::{Error, Service};
 use crate::command::{Command, JournalChange};
 use crate::moment::Time;

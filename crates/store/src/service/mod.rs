@@ -5,44 +5,26 @@
 //! ordinary work limit. Only a few long ones run at a time.
 //!
 //! ```text
-//! session.rs   the operations of one caller   revisioned.rs  a result and its revision
-//! writes.rs    put, transact, compact         error.rs       why an operation failed
-//! reads.rs     get, list, watch               quota.rs       rejects writes to a full store
-//! lists.rs     long lists, in parts           ticks.rs       the leader's own entries
-//! pipeline.rs  many operations, in order      members.rs     cluster membership
-//! leases.rs    keys that expire               backup.rs      a copy of the store
-//! lock.rs      locks and elections            caller.rs      the client of a request
-//! audit.rs     who did what                   history.rs     who changed what, and when
-//! auth/        users, roles and logins        watch/         delivers changes to watchers
-//! script/      scripts, as transactions       shared_call.rs one call for many requests
-//! results.rs   memory for results             memory.rs      how the memory divides
-//! retry.rs     when to propose again          backup_source.rs  serves scheduled backups
+//! session.rs   the operations of one caller   revisioned.rs     a result and its revision
+//! operations/  what each of them means        error.rs          why an operation failed
+//! caller.rs    the client of a request        retry.rs          when to propose again
+//! auth/        users, roles and logins        limits/           the quota and the memory
+//! audit.rs     who did what                   ticks.rs          the leader's own entries
+//! watch/       delivers changes to watchers   backup_source.rs  serves scheduled backups
 //! ```
 
 mod audit;
 mod auth;
-mod backup;
 pub(crate) mod backup_source;
 mod caller;
 mod error;
-mod history;
-mod leases;
-mod lists;
-mod lock;
-mod members;
-mod memory;
-mod pipeline;
-mod quota;
-mod reads;
-mod results;
+mod limits;
+mod operations;
 mod retry;
 mod revisioned;
-mod script;
 mod session;
-mod shared_call;
 mod ticks;
 mod watch;
-mod writes;
 
 use std::fmt;
 use std::sync::Arc;
@@ -67,23 +49,23 @@ pub use self::auth::login::Credentials;
 use self::auth::login::Logins;
 pub use self::auth::passwords::LastPassword;
 pub use self::auth::users::AuthStatus;
-pub use self::backup::Backup;
 pub use self::caller::{Caller, Login};
 pub use self::error::{Error, Outcome};
-pub use self::leases::LeaseStatus;
-pub use self::lists::{Parts, rest_after};
-pub use self::lock::LockKey;
-use self::members::PeerReports;
-pub use self::members::{ListedMember, Membership};
-pub use self::memory::{DataMemory, MemoryStatus};
-pub use self::pipeline::{Pipeline, PipelineError};
-use self::quota::{Limit, Quota};
-pub use self::reads::List;
+pub use self::limits::memory::{DataMemory, MemoryStatus};
+use self::limits::quota::{Limit, Quota};
+pub use self::operations::backup::Backup;
+pub use self::operations::leases::LeaseStatus;
+pub use self::operations::lists::{Parts, rest_after};
+pub use self::operations::lock::LockKey;
+use self::operations::members::PeerReports;
+pub use self::operations::members::{ListedMember, Membership};
+pub use self::operations::pipeline::{Pipeline, PipelineError};
+pub use self::operations::reads::List;
+pub use self::operations::script::context::TxnContext;
+pub use self::operations::writes::check_key;
 pub use self::revisioned::{Header, Result, Revisioned};
-pub use self::script::context::TxnContext;
 pub use self::session::{Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
-pub use self::writes::check_key;
 pub use crate::command::{
     Access, AuthChange, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX, KeyRange, LeaseOption,
     OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
@@ -190,7 +172,7 @@ pub struct Service {
     /// One permit for each byte of the large writes in flight.
     large_write_bytes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
-    scheduler: Arc<script::Scheduler>,
+    scheduler: Arc<operations::script::Scheduler>,
 }
 
 impl fmt::Debug for Service {

@@ -8,13 +8,13 @@ use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection, VersionedReport, internal};
 
 use super::shared_call::SharedCall;
-use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
+use crate::service::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
 use crate::state::Requirement;
 
 /// The requests that this member sends to its peers on behalf of clients. Any user can cause them,
 /// so concurrent clients share one request of each kind.
 #[derive(Debug, Default)]
-pub(super) struct PeerReports {
+pub(crate) struct PeerReports {
     lags: SharedCall<Option<Lags>>,
     positions: SharedCall<std::result::Result<Positions, Rejection>>,
 }

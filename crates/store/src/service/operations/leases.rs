@@ -3,10 +3,10 @@
 //! A client grants a lease with a TTL, attaches keys to it, and renews it regularly. When the lease
 //! expires or is revoked, the store deletes its keys.
 
-use super::session::Guarded;
 use super::writes::unexpected;
-use super::{Consistency, Result, Session, Timestamp};
 use crate::command::Command;
+use crate::service::session::Guarded;
+use crate::service::{Consistency, Result, Session, Timestamp};
 use crate::state::{ApplyError, KeyEntry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.

@@ -13,8 +13,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::lists::PinnedState;
-use super::quota::Quota;
-use super::{AuditEvent, AuditOutcome, Caller, Error, Result, Revisioned, Service, Session};
+use crate::service::limits::quota::Quota;
+use crate::service::{AuditEvent, AuditOutcome, Caller, Error, Result, Revisioned, Service, Session};
 use crate::state::{Requirement, State, write_snapshot};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
@@ -61,7 +61,7 @@ impl Session<'_> {
 
 impl Service {
     /// Returns a backup, and a clone of the state that shares its memory.
-    pub(super) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, State), Error> {
+    pub(crate) async fn begin_backup(&self) -> std::result::Result<(Revisioned<Backup>, State), Error> {
         let permit = timeout(PERMIT_TIMEOUT, self.backups.clone().acquire_owned()).await;
         let permit = permit.map_err(|_| Error::BackupRuns)?.expect("the semaphore is never closed");
         self.caught_up().await?;
@@ -77,7 +77,7 @@ impl Service {
 
     /// Returns how much memory a backup's copy may hold beyond what it shares with the store. The
     /// member's memory plan includes this amount.
-    pub(super) fn backup_bytes_max(&self) -> u64 {
+    pub(crate) fn backup_bytes_max(&self) -> u64 {
         Quota::setting_bytes(&self.log) / 2
     }
 }

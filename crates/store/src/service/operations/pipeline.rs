@@ -18,12 +18,12 @@ use std::collections::VecDeque;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_log::Space;
 
-use super::error::DISK_FULL;
-use super::quota::Reservation;
-use super::retry::{Proposed, Retry};
 use super::writes::{is_read_only, txn_command, txn_result};
-use super::{Consistency, Error, Session, TxnContext};
 use crate::command::{Block, Command, Envelope, size_bytes};
+use crate::service::error::DISK_FULL;
+use crate::service::limits::quota::Reservation;
+use crate::service::retry::{Proposed, Retry};
+use crate::service::{Consistency, Error, Session, TxnContext};
 use crate::state::{Requirement, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.

@@ -10,16 +10,16 @@ use raftkv_base::rare_paths::Threshold;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::session::Guarded;
-use super::{Caller, Consistency, Error, Result, Service, Session};
 use crate::command::Query;
+use crate::service::session::Guarded;
+use crate::service::{Caller, Consistency, Error, Result, Service, Session};
 use crate::state::{Page, Requirement, State, WorkLimit};
 
 const PART_KEYS_MAX: Threshold<u64> = Threshold { normal: 1000, tiny: 2 };
 const PART_BYTES_MAX: Threshold = Threshold { normal: 256 << 10, tiny: 120 };
 
 /// How often the charge for a copy of the state is updated.
-pub(super) const CHARGE_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const CHARGE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Session<'_> {
     /// Lists a range in key order from a copy of the state, so that no compaction can interrupt it.
@@ -40,7 +40,7 @@ impl Session<'_> {
 
     /// Keeps a copy of the state for a client. Later writes make the copy hold memory of its own,
     /// which counts toward the client's account above `free_bytes`.
-    pub(super) fn pin(&self, state: State, free_bytes: u64) -> PinnedState {
+    pub(crate) fn pin(&self, state: State, free_bytes: u64) -> PinnedState {
         let log = self.service.log.clone();
         let mut charge = self.account().charge(0);
         let state = Arc::new(state);
@@ -61,7 +61,7 @@ impl Session<'_> {
 
 /// A copy of the state that a client holds.
 #[derive(Debug)]
-pub(super) struct PinnedState {
+pub(crate) struct PinnedState {
     /// `None` only during `drop`.
     state: Option<Arc<State>>,
     _charging: AbortOnDropHandle<()>,

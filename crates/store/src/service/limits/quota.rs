@@ -18,8 +18,8 @@ use raftkv_log::{COMMAND_BYTES_MAX, Handle, Space, internal};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{info, warn};
 
-use super::Error;
 use crate::command::{Block, Command, KeyRange, Op};
+use crate::service::Error;
 use crate::settings::{QUOTA_BYTES, UNLIMITED};
 use crate::state::{ApplyError, added_bytes};
 use crate::state_machine::Store;

@@ -12,7 +12,7 @@ use raftkv_log::internal::Memory;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use super::Service;
+use crate::service::Service;
 use crate::state::Defragmentation;
 
 /// One step of a defragmentation holds the store's lock for as long as it takes to copy this much.
@@ -121,7 +121,7 @@ impl Service {
     }
 
     /// Waits while long reads are delayed, but for at most 5 s.
-    pub(super) async fn wait_for_defragmentation(&self) {
+    pub(crate) async fn wait_for_defragmentation(&self) {
         let mut delayed_since = self.long_reads_delayed_since.subscribe();
         // Reads wait only during the first seconds of each minute of the delay.
         let may_run =

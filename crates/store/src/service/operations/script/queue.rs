@@ -20,7 +20,7 @@ use super::batch::{self, Body, Submission};
 use super::context::{Effects, RunLimits};
 use crate::command::{Claim, Command, Compare, OPS_MAX, Script, hash};
 use crate::service::error::DISK_FULL;
-use crate::service::writes::ENCODED_BYTES_MAX;
+use crate::service::operations::writes::ENCODED_BYTES_MAX;
 use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
 
 /// The limits with which every script starts.

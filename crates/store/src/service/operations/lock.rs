@@ -18,8 +18,8 @@ use bytes::Bytes;
 use raftkv_log::Rejection;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Caller, Consistency, Error, Event, Login, Result, Revisioned, Service, Session, WatchPosition};
 use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
+use crate::service::{Caller, Consistency, Error, Event, Login, Result, Revisioned, Service, Session, WatchPosition};
 use crate::state::{ApplyError, KeyEntry, OpResult, Requirement};
 
 /// TTL of the lease that a client gets if it supplies none.

@@ -9,7 +9,7 @@
 //! submitted.
 
 mod batch;
-pub(super) mod context;
+pub(crate) mod context;
 mod queue;
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use self::batch::Body;
 use self::context::TxnContext;
 use self::queue::{Job, Lane, Queue, QueueId};
-use super::{Error, Session};
+use crate::service::{Error, Session};
 
 /// The threads of all fast queues, and of all slow ones. A queue uses at most one at a time, so one
 /// user cannot take all of them.
@@ -31,7 +31,7 @@ const FAST_THREADS_MAX: usize = 4;
 const SLOW_THREADS_MAX: usize = 2;
 
 /// The scripts that wait on this member. A connection has at most one job, which bounds the queues.
-pub(super) struct Scheduler {
+pub(crate) struct Scheduler {
     /// The jobs that each queue has not seen yet. A task serves each queue, and removes it from
     /// here once it is empty.
     arrivals: Mutex<BTreeMap<QueueId, Vec<Job>>>,
@@ -56,7 +56,7 @@ impl Session<'_> {
     ///
     /// `script` may run many times for one number, and only its last output counts. The member must
     /// have passed a read barrier since the scripts arrived.
-    pub(super) async fn run_scripts<T: Send + 'static>(
+    pub(crate) async fn run_scripts<T: Send + 'static>(
         &self,
         count: usize,
         script: impl Fn(&mut TxnContext<'_>, usize) -> T + Send + Sync + 'static,

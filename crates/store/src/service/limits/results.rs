@@ -14,7 +14,7 @@ use crate::state::{COPIED_VALUE_BYTES_MAX, Cost, KeyEntry, OpResult, Output, Pag
 /// Returns the most memory that the store allocates for the keys and values that an envelope
 /// returns.
 #[inline]
-pub(super) fn bytes_max(envelope: &Envelope<'_>) -> usize {
+pub(crate) fn bytes_max(envelope: &Envelope<'_>) -> usize {
     // A result normally copies only small values, and shares large ones with the store. Large
     // values count in two cases: a result that is stored for retries copies them, and the result of
     // a long envelope can keep megabytes of replaced values alive.
@@ -53,19 +53,19 @@ fn op_bytes_max(op: &Op<'_>, entry_bytes: usize) -> usize {
 
 /// Returns the cap on a reservation. A larger one might never be granted, because idle connections
 /// hold a part of the budget.
-pub(super) fn reservation_bytes_max(account: &Account) -> usize {
+pub(crate) fn reservation_bytes_max(account: &Account) -> usize {
     account.budget().bytes_max() / 4
 }
 
 /// Waits until the budget has room for results of this size.
-pub(super) async fn reserve(account: &Account, bytes: usize) -> Result<Charge, OverBudget> {
+pub(crate) async fn reserve(account: &Account, bytes: usize) -> Result<Charge, OverBudget> {
     let mut charge = account.charge(0);
     charge.reserve(bytes.min(reservation_bytes_max(account))).await?;
     Ok(charge)
 }
 
 /// Resizes a reservation to the size of the results, and keeps it until the last one is dropped.
-pub(super) fn attach(mut charge: Charge, results: &mut Results) {
+pub(crate) fn attach(mut charge: Charge, results: &mut Results) {
     let mut returned = Returned::default();
     for done in results {
         if let Ok(Output::Txn(txn)) = &mut done.result {

@@ -9,10 +9,10 @@ use raftkv_base::rare_paths::Threshold;
 use raftkv_log::ClusterId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::session::{Guarded, attach_to_result};
 use super::writes::check_key;
-use super::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::command::to_bytes;
+use crate::service::session::{Guarded, attach_to_result};
+use crate::service::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::state::{ApplyError, KeyCount, KeyValue, Page, Requirement, WorkLimit};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.

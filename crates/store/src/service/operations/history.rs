@@ -3,8 +3,8 @@
 //! The *history* holds the changes since the last compaction. A *moment* is a point in it, given as
 //! a revision or as a time.
 
-use super::session::Guarded;
-use super::{Consistency, Error, KeyRange, Result, Session};
+use crate::service::session::Guarded;
+use crate::service::{Consistency, Error, KeyRange, Result, Session};
 use crate::state::{HistoryPage, HistoryQuery, Moment, OldestMoment, Requirement, WorkLimit};
 
 /// How far a requested time may be in the future, because a client's clock may be slightly ahead.

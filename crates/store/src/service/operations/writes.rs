@@ -20,21 +20,22 @@ use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::quota::Reservation;
-use super::retry::{Proposed, Retry};
-use super::session::{Guarded, attach_to_result};
-use super::{Caller, Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit, results};
 use crate::command::{
     Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
     size_bytes, to_bytes,
 };
+use crate::service::limits::quota::Reservation;
+use crate::service::limits::results;
+use crate::service::retry::{Proposed, Retry};
+use crate::service::session::{Guarded, attach_to_result};
+use crate::service::{Caller, Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session, audit};
 use crate::state::{
     ApplyError, CommandResult, Cost, KeyEntry, OpResult, Output, Page, Requirement, Results, TxnResult, WorkLimit,
 };
 
 /// Size limit of an encoded command. It leaves space for the envelope, so the limit does not depend
 /// on the client's name or its `Idempotency-Key`.
-pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
+pub(crate) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
 
 /// An envelope of this size counts toward the limit on large writes in flight.
 const LARGE_WRITE_BYTES: Threshold = Threshold { normal: 16 << 10, tiny: 64 };
@@ -100,7 +101,7 @@ impl Session<'_> {
     }
 
     /// Replicates a command in the caller's name, and waits until this member has applied it.
-    pub(super) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
+    pub(crate) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&command)).await?;
         }
@@ -130,7 +131,7 @@ impl Session<'_> {
     /// Proposes an envelope until its first command has a final outcome.
     ///
     /// A [`Retry`] removes the other commands from `envelope`. They have not been applied.
-    pub(super) async fn propose_with_retries(&self, envelope: &mut Envelope<'_>, callers: &[&Caller]) -> Proposed {
+    pub(crate) async fn propose_with_retries(&self, envelope: &mut Envelope<'_>, callers: &[&Caller]) -> Proposed {
         loop {
             let proposed = self.propose(envelope, callers).await;
             match Retry::of(envelope, 0, &proposed) {
@@ -147,7 +148,7 @@ impl Session<'_> {
 
     /// Returns whether to check permissions before proposing, so that denied writes stay out of the
     /// log. Anonymous clients skip this, because the front end has just checked them.
-    pub(super) fn checks_writes_early(&self) -> bool {
+    pub(crate) fn checks_writes_early(&self) -> bool {
         self.caller.identity() != Identity::ANONYMOUS
     }
 
@@ -173,7 +174,7 @@ impl Session<'_> {
     }
 
     /// Returns an envelope in the caller's name.
-    pub(super) fn envelope<'e>(&'e self, commands: SmallVec<[Command<'e>; 1]>) -> Envelope<'e> {
+    pub(crate) fn envelope<'e>(&'e self, commands: SmallVec<[Command<'e>; 1]>) -> Envelope<'e> {
         let identity = self.caller.identity();
         let identity = if identity == Identity::ANONYMOUS { None } else { Some(identity) };
         Envelope { identity, commands, ..Envelope::default() }
@@ -183,7 +184,7 @@ impl Session<'_> {
     ///
     /// If the commands come from several connections, `callers` has the caller of each. Otherwise
     /// it is empty.
-    pub(super) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> Proposed {
+    pub(crate) async fn propose(&self, envelope: &Envelope<'_>, callers: &[&Caller]) -> Proposed {
         self.service.bootstrap_auth().await?;
 
         // A script that has lost a conflict claims its keys, and other writes to them wait. Scripts
@@ -290,7 +291,7 @@ impl Service {
     }
 
     /// Checks that a command fits into a log entry, and reserves its space in the store.
-    pub(super) fn reserve_space(&self, command: &Command<'_>) -> std::result::Result<Reservation<'_>, Error> {
+    pub(crate) fn reserve_space(&self, command: &Command<'_>) -> std::result::Result<Reservation<'_>, Error> {
         if size_bytes(command) >= ENCODED_BYTES_MAX as u64 {
             return Err(Error::TxnTooLarge);
         }
@@ -298,7 +299,7 @@ impl Service {
     }
 
     /// Checks the shape of a transaction, and the sizes of its keys and values.
-    pub(super) fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {
+    pub(crate) fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {
         if !is_valid_txn(txn) {
             return Err(Error::TxnTooLarge);
         }
@@ -362,7 +363,7 @@ pub fn check_key(key: &[u8]) -> std::result::Result<(), Error> {
 }
 
 /// Returns the command for a transaction. A plain put, the most common write, has a shorter one.
-pub(super) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
+pub(crate) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
     if let [Block { when, then, .. }] = &txn[..]
         && when.is_empty()
         && let [Op::Put { key, value: Some(value), lease: LeaseOption::None, prev: false }] = &then[..]
@@ -374,7 +375,7 @@ pub(super) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
 }
 
 /// Converts the result of a [`txn_command`].
-pub(super) fn txn_result(output: Output) -> TxnResult {
+pub(crate) fn txn_result(output: Output) -> TxnResult {
     match output {
         Output::Put => TxnResult { succeeded: true, results: vec![OpResult::Put { prev: None }] },
         Output::Txn(result) => result,
@@ -387,7 +388,7 @@ pub(super) fn txn_result(output: Output) -> TxnResult {
 }
 
 /// Panics, because the store has returned the result of another kind of command.
-pub(super) fn unexpected(output: &Output) -> ! {
+pub(crate) fn unexpected(output: &Output) -> ! {
     unreachable!("the result belongs to another command: {output:?}")
 }
 
@@ -400,7 +401,7 @@ fn is_audited(envelope: &Envelope<'_>) -> bool {
     envelope.commands.iter().any(|command| audit::event_of(command).is_some())
 }
 
-pub(super) fn is_read_only(txn: &[Block<'_>]) -> bool {
+pub(crate) fn is_read_only(txn: &[Block<'_>]) -> bool {
     !txn.iter().flat_map(Block::ops).any(Op::is_write)
 }
 

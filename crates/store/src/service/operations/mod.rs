@@ -1,0 +1,22 @@
+//! What each operation of a [`Session`](super::Session) means.
+//!
+//! ```text
+//! writes.rs    put, transact, compact       pipeline.rs     many operations, in order
+//! reads.rs     get, list, watch             script/         scripts, as transactions
+//! lists.rs     long lists, in parts         history.rs      who changed what, and when
+//! leases.rs    keys that expire             members.rs      cluster membership
+//! lock.rs      locks and elections          shared_call.rs  one call for many requests
+//! backup.rs    a copy of the store
+//! ```
+
+pub mod backup;
+pub mod history;
+pub mod leases;
+pub mod lists;
+pub mod lock;
+pub mod members;
+pub mod pipeline;
+pub mod reads;
+pub mod script;
+pub mod shared_call;
+pub mod writes;
