@@ -12,9 +12,9 @@ after a clock step.
 import argparse
 import bisect
 import json
-import re
-import socket
+import math
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -22,6 +22,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 from urllib.request import Request, urlopen
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+
+from support.members import HOST, Failed, Member, free_ports  # noqa: E402
 
 PAGE_KEYS = 1000
 FILES_PER_HOUR = 721
@@ -98,49 +103,34 @@ class S3(BaseHTTPRequestHandler):
         pass
 
 
-class Member:
+class ArchivingMember(Member):
+    """A single member that writes its backups to `TARGET`."""
+
     def __init__(self, program, directory, environment):
-        port = free_port()
-        self.url = f"http://127.0.0.1:{port}"
-        self.command = [program, "--id", "1", "--cluster", f"http://127.0.0.1:{free_port()}", "--port", str(port),
-                        "--data-dir", f"{directory}/data", "--memory-bytes", "256MiB",
-                        "--backup-to", TARGET, "--backup-retention", "3660d"]
-        self.environment = environment
-
-    def __enter__(self):
-        self.process = subprocess.Popen(self.command, env=self.environment, stderr=subprocess.DEVNULL)
-        return self
-
-    def __exit__(self, *_):
-        self.process.kill()
-        self.process.wait()
+        port, peer_port = free_ports(2)
+        self.url = f"http://{HOST}:{port}"
+        command = [program, "--id", "1", "--cluster", f"http://{HOST}:{peer_port}", "--port", str(port),
+                   "--data-dir", f"{directory}/data", "--memory-bytes", "256MiB",
+                   "--backup-to", TARGET, "--backup-retention", "3660d"]
+        super().__init__("the member", port, command, Path(directory, "member.log"), environment)
 
     def wait(self, condition):
         """Returns the status once its field `backup` meets a condition."""
-        while self.process.poll() is None:
-            try:
-                status = json.load(urlopen(f"{self.url}/status"))
-                if status.get("backup") and condition(status["backup"]):
-                    return status
-            except OSError:
-                pass  # The member is starting.
-            time.sleep(0.1)
-        raise SystemExit(f"the member has exited with {self.process.returncode}")
+
+        def poll():
+            status = json.loads(self.request("/status")[1])
+            return status if status.get("backup") and condition(status["backup"]) else None
+
+        # No deadline fits, because the time of a check grows with --days.
+        return self.wait_for("the backup status changes", poll, seconds=math.inf, pause=0.1)
 
     def put_archived(self, key, value):
         revision = int(urlopen(Request(f"{self.url}/v1/kv/{key}", value, method="PUT")).headers["X-Raft-Revision"])
         return self.wait(lambda backup: backup["newest"]["revision"] >= revision)
 
     def usage(self):
-        proc = Path(f"/proc/{self.process.pid}")
-        peak = int(re.search(r"VmHWM:\s*(\d+)", (proc / "status").read_text())[1]) >> 10
-        ticks = sum(map(int, (proc / "stat").read_text().split()[13:15]))
-        return f"{ticks / 100:.0f} CPU seconds, at most {peak} MiB resident"
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+        peak_mib = self.memory_bytes("VmHWM") >> 20
+        return f"{self.cpu_seconds():.0f} CPU seconds, at most {peak_mib} MiB resident"
 
 
 def main():
@@ -154,8 +144,9 @@ def main():
                    "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
 
     with tempfile.TemporaryDirectory() as directory:
-        member = Member(options.program, directory, environment)
+        member = ArchivingMember(options.program, directory, environment)
         with member:
+            member.wait_ready()
             member.wait(lambda backup: backup["checked"])
             status = member.put_archived("key", b"old")
         S3.old_files = OldFiles(status["cluster_id"], options.days)
@@ -178,4 +169,7 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except Failed as failure:
+        sys.exit(str(failure))

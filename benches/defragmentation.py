@@ -9,51 +9,38 @@ is not mistaken for one of the member.
 """
 
 import argparse
-import contextlib
 import json
 import os
 import random
 import re
 import socket
-import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
-from urllib.request import Request, urlopen
+
+sys.dont_write_bytecode = True
+sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests"))
+
+from support.members import HOST, Failed, Member, free_ports  # noqa: E402
 
 KEY_OVERHEAD_BYTES = 110
 WAIT_SECONDS = 30
 SETTLE_SECONDS = 8
 
 
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
+class RedisMember(Member):
+    """A single member, and a Redis connection to it."""
 
-
-class Member:
     def __init__(self, command, directory):
-        self.port, self.redis_port = free_port(), free_port()
-        self.command = [*command, f"--data-dir={directory}/data", f"--port={self.port}"]
-        self.command += [f"--cluster=http://127.0.0.1:{free_port()}", "--id=1"]
-        self.command += [f"--listen-redis=127.0.0.1:{self.redis_port}"]
+        port, peer_port, self.redis_port = free_ports(3)
+        command = [*command, f"--data-dir={directory}/data", f"--port={port}", "--id=1"]
+        command += [f"--cluster=http://{HOST}:{peer_port}", f"--listen-redis={HOST}:{self.redis_port}"]
+        super().__init__("the member", port, command, Path(directory, "member.log"))
 
-    def __enter__(self):
-        self.process = subprocess.Popen(self.command, stderr=subprocess.DEVNULL)
-        while self.process.poll() is None:
-            with contextlib.suppress(OSError):
-                self.http("GET", "/readyz")
-                self.redis = socket.create_connection(("127.0.0.1", self.redis_port)).makefile("rwb")
-                return self
-            time.sleep(0.1)
-        raise SystemExit(f"the member did not start: {' '.join(self.command)}")
-
-    def __exit__(self, *_):
-        self.process.kill()
-        self.process.wait()
-
-    def http(self, method, path):
-        return urlopen(Request(f"http://127.0.0.1:{self.port}{path}", method=method)).read().decode()
+    def connect(self):
+        self.wait_ready()
+        self.redis = socket.create_connection((HOST, self.redis_port)).makefile("rwb")
 
     def write(self, *words):
         encoded = (b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
@@ -63,11 +50,10 @@ class Member:
         assert reply == b"+OK\r\n", reply
 
     def passes(self):
-        return re.findall(r"^raftkv_memory_defragmentations_total .*", self.http("GET", "/metrics"), re.M)
+        return re.findall(r"^raftkv_memory_defragmentations_total .*", self.call("GET", "/metrics"), re.M)
 
     def resident_mib(self):
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(re.search(r"VmRSS:\s*(\d+)", status)[1]) >> 10
+        return self.memory_bytes("VmRSS") >> 20
 
 
 def fill(member, total_bytes, value_bytes):
@@ -106,22 +92,27 @@ def main():
     parser.add_argument("--value-bytes", type=int, default=1000)
     options, flags = parser.parse_known_args()
     with tempfile.TemporaryDirectory() as directory, open(f"{directory}/control", "wb") as file:
-        member = Member([options.binary, *flags], directory)
+        member = RedisMember([options.binary, *flags], directory)
         with member:
+            member.connect()
             fill(member, options.mebibytes << 20, options.value_bytes)
             print(f"full: {member.resident_mib()} MiB")
-            member.http("DELETE", "/v1/kv?prefix=deleted/")
+            member.call("DELETE", "/v1/kv?prefix=deleted/")
             # This write drops the deleted values from the history.
             member.write(b"SET", b"probe", b"1")
             measure_writes(member, file, "until the first pass has ended", WAIT_SECONDS)
             time.sleep(SETTLE_SECONDS)
             print(f"{SETTLE_SECONDS} s later: {member.resident_mib()} MiB")
             measure_writes(member, file, "afterwards", 3)
-            print("status:", json.loads(member.http("GET", "/status")).get("memory"))
+            print("status:", json.loads(member.call("GET", "/status")).get("memory"))
         with member:
+            member.wait_ready()
             time.sleep(SETTLE_SECONDS)
             print(f"after a restart: {member.resident_mib()} MiB")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except Failed as failure:
+        sys.exit(str(failure))

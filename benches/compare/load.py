@@ -5,7 +5,7 @@ import itertools
 import json
 import subprocess
 
-from .servers import Failed
+from support.members import Failed
 
 TIMEOUT_SECONDS = 3600
 # The most requests in flight in an open loop. Further requests wait, which counts as latency.

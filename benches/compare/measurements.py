@@ -16,12 +16,13 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+from support.members import Failed, wait_for
+
 from . import pages, redis
 from .load import Generator
 from .secure import PlainRaftkv, SecureEtcd, SecureRaftkv
 from .servers import (
-    HOME, ApiServer, CompactingEtcd, Echo, Etcd, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, run, wait_for,
-    written_bytes,
+    HOME, ApiServer, CompactingEtcd, Echo, Etcd, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, run, written_bytes,
 )
 
 KEYS = 100_000
@@ -477,7 +478,7 @@ def large_state(bench, cluster):
     wipe_and_start(cluster, third)
     wait_for("the third node has caught up", lambda: cluster.applied(third) >= index)
     values["catch_up"] = time.monotonic() - begin
-    third.end()
+    third.stop(signal.SIGTERM)
     begin = time.monotonic()
     third.start()
     wait_for("the third node is ready", lambda: cluster.is_ready(third) and cluster.applied(third) >= index)
@@ -503,7 +504,7 @@ def failover(bench):
                 wait_for_write(cluster, survivor, f"failover-{trial}")
                 collect(results, cluster.name, {failure.name: 1000 * (time.monotonic() - begin)})
             finally:
-                leader.end(signal.SIGKILL)
+                leader.stop()
             leader.start()
             cluster.wait_ready(leader)
     bench.stop()
@@ -599,14 +600,14 @@ def rejoin(bench):
         bench.client("create", cluster)
         leader = cluster.leader()
         wiped, other = (node for node in cluster.nodes if node is not leader)
-        wiped.end(signal.SIGKILL)
+        wiped.stop()
         shutil.rmtree(wiped.dir)
         begin = time.monotonic()
         has_rejoined = any(starts_and_votes(cluster, wiped) for _ in range(REJOIN_STARTS))
         if has_rejoined:
             collect(results, system.name, {"time": time.monotonic() - begin})
             # Now a quorum needs the node that has rejoined.
-            other.end(signal.SIGKILL)
+            other.stop()
             wait_for_write(cluster, leader, "rejoined")
         collect(results, system.name, {"rejoined": 100 if has_rejoined else 0})
         bench.stop()
@@ -811,7 +812,7 @@ def seconds_lost(bench, cluster, target):
         written = time.time()
         leader.request("/time", str(written).encode(), "PUT")
     for node in cluster.nodes:
-        node.end(signal.SIGKILL)
+        node.stop()
     command = [bench.programs["raftkv"], "get", "time", "--from", str(target)]
     return written - float(subprocess.run(command, capture_output=True, check=True).stdout)
 

@@ -5,7 +5,9 @@ import csv
 import shutil
 import socket
 
-from .servers import Cluster, Failed, Node, Raftkv, free_ports, run
+from support.members import Failed, free_port_block
+
+from .servers import Cluster, Node, Raftkv, run
 
 # The requests that a connection sends in turn. clients/redis.go defines them.
 MIXES = ["SET", "SET GET", "MULTI", "SET GET MULTI", "EVALSHA", "SET GET EVALSHA"]
@@ -43,7 +45,7 @@ class Redis(Cluster):
     def __init__(self, binary):
         if not binary:
             raise Failed("redis-server is not in PATH: install Redis")
-        port = free_ports()
+        port = free_port_block()
         node = Node("redis", port, [binary, "--bind", "127.0.0.1", "--port", str(port), "--save", ""])
         node.command += ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(node.dir)]
         super().__init__([node])

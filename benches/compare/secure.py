@@ -7,7 +7,9 @@ import secrets
 import shutil
 import ssl
 
-from .servers import HOME, Etcd, Failed, Raftkv, run
+from support.members import Failed
+
+from .servers import HOME, Etcd, Raftkv, run
 
 USER, PREFIX = "bench", "_bench/"
 
@@ -38,7 +40,7 @@ class SecureRaftkv(Raftkv):
         self.files.ca.write_text(run(binary, "cert", "ca", "--secret-file", self.secret))
         for node in self.nodes:
             node.command += ["--secret-file", str(self.secret)]
-            node.context = ssl.create_default_context(cafile=self.files.ca)
+            node.tls = ssl.create_default_context(cafile=self.files.ca)
 
     def start_ready(self):
         self.start()
@@ -83,7 +85,7 @@ class SecureEtcd(Etcd):
         for node in self.nodes:
             node.command += [f"--cert-file={cert}", f"--key-file={key}", "--peer-client-cert-auth"]
             node.command += [f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={self.files.ca}"]
-            node.context = ssl.create_default_context(cafile=self.files.ca)
+            node.tls = ssl.create_default_context(cafile=self.files.ca)
 
     def start_ready(self):
         super().start_ready()

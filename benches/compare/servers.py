@@ -3,33 +3,25 @@ their leader, and reads their costs from the kernel and from their metrics. Thei
 target/bench/."""
 
 import base64
-import contextlib
-import http.client
 import json
 import os
-import re
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
 import time
 import urllib.request
 from pathlib import Path
 
+from support.members import Failed, Member, free_port_block, wait_for
+
 HOME = Path("target/bench")
-READY_SECONDS = 120
 # Servers are idle if they use less than this share of a CPU for this time.
 IDLE_SHARE = 0.15
 IDLE_SECONDS = 0.5
 # The distance from a node's client port to its peer port, and to the one behind a proxy.
 PEER_PORT_OFFSET = 50
 PROXIED_PORT_OFFSET = 75
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
-
-
-class Failed(Exception):
-    """A measurement failed. The text is one line for the operator."""
 
 
 class Cluster:
@@ -67,7 +59,7 @@ class Cluster:
         if not indexes:
             for node in self.nodes:
                 shutil.rmtree(node.dir, ignore_errors=True)
-                node.dir.with_suffix(".log").unlink(missing_ok=True)
+                node.log.unlink(missing_ok=True)
         for index in indexes or range(len(self.nodes)):
             self.nodes[index].start()
 
@@ -80,12 +72,7 @@ class Cluster:
         return self
 
     def wait_ready(self, node):
-        def ready():
-            if node.has_exited():
-                raise Failed(f"{node.name} has exited: {node.last_log_line()}")
-            return self.is_ready(node)
-
-        wait_for(f"{node.name} is ready", ready)
+        node.wait_for(f"{node.name} is ready", lambda: self.is_ready(node))
 
     def wait_idle(self):
         """Waits until the work after a bulk load is done, for example snapshots."""
@@ -100,11 +87,11 @@ class Cluster:
     def stop(self):
         """Kills the nodes and deletes their data. A graceful shutdown of etcd takes seconds."""
         for node in self.nodes:
-            node.end(signal.SIGKILL)
+            node.stop()
         for node in self.nodes:
             shutil.rmtree(node.dir, ignore_errors=True)
         if self.proxy:
-            self.proxy.end()
+            self.proxy.stop(signal.SIGTERM)
 
     def leader(self):
         """Returns the leader when all running nodes agree on it."""
@@ -146,7 +133,7 @@ class Raftkv(Cluster):
     name = program = "raftkv"
 
     def __init__(self, binary, count, node_prefix=name):
-        port = free_ports()
+        port = free_port_block()
         ids = range(1, count + 1)
         endpoints = ",".join(f"{self.scheme}://127.0.0.1:{port + id}" for id in ids)
         peers = ",".join(f"{self.scheme}://127.0.0.1:{port + PEER_PORT_OFFSET + id}" for id in ids)
@@ -173,7 +160,7 @@ class Raftkv(Cluster):
         return sum(member["votes"] for member in members)
 
     def is_ready(self, node):
-        return node.request("/readyz")[0] == 200
+        return node.is_ready()
 
     def status(self, node):
         return json.loads(node.request("/status")[1])
@@ -226,7 +213,7 @@ class Etcd(Cluster):
     name = program = "etcd"
 
     def __init__(self, binary, count, node_prefix=name):
-        port = free_ports()
+        port = free_port_block()
         peer_port = port + PEER_PORT_OFFSET
         members = ",".join(f"n{id}={self.scheme}://127.0.0.1:{peer_port + id}" for id in range(1, count + 1))
         nodes = []
@@ -306,7 +293,7 @@ class Echo(Cluster):
     name, program = "echo", "baselines"
 
     def __init__(self, binary, _count=1):
-        port = free_ports()
+        port = free_port_block()
         super().__init__([Node("echo", port, [binary, "echo", f"127.0.0.1:{port}"])])
 
     def load_flags(self, clients):
@@ -328,7 +315,7 @@ class ApiServer:
     TOKEN = "token"
 
     def __init__(self, binary, cluster):
-        self.node = Node("kube-apiserver", free_ports(), [])
+        self.node = Node("kube-apiserver", free_port_block(), [])
         home = self.node.dir
         shutil.rmtree(home, ignore_errors=True)
         home.mkdir(parents=True)
@@ -369,82 +356,18 @@ class ApiServer:
         return self
 
     def stop(self):
-        self.node.end(signal.SIGKILL)
+        self.node.stop()
 
 
-class Node:
-    """A server process, its data directory, and its log file next to that."""
+class Node(Member):
+    """A server with its data directory in HOME, and its log file next to that."""
 
     def __init__(self, name, port, command):
-        self.name, self.port, self.command = name, port, command
         self.dir = HOME / name
-        self.process = None
-        # For a server with TLS: an SSL context. For one with authentication: a token.
-        self.context = self.token = None
-
-    def start(self):
-        self.dir.parent.mkdir(parents=True, exist_ok=True)
-        with open(self.dir.with_suffix(".log"), "ab") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def end(self, signal_number=signal.SIGTERM):
-        if self.process:
-            self.process.send_signal(signal_number)
-            self.process.wait()
-            self.process = None
-
-    def is_running(self):
-        return self.process is not None
-
-    def has_exited(self):
-        """Returns whether the process has ended by itself."""
-        return self.process.poll() is not None
-
-    def last_log_line(self):
-        lines = self.dir.with_suffix(".log").read_text().splitlines()
-        return lines[-1] if lines else "its log is empty"
-
-    def cpu_seconds(self):
-        """Returns user and system time."""
-        # The name, the second field, is in parentheses and can contain spaces. The times are fields
-        # 14 and 15.
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
-
-    def context_switches(self):
-        """Returns how often the threads that exist now have left a CPU."""
-        total = 0
-        for status in Path(f"/proc/{self.process.pid}/task").glob("*/status"):
-            with contextlib.suppress(OSError):  # The thread has just ended.
-                total += sum(map(int, re.findall(r"ctxt_switches:\s+(\d+)", status.read_text())))
-        return total
-
-    def memory_bytes(self, field):
-        """Returns the current memory for `VmRSS`, and the peak for `VmHWM`."""
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(re.search(rf"^{field}:\s+(\d+) kB", status, re.M)[1]) * 1024
+        super().__init__(name, port, command, self.dir.with_suffix(".log"))
 
     def disk_bytes(self):
         return sum(path.stat().st_blocks * 512 for path in self.dir.rglob("*") if path.is_file())
-
-    def metric(self, name):
-        text = self.request("/metrics")[1].decode()
-        return float(re.search(rf"^{name} (\S+)$", text, re.M)[1])
-
-    def request(self, path, body=None, method=None, timeout=5):
-        """Returns status and body of the response. Raises OSError or HTTPException if there is
-        none."""
-        if self.context:
-            connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=timeout, context=self.context)
-        else:
-            connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=timeout)
-        try:
-            headers = {"Authorization": self.token} if self.token else {}
-            connection.request(method or ("GET" if body is None else "POST"), path, body, headers)
-            response = connection.getresponse()
-            return response.status, response.read()
-        finally:
-            connection.close()
 
 
 def run(*arguments, env=None):
@@ -454,36 +377,6 @@ def run(*arguments, env=None):
     if done.returncode != 0:
         raise Failed(f"{' '.join(command)}: {done.stderr.strip()}")
     return done.stdout
-
-
-def wait_for(what, condition, seconds=READY_SECONDS, pause=0.01):
-    """Calls `condition` until it returns a true value, and returns that."""
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        try:
-            result = condition()
-        except (OSError, http.client.HTTPException, ValueError, KeyError):
-            result = None
-        if result:
-            return result
-        time.sleep(pause)
-    raise Failed(f"timed out after {seconds} s: {what}")
-
-
-def free_ports():
-    """Returns the first of 100 consecutive free ports. They are below the ephemeral port range."""
-    blocks = range(10_000, 32_000, 100)
-    first = os.getpid() % len(blocks)
-    for base in [*blocks[first:], *blocks[:first]]:
-        try:
-            for port in range(base, base + 100):
-                with socket.socket() as listener:
-                    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                    listener.bind(("127.0.0.1", port))
-            return base
-        except OSError:
-            continue
-    raise Failed("no 100 consecutive ports are free")
 
 
 def written_bytes():

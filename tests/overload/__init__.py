@@ -8,7 +8,3 @@
 
 Meanwhile, `honest` checks a user's requests, and `limit` measures each `member`.
 """
-
-
-class Failed(Exception):
-    """The member violated the property, or the test could not check it."""

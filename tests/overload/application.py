@@ -12,7 +12,9 @@ import signal
 import threading
 import time
 
-from . import Failed, sessions
+from support.members import Failed
+
+from . import sessions
 from .honest import PAUSE_SECONDS, Http, Redis, Unavailable, Watch, redis_error
 from .member import DEADLINE_SECONDS, connect
 from .mix import Group, Pace, Request

@@ -6,8 +6,9 @@ import threading
 import time
 from enum import Enum
 
-from . import Failed
-from .member import CONNECTION_ERRORS, DEADLINE_SECONDS, PASSWORD, connect, connect_http
+from support.members import CONNECTION_ERRORS, Failed
+
+from .member import DEADLINE_SECONDS, PASSWORD, connect, connect_http
 from .requests import LARGE_BYTES, redis_command
 
 PAUSE_SECONDS = 0.1

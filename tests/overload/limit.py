@@ -12,6 +12,8 @@ import time
 from functools import partial
 from pathlib import Path
 
+from support.members import memory_fields
+
 MIB = 1 << 20
 LIMIT_BYTES = 256 * MIB
 CGROUPS = Path("/sys/fs/cgroup")
@@ -114,10 +116,9 @@ class NoCgroup:
         if time.monotonic() >= self.next_listing:
             socket_bytes = accepted_socket_bytes(ports)
             self.next_listing = time.monotonic() + self.LISTING_SECONDS
-        # The lines disappear when the process exits.
-        status = Path(f"/proc/{pid}/status").read_text()
-        sizes = re.findall(r"(?:RssAnon|RssShmem|VmPTE):\s*(\d+) kB", status)
-        return sum(map(int, sizes)) << 10, socket_bytes
+        # The fields disappear when the process exits.
+        fields = memory_fields(pid)
+        return sum(fields.get(name, 0) for name in ("RssAnon", "RssShmem", "VmPTE")), socket_bytes
 
     def has_killed(self):
         return False

@@ -9,8 +9,9 @@ import ssl
 import struct
 import time
 
-from . import Failed, sessions
-from .member import HOST
+from support.members import HOST, Failed
+
+from . import sessions
 from .mix import Pace, Protocol, Quirk
 
 # Each connection takes one turn per tick, unless the process is too busy.

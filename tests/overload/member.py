@@ -1,9 +1,7 @@
 """Starts real members with users and values, and records the peak of their memory."""
 
-import contextlib
 import http.client
 import json
-import re
 import socket
 import ssl
 import subprocess
@@ -13,12 +11,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import Failed
+from support.members import CONNECTION_ERRORS, HOST, Failed, Member, free_ports
+
 from .limit import LIMIT_BYTES, MIB
 from .mix import Security
 from .requests import LARGE_BYTES, LARGE_VALUE
 
-HOST = "127.0.0.1"
 PASSWORD = "overload-password"
 
 # Generous, because CI runs a debug build on two busy cores. It is below the 75 s after which the
@@ -29,8 +27,6 @@ SAMPLE_SECONDS = 0.01
 
 # The rest of the quota is for the clients' writes.
 FULL_SHARE = 0.8
-
-CONNECTION_ERRORS = (OSError, http.client.HTTPException)
 
 
 @dataclass(frozen=True)
@@ -57,12 +53,6 @@ def connect_http(port, tls):
     connection.auto_open = False
     connection.sock = connect(port, tls)
     return connection
-
-
-def free_ports(count):
-    with contextlib.ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server((HOST, 0))) for _ in range(count)]
-        return [listener.getsockname()[1] for listener in listeners]
 
 
 @dataclass(frozen=True)
@@ -107,29 +97,35 @@ def start_members(setup, seed, count, security, directory):
         root_tls = endpoint.tls_context()
         if root_tls:
             root_tls.load_cert_chain(directory / "root.crt", directory / "root.key")
-        limit = setup.new_limit()
-        with open(setup.log_path(seed, member_id), "wb") as log:
-            process = subprocess.Popen(limit.wrap(command), stdout=log, stderr=log)
-        yield Member(member_id, process, limit, endpoint, root_tls)
+        log = setup.log_path(seed, member_id)
+        log.unlink(missing_ok=True)
+        member = LimitedMember(member_id, command, log, setup.new_limit(), endpoint, root_tls)
+        member.start()
+        yield member
 
 
-class Member:
-    def __init__(self, member_id, process, limit, endpoint, root_tls):
+class LimitedMember(Member):
+    """A member under a memory limit. With TLS, its own requests use the certificate of root."""
+
+    def __init__(self, member_id, command, log, limit, endpoint, root_tls):
+        super().__init__(f"member {member_id}", endpoint.http_port, limit.wrap(command), log)
         self.id = member_id
-        self.process = process
         self.limit = limit
         self.endpoint = endpoint
-        self.root_tls = root_tls
+        self.tls = root_tls
         self.peak_bytes = 0
         self.socket_bytes_at_peak = 0
         self.failure = None
         self.watchdog = threading.Thread(target=self.watch, daemon=True)
+
+    def start(self):
+        super().start()
         self.watchdog.start()
 
     def watch(self):
         """Records the peak, and why the member ended."""
         ports = (self.endpoint.http_port, self.endpoint.redis_port)
-        while self.process.poll() is None:
+        while not self.has_exited():
             process_bytes, socket_bytes = self.limit.used_bytes(self.process.pid, ports)
             if process_bytes + socket_bytes > self.peak_bytes:
                 self.peak_bytes = process_bytes + socket_bytes
@@ -144,19 +140,20 @@ class Member:
     def check(self):
         if self.limit.has_killed():
             self.peak_bytes = max(self.peak_bytes, LIMIT_BYTES)
-            raise Failed(f"member {self.id} ran out of memory, and the kernel killed it")
+            raise Failed(f"{self.name} ran out of memory, and the kernel killed it")
         if self.failure or not self.watchdog.is_alive():
-            raise Failed(f"member {self.id} {self.failure or 'could not be measured'}")
+            raise Failed(f"{self.name} {self.failure or 'could not be measured'}")
 
     def stop(self):
+        # The watchdog reads /proc/PID, so it must end before the process is reaped.
         self.process.kill()
         self.watchdog.join()
-        self.process.wait()
+        super().stop()
         self.limit.remove()
 
     def __str__(self):
         return (
-            f"member {self.id}: peak of {self.peak_bytes / MIB:.0f} MiB, "
+            f"{self.name}: peak of {self.peak_bytes / MIB:.0f} MiB, "
             f"with {self.socket_bytes_at_peak / MIB:.0f} MiB in sockets"
         )
 
@@ -164,30 +161,20 @@ class Member:
         """Returns the body of a successful response. It retries while the member is unavailable."""
         if isinstance(body, dict):
             body = json.dumps(body)
-        port = self.endpoint.http_port
         deadline = time.monotonic() + DEADLINE_SECONDS
         while time.monotonic() < deadline:
             self.check()
             try:
-                with contextlib.closing(connect_http(port, self.root_tls)) as connection:
-                    connection.request(method, path, body)
-                    response = connection.getresponse()
-                    content = response.read().decode()
-                if response.status < 300:
-                    return content
-                problem = f"{response.status} {content}"
-                if response.status not in (503, 504):
+                status, content = self.request(path, body, method, DEADLINE_SECONDS)
+                if status < 300:
+                    return content.decode()
+                problem = f"{status} {content.decode()}"
+                if status not in (503, 504):
                     break
             except CONNECTION_ERRORS as error:
                 problem = repr(error)
             time.sleep(POLL_SECONDS)
         raise Failed(f"{method} {path} failed: {problem}")
-
-    def metric(self, name):
-        samples = re.findall(rf"^{name}\b.* (\S+)$", self.call("GET", "/metrics"), re.MULTILINE)
-        if not samples:
-            raise Failed(f"the member has no metric {name}")
-        return sum(map(float, samples))
 
     def fill(self, is_full):
         self.call("PUT", "/v1/kv/data/small", b"small")
@@ -211,7 +198,7 @@ class Member:
             self.call("POST", "/v1/users", {"name": user, "password": PASSWORD})
             self.call("PUT", f"/v1/users/{user}/roles/app")
         # A member with a secret starts with authentication on.
-        if not self.root_tls:
+        if not self.tls:
             self.call("POST", "/v1/users", {"name": "root", "password": PASSWORD})
             self.call("PUT", "/v1/users/root/roles/root")
             self.call("PUT", "/v1/auth", {"enabled": True})

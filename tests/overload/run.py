@@ -5,7 +5,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from . import Failed
+from support.members import Failed
+
 from .application import Application
 from .honest import Client, Http, Kind, Redis, Watch
 from .limit import LIMIT_BYTES, MIB
