@@ -136,7 +136,7 @@ impl Write for Stderr {
 
 /// Returns the filter in `RUST_LOG`, or else one for `level`.
 fn filter(level: Level) -> Result<Targets, String> {
-    let advice = "use a level (error, warn, info, debug, trace) or a list like info,raftkv_log=debug";
+    let advice = "use a level (error, warn, info, debug, trace) or a list like info,raftkv_node=debug";
     let invalid = |text: &str, why: &str| format!("RUST_LOG {text:?}: {why}; {advice}");
     match env::var("RUST_LOG") {
         Ok(text) if !text.trim().is_empty() => text.parse::<Targets>().map_err(|why| invalid(&text, &why.to_string())),

@@ -230,7 +230,7 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
-      - run: cargo package --locked --package raftkv-base --package raftkv-memory-budget --package raftkv-tls --package raftkv-net --package raftkv-log
+      - run: cargo package --locked --package=raftkv-{base,memory-budget,tls,net,cluster,channels,wal,transport,node,log}
 
   latest-clippy:
     runs-on: ubuntu-24.04

@@ -7,8 +7,9 @@ use std::path::Path;
 #[test]
 fn simulated_code_has_only_biased_selects() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut paths =
-        Vec::from(["crates/backup", "crates/store", "crates/log", "tests/simulation"].map(|path| root.join(path)));
+    let crates = ["backup", "channels", "log", "node", "store", "support/cluster", "transport", "wal"];
+    let mut paths = Vec::from(crates.map(|name| root.join("crates").join(name)));
+    paths.push(root.join("tests/simulation"));
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));

@@ -20,12 +20,11 @@ pub fn count_exempt(name: &'static str) {
     raftkv_base::rare_paths::count_reached(name);
 }
 
-/// Returns a count of 0 for each call of `count_reached` in the log, the store and the simulation.
+/// Returns a count of 0 for each call of `count_reached` in the crates and in the simulation.
 pub fn counted_branches() -> Counts {
     let mut counts = Counts::new();
     let simulation = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut paths =
-        Vec::from([".", "../../crates/log/src", "../../crates/store/src"].map(|path| simulation.join(path)));
+    let mut paths = vec![simulation.to_owned(), simulation.join("../../crates")];
     while let Some(path) = paths.pop() {
         if path.is_dir() {
             let entries = fs::read_dir(path).expect("the source is readable");

@@ -9,7 +9,7 @@ Durations look like 100ms, 5s or 1h30m. Sizes look like 65536, 64KiB or 1.5GiB. 
 Environment:
   Each flag has a variable: RAFTKV_ELECTION_TICKS=20 means --election-ticks 20. A flag overrides its variable,
   which overrides --config.
-  RUST_LOG selects what is logged: info, debug, or for example warn,raftkv_log=debug.
+  RUST_LOG selects what is logged: info, debug, or for example warn,raftkv_node=debug.
 
 Examples:
   Start one member:
