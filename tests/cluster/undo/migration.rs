@@ -115,6 +115,9 @@ fn generated_states_move_from_etcd_and_back() {
     let directory = tempfile::tempdir().unwrap();
     let is_3_4 = stdout_of(command("etcd").arg("--version")).contains("Version: 3.4");
     let etcdutl = if is_3_4 { "etcdctl" } else { "etcdutl" };
+    if !require_program(etcdutl) {
+        return;
+    }
     let mut python = command("python3");
     python.arg(root().join("tests/compatibility/round_trip.py")).args([env!("CARGO_BIN_EXE_raftkv"), "etcd", etcdutl]);
     stdout_of(
