@@ -19,8 +19,10 @@ use tempfile::TempDir;
 /// Far longer than any step takes, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The pause between two polls of one member.
+/// The first pause between two polls of one member.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
+/// The pause grows up to this. A status costs a member 2 ms, which adds up in a long wait.
+const POLL_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Polls until `condition` returns a value. Panics with `what` at the deadline.
 pub fn wait_for<T>(what: &str, condition: impl FnMut() -> Option<T>) -> T {
@@ -38,14 +40,15 @@ fn wait_for_members<T>(members: usize, what: &str, condition: impl FnMut() -> Op
     poll(POLL_PAUSE * members as u32, || what.to_owned(), condition)
 }
 
-fn poll<T>(pause: Duration, what: impl Fn() -> String, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + DEADLINE;
+fn poll<T>(first_pause: Duration, what: impl Fn() -> String, mut condition: impl FnMut() -> Option<T>) -> T {
+    let began = Instant::now();
     loop {
         if let Some(found) = condition() {
             return found;
         }
-        assert!(Instant::now() < deadline, "timed out: {}", what());
-        std::thread::sleep(pause);
+        let waited = began.elapsed();
+        assert!(waited < DEADLINE, "timed out: {}", what());
+        std::thread::sleep((waited / 10).min(POLL_PAUSE_MAX).max(first_pause));
     }
 }
 
