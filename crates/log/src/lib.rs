@@ -90,9 +90,9 @@
 //! # How it works
 //!
 //! ```text
-//!     service ──proposals──▶ node ⇄ transport ⇄ other members
-//!        ▲                    │ ▲
-//!        └─────commits────────┘ └──▶ wal
+//!     service ──propose channel──▶ node ⇄ transport ⇄ other members
+//!        ▲                          │ ▲
+//!        └─────commit channel───────┘ └──▶ wal
 //! ```
 //!
 //! 1. A proposal carries a command and a channel for its result. The node assigns it a request ID.
@@ -103,14 +103,14 @@
 //! 3. The entry is committed once a majority has synced it. Every member passes it to the state
 //!    machine in log order, and the member that received the write returns the result.
 //!
-//! `ARCHITECTURE.md` in the repository follows a write through the code.
+//! The node, the WAL, the transport and the channels each have a crate. This one connects them, and
+//! is the only one that you need. `ARCHITECTURE.md` in the repository follows a write through them.
 //!
 //! # Testing
 //!
 //! The feature `testing` adds `TestCluster`, which runs members in memory, and can crash, isolate,
 //! wipe and add them. It fails the test if a snapshot is broken or `apply` is not deterministic.
-//! The feature also exposes the internal modules to raftkv's simulation. Those are not part of the
-//! supported interface.
+//! A debug build has it without the feature, but `cargo test --release` does not.
 
 // A debug build exports private parts to the tests, so these lints run only in a release build.
 #![cfg_attr(
