@@ -6,7 +6,7 @@
 //! The modules have the rest of what a member knows about its cluster: the [`discovery`] reports,
 //! the shared [`settings`], the [`status`] and the [`metrics`].
 
-#![warn(clippy::disallowed_types)]
+#![warn(missing_docs, clippy::disallowed_types)]
 
 // This crate has the check, so that cargo stops before it compiles the store.
 #[cfg(not(target_pointer_width = "64"))]
@@ -221,6 +221,7 @@ impl PeerUrl {
         self.port
     }
 
+    /// Returns this URL with another port.
     pub fn with_port(&self, port: u16) -> Self {
         PeerUrl { port, ..self.clone() }
     }
@@ -363,6 +364,7 @@ pub struct Process {
     pub directory_id: u64,
     /// Increases with each start on that directory.
     pub boot: u64,
+    /// What the process says about itself.
     #[serde(flatten)]
     pub profile: Profile,
 }

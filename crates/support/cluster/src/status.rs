@@ -80,6 +80,7 @@ pub enum FindingKind {
 }
 
 impl FindingKind {
+    /// All kinds.
     pub const ALL: [Self; 4] = [Self::Log, Self::State, Self::Memory, Self::File];
 
     /// Returns the name in JSON and in the metrics.
