@@ -13,7 +13,7 @@ use raftkv_cluster::{ClusterId, LogPosition};
 use tokio::sync::oneshot;
 
 use crate::Node;
-use crate::formats::call::{Call, call_all, to_json};
+use crate::formats::call::{Call, ask_positions, to_json};
 use crate::timer::ticks;
 
 /// How long to wait for the positions. A member that does not respond is left out.
@@ -133,7 +133,7 @@ impl<A: Send + 'static> Node<A> {
     pub(crate) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
         let mut positions = Positions::from([(self.settings.id, self.position())]);
         let connected = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| peer.id));
-        let responses = call_all::<Position>(&*self.peers, &connected, to_json(&Call::Position), POSITION_TIMEOUT);
+        let responses = ask_positions(&*self.peers, &connected, POSITION_TIMEOUT);
         tokio::spawn(async move {
             positions.extend(responses.await);
             channel::respond(reply, positions);

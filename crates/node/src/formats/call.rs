@@ -2,12 +2,11 @@
 //!
 //! The transport carries a call and its response as opaque bytes. `messages` serves the calls.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_cluster::status::Positions;
 use raftkv_transport::Peers;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -33,13 +32,9 @@ pub fn to_json(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).expect("calls and their responses are serializable").into()
 }
 
-/// Calls these members in parallel, and returns the valid responses that arrive within `limit`.
-pub fn call_all<T: DeserializeOwned>(
-    peers: &dyn Peers,
-    members: &[u64],
-    call: Bytes,
-    limit: Duration,
-) -> impl Future<Output = BTreeMap<u64, T>> + use<T> {
+/// Asks these members for their positions in parallel. Returns those that arrive within `limit`.
+pub fn ask_positions(peers: &dyn Peers, members: &[u64], limit: Duration) -> impl Future<Output = Positions> + use<> {
+    let call = to_json(&Call::Position);
     let mut requests = Vec::new();
     for &id in members {
         let response = timeout(limit, peers.call(id, call.clone()));
@@ -47,7 +42,7 @@ pub fn call_all<T: DeserializeOwned>(
     }
 
     async move {
-        let mut responses = BTreeMap::new();
+        let mut responses = Positions::new();
         for (id, request) in requests {
             // The three results are those of the task, the timeout and the call.
             if let Ok(Ok(Ok(body))) = request.await

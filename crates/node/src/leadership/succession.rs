@@ -57,11 +57,11 @@ pub struct Succession {
     last_leader: u64,
     /// Whether that leader was still reachable when its leadership ended, or during the election.
     was_reachable: bool,
-    backoffs: BTreeMap<u64, Backoff>,
+    backoffs: BTreeMap<u64, BackoffPeriod>,
 }
 
 /// The last period for which a member was passed over.
-struct Backoff {
+struct BackoffPeriod {
     timeouts: u64,
     until: u64,
 }
@@ -213,7 +213,7 @@ impl Succession {
         if core.is_leader() {
             info!("member {member} {reason}, and is passed over for {timeouts} election timeouts");
         }
-        self.backoffs.insert(member, Backoff { timeouts, until: now + timeouts * table.timeout_ticks() });
+        self.backoffs.insert(member, BackoffPeriod { timeouts, until: now + timeouts * table.timeout_ticks() });
     }
 
     /// Whether this member has found its own disk slow.
