@@ -35,9 +35,9 @@ pub struct Name {
     pub timeline: TimelineId,
     /// The checksum, if it is part of the name. Only the names of archive files can have it.
     pub checksum: Option<Checksum>,
-    /// Whether this scheduled backup is outside the directory of its hour, where version 0.2 wrote
-    /// it. The paths of that version's archive files do not parse, so no listing has them.
-    pub is_from_0_2: bool,
+    /// Whether this scheduled backup is outside the directory of its hour. Version 0.2 wrote it
+    /// there, or a copy has lost its subdirectories. Archive files are never read from there.
+    pub is_at_top_level: bool,
 }
 
 /// What a file contains. Retention leaves manual backups alone.
@@ -79,7 +79,7 @@ impl Name {
             is_encrypted: false,
             timeline: TimelineId::default(),
             checksum: None,
-            is_from_0_2: false,
+            is_at_top_level: false,
         }
     }
 
@@ -125,7 +125,7 @@ impl Name {
     pub fn parse(path: &str) -> Option<Self> {
         let file_name = path.rsplit('/').next()?;
         let mut name = Name::parse_file_name(file_name)?;
-        name.is_from_0_2 = file_name == path && matches!(name.kind, Kind::Scheduled { .. });
+        name.is_at_top_level = file_name == path && matches!(name.kind, Kind::Scheduled { .. });
         if name.to_string() == path { Some(name) } else { None }
     }
 
@@ -157,7 +157,7 @@ impl Name {
             is_encrypted: extension.ends_with(".age"),
             timeline: timeline.parse().ok()?,
             checksum: hashes.get(2).and_then(|field| Checksum::parse(field)),
-            is_from_0_2: false,
+            is_at_top_level: false,
         };
         // This rejects everything that the parser above has tolerated, such as a wrong extension.
         if name.file_name() == file_name { Some(name) } else { None }
@@ -204,8 +204,8 @@ fn parse_time(field: &str) -> Option<Time> {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, checksum, is_from_0_2 } = self;
-        if *kind != Kind::Manual && !is_from_0_2 {
+        let Name { cluster_id, time, index, revision, kind, is_encrypted, timeline, checksum, is_at_top_level } = self;
+        if *kind != Kind::Manual && !is_at_top_level {
             write!(f, "{}Z/", hour_prefix(*cluster_id, *time))?;
         }
         write!(f, "raftkv-{cluster_id}-{}", format_time(*time))?;
@@ -255,7 +255,7 @@ mod tests {
     fn only_full_backups_of_0_2_are_listed() {
         let start = "raftkv-5f0c2a9be1d34c77-20260301T140000.250Z-i5120-r4711";
         let [backup, archive] = ["-00000000000000aa.backup", "-00000000000000aa-00000000000000bb.archive"];
-        for (directory, end, is_from_0_2) in [
+        for (directory, end, is_at_top_level) in [
             ("raftkv-5f0c2a9be1d34c77-20260301T14Z/", backup, Some(false)),
             ("raftkv-5f0c2a9be1d34c77-20260301T14Z/", archive, Some(false)),
             ("raftkv-5f0c2a9be1d34c77-20260301T15Z/", archive, None),
@@ -265,7 +265,7 @@ mod tests {
             ("raftkv-5f0c2a9be1d34c77-20260301T14/", archive, None),
         ] {
             let path = format!("{directory}{start}{end}");
-            assert_eq!(Name::parse(&path).map(|name| name.is_from_0_2), is_from_0_2, "{path}");
+            assert_eq!(Name::parse(&path).map(|name| name.is_at_top_level), is_at_top_level, "{path}");
         }
     }
 }

@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::segment::Segment;
-use crate::{ARCHIVE_OF_0_2, Damage, Kind, Listing, Name, RestorePoint};
+use crate::{Damage, Kind, Listing, Name, RestorePoint, explain_flat_target};
 
 /// The replicated [`Record`](crate::Record) is in the log and in every snapshot, so it has at most
 /// this many gaps.
@@ -226,6 +226,6 @@ fn gap_between(listing: &Listing, after: Option<RestorePoint>, until: Option<Res
     {
         return Gap { after, until, reason: format!("{} {damage}", segment.first) };
     }
-    let reason = if listing.is_from_0_2() { ARCHIVE_OF_0_2 } else { FILES_MISSING };
-    Gap { after, until, reason: reason.to_owned() }
+    let reason = if listing.is_flat() { explain_flat_target() } else { FILES_MISSING.to_owned() };
+    Gap { after, until, reason }
 }

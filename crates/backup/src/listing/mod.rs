@@ -126,9 +126,9 @@ impl Listing {
         self.backup_names().filter(|name| name.kind != Kind::Manual)
     }
 
-    /// Whether version 0.2 wrote the scheduled backups. Their archive files are not listed.
-    pub(super) fn is_from_0_2(&self) -> bool {
-        self.scheduled_backups().next_back().is_some_and(|name| name.is_from_0_2)
+    /// Whether the scheduled backups are at the top level, where no archive file is listed.
+    pub(super) fn is_flat(&self) -> bool {
+        self.scheduled_backups().next_back().is_some_and(|name| name.is_at_top_level)
     }
 
     /// Returns the usable backups of the schedule from the backup `oldest` on, or all of them.

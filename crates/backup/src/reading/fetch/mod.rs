@@ -27,7 +27,7 @@ use crate::listing::segment::Segment;
 use crate::storage::bucket::Bucket;
 use crate::storage::location::Location;
 use crate::storage::target::Target;
-use crate::{ARCHIVE_OF_0_2, Error, ListedFile, TimelineId};
+use crate::{Error, ListedFile, TimelineId, explain_flat_target};
 
 /// What to fetch from a location, and how.
 pub struct Fetch<'a> {
@@ -205,7 +205,7 @@ impl Fetch<'_> {
         Ok(LocalBackup {
             file,
             name: Some(base),
-            is_from_flat_target: catalog.listing.is_from_0_2(),
+            is_from_flat_target: catalog.listing.is_flat(),
             archives,
             until: self.until,
             identities: self.identities.clone(),
@@ -274,7 +274,7 @@ impl Fetch<'_> {
         };
         self.check_nothing_missing(catalog, base).await?;
         let why = match later.iter().find(|name| name.kind != Kind::Manual) {
-            _ if listing.is_from_0_2() => ARCHIVE_OF_0_2.to_owned(),
+            _ if listing.is_flat() => explain_flat_target(),
             Some(&next) => self.explain_gap(catalog, next).await?,
             None => "no later change is archived, so omit the moment for the newest state".to_owned(),
         };
