@@ -165,8 +165,7 @@ impl Name {
 
     /// Returns the name without its directory.
     pub(crate) fn file_name(&self) -> String {
-        let path = self.to_string();
-        path.split_once('/').map_or(path.as_str(), |(_, file_name)| file_name).to_owned()
+        Name { is_at_top_level: true, ..*self }.to_string()
     }
 
     /// Parses the end of a file's URL.
