@@ -9,9 +9,9 @@
 //! - The [`Record`] is the replicated status of the scheduled backups.
 //! - A *timeline* is one history of a cluster. A clone or a rollback starts another.
 //!
-//! The crate sees the store only through [`raftkv_store::backup`]. The schedule reads only the log's
-//! [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`], and a
-//! disaster recovery also queries the former peers.
+//! The crate sees the store only through [`raftkv_store::backup`]. The schedule reads only the
+//! log's [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`],
+//! and a disaster recovery also queries the former peers.
 //!
 //! ```text
 //! writing/   the schedule, its retention and its status

@@ -81,7 +81,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Returns the approximate memory usage of the state. It is called after each entry.
     ///
-    /// A member cannot join if its cap for [`QUOTA_BYTES`](raftkv_cluster::settings::QUOTA_BYTES) is lower.
+    /// A member cannot join if its cap for [`QUOTA_BYTES`](raftkv_cluster::settings::QUOTA_BYTES)
+    /// is lower.
     fn size_bytes(&self) -> u64 {
         0
     }

@@ -1,7 +1,7 @@
 //! Executes script commands in a simulated cluster.
 //!
-//! `crates/tools/demo-language` lists all commands, and parses those that `raftkv demo` has, too. This
-//! file parses the others.
+//! `crates/tools/demo-language` lists all commands, and parses those that `raftkv demo` has, too.
+//! This file parses the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

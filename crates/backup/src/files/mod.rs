@@ -1,7 +1,7 @@
 //! How the files in a target are named and identified.
 //!
-//! A `name` says what a file holds, and includes its `timeline_id`. `file` is a file with its markers,
-//! one of which is its `checksum`.
+//! A `name` says what a file holds, and includes its `timeline_id`. `file` is a file with its
+//! markers, one of which is its `checksum`.
 
 pub mod checksum;
 pub mod file;

@@ -1,8 +1,8 @@
 //! What is in the files.
 //!
-//! `archive` is the format of archive files, and `encryption` wraps any file in the age format. `bolt`
-//! is etcd's database format, and `etcd_snapshot` etcd's state in it. `etcd_directory` finds such
-//! files.
+//! `archive` is the format of archive files, and `encryption` wraps any file in the age format.
+//! `bolt` is etcd's database format, and `etcd_snapshot` etcd's state in it. `etcd_directory` finds
+//! such files.
 
 pub mod archive;
 pub mod bolt;

@@ -4,8 +4,8 @@
 //! [`Catalog`] starts with the recent files, and the command extends it backward until it finds
 //! what it needs.
 //!
-//! A [timeline](crate::listing::timeline) is one history of a cluster. Its writer keeps a [`Claim`] in the
-//! target, which says where the timeline's oldest and newest files are.
+//! A [timeline](crate::listing::timeline) is one history of a cluster. Its writer keeps a [`Claim`]
+//! in the target, which says where the timeline's oldest and newest files are.
 
 use std::collections::{BTreeMap, BTreeSet};
 

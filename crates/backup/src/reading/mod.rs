@@ -1,8 +1,8 @@
 //! Finds, checks and restores backups.
 //!
 //! `catalog` chooses a cluster and a timeline, `fetch` finds the files for a moment, and `local`
-//! replays them. `restore` creates a data directory from the result, or recovers one after a disaster.
-//! `verify` checks the content of a file, and `inspect` a backup or a data directory.
+//! replays them. `restore` creates a data directory from the result, or recovers one after a
+//! disaster. `verify` checks the content of a file, and `inspect` a backup or a data directory.
 
 pub mod catalog;
 pub mod fetch;

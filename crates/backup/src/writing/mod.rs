@@ -1,7 +1,7 @@
 //! Takes the scheduled backups.
 //!
-//! `schedule` is what the leader does, with the `policy` that all voters share. `retention` selects the
-//! files that have expired. Every member has the outcome in its `status` and its `metrics`.
+//! `schedule` is what the leader does, with the `policy` that all voters share. `retention` selects
+//! the files that have expired. Every member has the outcome in its `status` and its `metrics`.
 
 pub mod metrics;
 pub mod policy;

@@ -1,7 +1,7 @@
 //! The node's own formats.
 //!
-//! `logged_change` and `notice` are the log entries other than writes. `call` and `integrity_report`
-//! are what nodes send each other besides raft's messages.
+//! `logged_change` and `notice` are the log entries other than writes. `call` and
+//! `integrity_report` are what nodes send each other besides raft's messages.
 
 pub mod call;
 pub mod integrity_report;

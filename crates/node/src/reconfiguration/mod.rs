@@ -1,8 +1,8 @@
 //! Adds, promotes, replaces and removes members.
 //!
-//! `changes` tracks each change from request to commit. The leader validates it with `decision`, and
-//! waits for a `liveness_check` or a learner's `catch_up`. `replaced` is the view of a member that was
-//! removed.
+//! `changes` tracks each change from request to commit. The leader validates it with `decision`,
+//! and waits for a `liveness_check` or a learner's `catch_up`. `replaced` is the view of a member
+//! that was removed.
 
 pub mod catch_up;
 pub mod changes;

@@ -1,5 +1,5 @@
-//! Tests of a running node with an in-memory disk, a simulated clock and fake peers. They connect it
-//! to a state machine as the replicated log does.
+//! Tests of a running node with an in-memory disk, a simulated clock and fake peers. They connect
+//! it to a state machine as the replicated log does.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 

@@ -1,7 +1,7 @@
 //! The formats of the peer protocol, without I/O.
 //!
-//! A `frame` carries a message with its `header`. A connection begins with a `handshake`, or ends in a
-//! `rejection`. `propose` encodes forwarded writes, and `versioned_report` a discovery report.
+//! A `frame` carries a message with its `header`. A connection begins with a `handshake`, or ends
+//! in a `rejection`. `propose` encodes forwarded writes, and `versioned_report` a discovery report.
 
 pub mod frame;
 pub mod handshake;

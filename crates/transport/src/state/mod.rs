@@ -1,7 +1,7 @@
 //! What the tasks of the transport share.
 //!
-//! `shared` holds all of it: the `known_peers`, the `inbound_peers`, the `tasks`, and each `peer` with
-//! its `outbox` and its `reverse_slot`.
+//! `shared` holds all of it: the `known_peers`, the `inbound_peers`, the `tasks`, and each `peer`
+//! with its `outbox` and its `reverse_slot`.
 
 pub mod inbound_peers;
 pub mod known_peers;

@@ -1,5 +1,5 @@
-//! Makes sure that this cluster is the only writer of its [timeline](crate::listing::timeline), and notices
-//! the writers of other timelines.
+//! Makes sure that this cluster is the only writer of its [timeline](crate::listing::timeline), and
+//! notices the writers of other timelines.
 //!
 //! A clone of this cluster, or this cluster before a rollback, may write to the same target. So the
 //! leader replicates a new [`Token`], and writes it to the target in a [`Claim`]. Before each

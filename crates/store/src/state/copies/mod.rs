@@ -1,7 +1,7 @@
 //! Writes the state out, and builds it again.
 //!
-//! `snapshot` is the format of a whole state, and `replay` that of the changes in the backup archive.
-//! `builder` converts the contents of another store.
+//! `snapshot` is the format of a whole state, and `replay` that of the changes in the backup
+//! archive. `builder` converts the contents of another store.
 
 pub mod builder;
 pub mod replay;

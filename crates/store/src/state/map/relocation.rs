@@ -1,4 +1,5 @@
-//! How each part of the state moves to a new allocation. `defragment.rs` runs a pass over all parts.
+//! How each part of the state moves to a new allocation. `defragment.rs` runs a pass over all
+//! parts.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;

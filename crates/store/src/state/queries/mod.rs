@@ -1,7 +1,7 @@
 //! Reads more than the current value of one key.
 //!
-//! `range` reads ranges and earlier revisions. `past` finds the revision of a time, and who has changed
-//! a key.
+//! `range` reads ranges and earlier revisions. `past` finds the revision of a time, and who has
+//! changed a key.
 
 pub mod past;
 pub mod range;
