@@ -1,7 +1,7 @@
 //! Fuzz targets for the node's core. No released binary contains them.
 //!
 //! Peers send any message at any time, the disk is slow, and the power fails. Raft must survive
-//! every message that [`admit`] accepts, and committed entries must not change.
+//! every message that `admit` accepts, and committed entries must not change.
 
 mod choices;
 

@@ -47,7 +47,7 @@ fn read(chunks: &[&[u8]]) -> (Vec<Vec<Bytes>>, Option<BadInput>) {
     (commands, None)
 }
 
-/// Returns the initial inputs of [`commands`].
+/// Returns the initial inputs of [`commands()`].
 pub fn seeds() -> Vec<Vec<u8>> {
     let command = |text: &str| {
         let words = text.split(' ').map(Frame::text).collect();

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A front end translates a request into a call on a [`Session`]. A write becomes a [`command`] in
-//! the replicated log, and the [`store`] applies it on every member. A read waits at a read barrier
+//! the replicated log, and every member applies it to its [`state`]. A read waits at a read barrier
 //! and then uses the local store.
 //!
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation

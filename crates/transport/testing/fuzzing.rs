@@ -131,7 +131,7 @@ pub fn handshake(bytes: &[u8]) {
     }
 }
 
-/// Returns seed inputs for [`frame`], [`proposals`] and [`handshake`].
+/// Returns seed inputs for [`frame()`], [`proposals`] and [`handshake`].
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     use protobuf::Message as _;
     use raft::eraftpb::{Entry, MessageType};

@@ -1,7 +1,7 @@
 //! The boundary to raft-rs, the library that implements the Raft algorithm.
 //!
 //! The library's interface is `RawNode`, but its public field `raft` also exposes the internal
-//! state and the *outbox*: the messages for the next `Ready`. [`RaftRs`] keeps the `RawNode`
+//! state and the *outbox*: the messages for the next `Ready`. `RaftRs` keeps the `RawNode`
 //! private, so only this module can reach them. It offers three things to the core:
 //!
 //! 1. The calls of `RawNode`, unchanged.

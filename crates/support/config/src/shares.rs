@@ -90,7 +90,7 @@ impl Shares {
     }
 }
 
-/// Returns the default quota, a third of the memory above [`FIXED_BYTES`]. A member holds the store
+/// Returns the default quota, a third of the memory above `FIXED_BYTES`. A member holds the store
 /// twice while it installs a snapshot.
 pub fn safe_quota_bytes(memory_bytes: u64) -> u64 {
     (memory_bytes.max(MEMORY_BYTES_MIN) - FIXED_BYTES) / 3
