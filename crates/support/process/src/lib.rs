@@ -1,5 +1,8 @@
 //! What the server and the commands need from the operating system about their own process.
 
+// On Windows, this crate's errors would hide the message in crates/support/tls/src/lib.rs.
+#![cfg(unix)]
+
 pub mod cgroup;
 mod memory_limit;
 mod open_files;
