@@ -30,7 +30,7 @@ jobs:
       - uses: actions/checkout@93cb6efe18208431cddfb8368fd83d5badbf9bfd # v5.0.1
       - run: |
           export PROPTEST_RNG_SEED="$SEED"
-          cargo test --locked --lib --test simulation
+          cargo test --locked --lib --test node --test simulation
           scripts/long-tests
 
   chaos:
