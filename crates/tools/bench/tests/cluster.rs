@@ -6,6 +6,8 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
 use std::process::{Output, Stdio};
 
 use raftkv_test_support::harness::{Cluster, binary, command, free_port, raftkv, request, wait_for};
@@ -181,4 +183,23 @@ fn open_loop_continues_after_server_restart() {
     assert!(in_flight <= 4, "{report}");
     let rejected: u64 = failures.iter().filter(|(kind, _)| kind.starts_with("status")).map(|(_, count)| count).sum();
     assert_eq!(done + in_flight + rejected, 1000, "{report}");
+}
+
+#[test]
+fn missing_load_generator_is_explained() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let alone = dir.path().join("raftkv");
+    fs::hard_link(binary(), &alone).unwrap();
+    let run = |path: &Path| {
+        let mut bench = command(alone.to_str().unwrap());
+        let output = bench.args(["bench", "--connections=1", "http://a:1", "http://b:1"]).env("PATH", path).output();
+        let Output { status, stderr, .. } = output.unwrap();
+        (status.code(), String::from_utf8(stderr).unwrap())
+    };
+
+    let (code, error) = run(dir.path());
+    assert!(code == Some(1) && error.contains("cargo install --locked --path crates/tools/bench"), "{code:?} {error}");
+    // Only the load generator compares the connections with the endpoints.
+    let (code, error) = run(Path::new(env!("CARGO_BIN_EXE_raftkv-bench")).parent().unwrap());
+    assert!(code == Some(2) && error.contains("each of the 2 endpoints"), "{code:?} {error}");
 }
