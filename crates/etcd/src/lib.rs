@@ -6,7 +6,7 @@
 //! methods.rs   the table of all methods      lease.rs        leases
 //! call.rs      runs one, in either format    lock.rs         locks and elections
 //! encoding.rs  reads and writes messages     cluster.rs      membership
-//! convert.rs   messages to and from kv       maintenance.rs  Status, HashKV, Alarm, …
+//! convert.rs   messages and store types      maintenance.rs  Status, HashKV, Alarm, …
 //! error.rs     etcd's codes and messages     auth.rs         users and roles
 //! metrics.rs   counts calls as etcd does
 //! ```

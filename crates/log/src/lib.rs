@@ -108,9 +108,9 @@
 //!
 //! # Testing
 //!
-//! The feature `testing` adds `TestCluster`, which runs members in memory, and can crash, isolate,
-//! wipe and add them. It fails the test if a snapshot is broken or `apply` is not deterministic.
-//! A debug build has it without the feature, but `cargo test --release` does not.
+//! `TestCluster` runs members in memory, and can crash, isolate, wipe and add them. It fails the
+//! test if a snapshot is broken or `apply` is not deterministic. A debug build always has it, and a
+//! release build with the feature `testing`.
 
 // A debug build exports private parts to the tests, so these lints run only in a release build.
 #![cfg_attr(

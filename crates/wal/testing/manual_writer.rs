@@ -85,7 +85,7 @@ impl ManualWriter {
 }
 
 impl Wal {
-    /// Prepares a spare segment now. [`Writer`](super::Writer) does it on another thread;
+    /// Prepares a spare segment now. [`Writer`] does it on another thread;
     /// benchmarks and tests call this method.
     pub fn prepare_spare(&mut self) -> Result<(), Error> {
         self.spare.prepare()

@@ -13,13 +13,13 @@
 //! the simulation varies such a constant, its type is `ReplicatedThreshold` instead of `Threshold`.
 //!
 //! ```text
-//! commands/   apply entries to it      map/           the sorted map, its keys and its values
-//! queries/    ranges and the past      history/       past changes
-//! copies/     snapshots and restores   deletions.rs   what the history has dropped
-//! result.rs   results                  leases.rs      leases
-//! cost.rs     limits the work          auth/          users and roles
-//! observer.rs side effects             journal.rs     unarchived changes
-//! defragment.rs  frees pages           stored_results.rs  idempotency
+//! commands/      apply entries to it      map/               the sorted map, its keys and values
+//! queries/       ranges and the past      history/           past changes
+//! copies/        snapshots and restores   deletions.rs       what the history has dropped
+//! result.rs      results                  leases.rs          leases
+//! cost.rs        limits the work          auth/              users and roles
+//! observer.rs    side effects             journal.rs         unarchived changes
+//! defragment.rs  frees pages              stored_results.rs  idempotency
 //! ```
 
 mod auth;

@@ -1,11 +1,13 @@
 //! What the front ends of raftkv share: the limits, the metrics, and the way to a [`Session`].
 //!
 //! ```text
-//!   client port ──▶ raftkv_http ───┬─▶ Api::session ──▶ raftkv_store
-//!   Redis port ───▶ raftkv_redis ──┘
+//!   client port ─┬─▶ raftkv_http ───┐
+//!                └─▶ raftkv_etcd ───┼─▶ Api::session ──▶ raftkv_store
+//!   Redis port ────▶ raftkv_redis ──┘
 //! ```
 //!
-//! Each front end translates one protocol into calls on a session.
+//! Each front end translates one protocol into calls on a session. The first two also share
+//! [`http`].
 
 mod availability;
 mod etcd_version;

@@ -261,7 +261,7 @@ fn server_address_flag_suggests_endpoints() {
     }
 }
 
-/// `config::tests` covers the flags of a server.
+/// The tests of `raftkv-config` cover the flags of a server.
 #[test]
 fn client_variables_are_protective_and_not_empty() {
     for command in Cli::command().get_subcommands() {

@@ -31,7 +31,7 @@ Examples:
 pub struct ShowConfig {
     #[command(flatten)]
     pub config: Config,
-    // Each setting with its source. `cli/mod.rs` fills this in after parsing.
+    // Each setting with its source. `lib.rs` fills this in after parsing.
     #[arg(skip)]
     pub settings: Vec<Setting>,
 }
