@@ -130,9 +130,9 @@ impl LastErrors {
     /// first attempt reached a member with higher limits.
     pub fn after_final_error(self, request: &Request, error: Error) -> Error {
         let Some(unknown) = self.unknown else { return error };
-        // These two errors come from the store, which gives the same result to all attempts that
-        // share an idempotency key.
-        let is_from_store = matches!(error, Error::NotFound(_) | Error::Condition(_));
+        // These errors come from the store, which gives the same result to all attempts that share
+        // an idempotency key.
+        let is_from_store = matches!(error, Error::NotFound(_) | Error::Condition(_) | Error::Compacted(_));
         if request.has_idempotency_key && is_from_store { error } else { unknown }
     }
 }

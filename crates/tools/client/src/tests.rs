@@ -67,6 +67,14 @@ async fn broken_response_does_not_hide_a_rejection() {
     assert_eq!(error.to_string(), "no leader");
 }
 
+/// If the lost attempt had been applied, the retry would have got its result.
+#[tokio::test]
+async fn overtaken_retry_of_compaction_is_not_unknown() {
+    let (client, _) = member([String::new(), empty_response("410 Gone\r\nx-error-code: compacted")]).await;
+    let outcome = client.compact(5).await;
+    assert!(matches!(outcome, Err(Error::Compacted(_))), "{outcome:?}");
+}
+
 /// The lost attempt may have deleted the user.
 #[tokio::test]
 async fn rejected_retry_of_user_change_is_unknown() {
