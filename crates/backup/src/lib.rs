@@ -83,13 +83,13 @@ const ARCHIVE_OF_0_2: &str = "this version cannot replay the archive of version 
 
 const READ_BYTES: u64 = 256 << 10;
 
-/// Why a target whose scheduled backups are at its top level has no archive. The names do not tell
-/// which of the two causes applies.
+/// Why a *flat* target, whose scheduled backups are at its top level, has no archive.
+const FLAT_TARGET: &str = "the scheduled backups are not in the subdirectories of their hours. For a copy, give the \
+                           whole target, with its subdirectories";
+
+/// Explains a flat target from the names of its files, which do not tell their version.
 fn explain_flat_target() -> String {
-    format!(
-        "the scheduled backups are not in the subdirectories of their hours. For a copy, give the whole target, with \
-         its subdirectories. If version 0.2 wrote them: {ARCHIVE_OF_0_2}"
-    )
+    format!("{FLAT_TARGET}. If version 0.2 wrote them: {ARCHIVE_OF_0_2}")
 }
 
 /// The content of a backup. An error ends it.

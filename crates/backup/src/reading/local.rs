@@ -20,7 +20,7 @@ use super::restore;
 use crate::files::name::{Hash, Name};
 use crate::formats::encryption::Identities;
 use crate::formats::{archive, etcd_snapshot};
-use crate::{ARCHIVE_OF_0_2, Error};
+use crate::{ARCHIVE_OF_0_2, Error, FLAT_TARGET};
 
 /// A backup in a local file, with the archive files that lead from there to a moment.
 pub struct LocalBackup {
@@ -88,10 +88,7 @@ impl LocalBackup {
         if self.open()?.is_from_0_2 {
             (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {ARCHIVE_OF_0_2}"));
         } else if self.is_from_flat_target {
-            (self.notify)(format!(
-                "warning: leaving out the archive and all writes after {url}, because the scheduled backups are not in \
-                 the subdirectories of their hours; give the whole target, with its subdirectories"
-            ));
+            (self.notify)(format!("warning: leaving out the archive and all writes after {url}: {FLAT_TARGET}"));
         }
         Ok(())
     }
