@@ -362,12 +362,13 @@ impl DataDir {
         let (mut recovered, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
         let mut corruption: Vec<wal::Error> = corruption.into_iter().collect();
         // The state is the same for every member, so it can be read without the identity. Any
-        // member ID will do.
+        // member ID will do, except the 0 of a member that waits for its cluster.
         let identity = Identity::salvage(disk.as_ref(), data_dir).unwrap_or_else(|error| {
             corruption.push(error);
             None
         });
-        let identity = identity.unwrap_or(Identity { member: 1, ..Identity::default() });
+        let identity = identity.unwrap_or_default();
+        let identity = Identity { member: identity.member.max(1), ..identity };
 
         let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
         let mut newest = None;

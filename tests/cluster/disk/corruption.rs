@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::disk::data_directory::{Content, Directory};
-use crate::harness::{Node, free_port, wait_for};
+use crate::harness::{Cluster, Node, free_port, run, wait_for};
 
 const FLAGS: &[&str] = &["--tick=10ms", "--max-value-bytes=4MiB", "--snapshot-count=12", "--snapshot-log-bytes=256MiB"];
 const FIRST_SEGMENT: &str = "wal/0000000000000001.wal";
@@ -217,4 +217,16 @@ fn corrupt_directory_is_recovered_or_rejected() {
     let counts = [Startup::Served, Startup::Torn, Startup::Rejected].map(count);
     println!("served, served without the last write, rejected: {counts:?}");
     assert!(counts[0] >= 5 && counts[2] >= 25, "{counts:?}");
+}
+
+/// Its identity file has the member ID 0.
+#[test]
+fn directory_of_waiting_member_has_nothing_to_export() {
+    let mut cluster = Cluster::new(3);
+    let node = &mut cluster.nodes[0];
+    node.start();
+    node.wait_logged("waiting to start", 1);
+    node.kill();
+    let (code, _, stderr) = run(&["export", "--from", node.dir.to_str().unwrap()]);
+    assert!(code == Some(1) && !stderr.contains("panicked"), "{code:?}: {stderr}");
 }
