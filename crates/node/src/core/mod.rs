@@ -337,7 +337,7 @@ impl Core {
     pub fn step(&mut self, message: Message) {
         let from = message.from;
         let kind = message.get_msg_type();
-        if kind == MessageType::MsgReadIndex && self.is_leader() {
+        if kind == MessageType::MsgReadIndex {
             return self.on_read_index(message);
         }
         if kind == MessageType::MsgHeartbeatResponse && self.raft.is_read_pending(&message.context) {

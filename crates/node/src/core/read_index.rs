@@ -35,8 +35,13 @@ impl Core {
         true
     }
 
-    /// Handles a follower's request at the leader.
+    /// Handles a follower's request.
     pub(super) fn on_read_index(&mut self, request: Message) {
+        // Raft would relay the request under the follower's ID, which the transport rejects. The
+        // follower asks again when it learns of the new leader.
+        if !self.is_leader() {
+            return;
+        }
         if !self.raft.has_committed_in_term() {
             // Raft would drop the request, and the follower would retry only on its next tick.
             self.early_reads.insert(request.from, request);

@@ -53,6 +53,13 @@ fn new_leader_serves_no_read_before_first_commit() {
     assert!(responses(&mut core, acknowledgement).contains(&MsgReadIndexResp), "the request was held");
 }
 
+#[test]
+fn former_leader_relays_no_read_index() {
+    let mut core = new_core(&[1, 2, 3], &[]);
+    responses(&mut core, message(MsgHeartbeat, 3, 3));
+    assert_eq!(responses(&mut core, read(MsgReadIndex, 2, 0)), []);
+}
+
 /// The old leader does not know of the election, and responds without asking the others.
 #[test]
 fn read_index_of_deposed_leader_is_ignored() {
