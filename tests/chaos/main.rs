@@ -11,8 +11,8 @@
 
 mod clients;
 mod cluster;
+mod damage;
 mod disk;
-mod flip;
 mod full_store;
 mod load;
 mod member_faults;

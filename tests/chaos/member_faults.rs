@@ -4,9 +4,10 @@
 use std::fs;
 
 use anyhow::ensure;
+use raftkv_test_support::segments::tear;
 
 use crate::cluster::{Cluster, TIMEOUT};
-use crate::flip::flip;
+use crate::damage::{Damage, damage};
 use crate::full_store;
 use crate::options::Fault;
 use crate::random::Random;
@@ -19,6 +20,7 @@ pub fn inject(cluster: &mut Cluster<'_>, fault: Fault, random: &mut Random) -> a
         Fault::Pause => pause(cluster, random),
         Fault::Wipe => wipe(cluster, random),
         Fault::Flip => flip_bit(cluster, random),
+        Fault::Tear => tear_writes(cluster, random),
         Fault::Churn => churn(cluster, random),
         Fault::FullStore => full_store::inject(cluster, random),
         Fault::Fsync => fail_fsync(cluster, random),
@@ -101,21 +103,34 @@ fn flip_bit(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()
     let id = cluster.run.victim(random);
     let at = cluster.position(id);
     cluster.kill(at)?;
-    let Some(flipped) = flip(&cluster.members[at].data_dir(), random)? else {
-        return cluster.start(at);
-    };
-    cluster.run.note(&format!("flip in {id}: {flipped}"));
+    let Damage { file, description } = damage(&cluster.members[at].data_dir(), random)?;
+    cluster.run.note(&format!("member {id} has {description}"));
     cluster.run.count("flips", 1);
     let Some((code, last)) = cluster.try_start(at)? else {
         return Ok(());
     };
-    let file = flipped.file.to_string_lossy().into_owned();
     // If the last snapshot is corrupt and the log starts after it, the error names the directory.
-    let dir = flipped.file.parent().expect("a file in a directory").to_string_lossy().into_owned();
+    let dir = file.parent().expect("a file in a directory").to_string_lossy().into_owned();
+    let file = file.to_string_lossy().into_owned();
     let is_named = last.contains(&file) || file.ends_with(".snap") && last.contains(&dir);
-    ensure!(code == Some(1) && is_named, "after a flip of {flipped}, member {id} ended with {code:?}: {last}");
+    ensure!(code == Some(1) && is_named, "after {description}, member {id} ended with {code:?}: {last}");
     cluster.run.count("flips detected", 1);
     replace(cluster, id, random)
+}
+
+fn tear_writes(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()> {
+    cluster.wait_ready()?;
+    let victims = victims(cluster, random);
+    cluster.run.note(&format!("torn writes in {:?}", ids(cluster, &victims)));
+    for at in &victims {
+        cluster.kill(*at)?;
+    }
+    for at in &victims {
+        let is_torn = tear(&cluster.members[*at].data_dir(), || random.chance(60));
+        cluster.run.count("torn writes", is_torn.into());
+        cluster.start(*at)?;
+    }
+    cluster.wait_ready()
 }
 
 /// Replaces a lost member with a new machine.

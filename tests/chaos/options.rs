@@ -29,9 +29,11 @@ pub enum Fault {
     Packets,
     /// Delete the data directory of a member. The member must replace itself under a new ID
     Wipe,
-    /// Flip a bit in the log or in a snapshot. The member must recover, or name the file and be
-    /// replaced
+    /// Flip a bit in the log, in its last frame or in a snapshot, or zero a sector of the log. The
+    /// member must recover, or name the file and be replaced
     Flip,
+    /// Kill a member, a majority or all members, and leave a torn write in each log. They must start
+    Tear,
     /// Add and remove members, including the leader
     Churn,
     /// Exceed the quota, then isolate a member. It must reject puts, accept deletes, and serve no
@@ -77,7 +79,7 @@ impl Fault {
             Fault::Partition | Fault::PowerCut => 6,
             Fault::Pause | Fault::Packets => 4,
             Fault::OneWay | Fault::Loss | Fault::Slow | Fault::Narrow => 2,
-            Fault::Fsync | Fault::Churn => 2,
+            Fault::Fsync | Fault::Churn | Fault::Tear => 2,
             Fault::Trickle | Fault::Wipe | Fault::Flip | Fault::FullStore | Fault::DiskFull => 1,
         }
     }

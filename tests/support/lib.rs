@@ -6,3 +6,4 @@ pub mod grpc;
 pub mod harness;
 pub mod pages;
 pub mod requirements;
+pub mod segments;

@@ -1,11 +1,10 @@
 //! The write-ahead log (WAL). It stores raft's persistent state: entries, votes and the initial
 //! members.
 //!
-//! - An append is durable before the node acknowledges it. One append is one frame, one write and
-//!   one sync.
+//! - An append is durable before the node acknowledges it. One append is one frame and one sync.
 //! - Recovery returns what was written, or fails with an error that names the file and the offset.
 //!   A torn write at the end of the log was never acknowledged, so the next append overwrites it.
-//!   Corruption of the last frame looks the same and cannot be detected.
+//!   A flipped bit in the last frame is corruption like any other.
 //! - After any error the log accepts no more appends. A failed sync leaves unknown data on the
 //!   disk.
 //!
@@ -14,8 +13,9 @@
 //!
 //! Read the files in this order:
 //!
-//! 1. Write: `record` encodes frames, `segment` is a file of frames, `log` appends frames to
-//!    segments, `spare` prepares the next segment, and [`writer`] runs the log on its own thread.
+//! 1. Write: `record` encodes frames, `sector` stores them in checksummed sectors, and `segment` is
+//!    a file of those. `log` appends frames to segments, `spare` prepares the next segment, and
+//!    [`writer`] runs the log on its own thread.
 //! 2. Read: `recovery` reads the segments back, and returns the entries.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
 //!    protect the data directory. `scrubber` verifies all files while the member runs, and
@@ -41,6 +41,7 @@ pub mod mark;
 pub mod record;
 mod recovery;
 mod scrubber;
+mod sector;
 mod segment;
 pub mod set_aside;
 pub mod snapshot;
@@ -64,7 +65,7 @@ pub use self::log::Wal;
 pub use self::recovery::entries::Entries;
 use self::recovery::replay::Replay;
 pub use self::scrubber::{ScrubError, Scrubber};
-pub use self::segment::SEGMENT_BYTES_MIN;
+pub use self::segment::{SEGMENT_BYTES_MIN, frame_ranges};
 
 /// The settings of a log.
 #[derive(Debug, Clone)]

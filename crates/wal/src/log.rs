@@ -24,9 +24,9 @@ use crate::error::Error;
 use crate::identity::IDENTITY;
 use crate::record::FRAME_BYTES_MAX;
 use crate::recovery::replay::Replay;
-use crate::segment::{ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
+use crate::segment::{ClosedSegment, FIRST_ID, Segment};
 use crate::spare::Spare;
-use crate::{Append, FreeSpace, Options, Recovered, record, recovery, segment, spare};
+use crate::{Append, FreeSpace, Options, Recovered, record, recovery, sector, segment, spare};
 
 /// An open log. It blocks on the disk, so [`Writer`](crate::writer::Writer) runs it on its own
 /// thread.
@@ -175,9 +175,8 @@ impl Wal {
         if found.cut_bytes > 0 {
             tracing::warn!(bytes = found.cut_bytes, "discarded a torn write at the end of the log");
         }
-        if let Some((offset, frame)) = &found.last_frame {
-            found.active.rewrite(*offset, frame)?;
-        }
+        let (offset, sectors) = &found.last_frame;
+        found.active.rewrite(*offset, sectors)?;
         found.active.sync()?;
 
         let spare = Arc::new(Spare::open(disk.clone(), options, metrics.clone())?);
@@ -415,7 +414,7 @@ impl Wal {
     /// begins.
     fn reserve(&mut self, record_bytes: usize) -> Result<(), Error> {
         // The frame must also fit into an empty segment, and leave space for its padding.
-        let max = FRAME_BYTES_MAX.min(self.options.segment_bytes - HEADER_BYTES) - record::FRAME_ALIGN as u64;
+        let max = FRAME_BYTES_MAX.min(sector::capacity(self.options.segment_bytes)) - record::FRAME_ALIGN as u64;
         if (self.frame.len() + record_bytes) as u64 > max {
             self.flush()?;
             self.begin_frame();
@@ -497,7 +496,7 @@ impl Wal {
         let closed_bytes: u64 = self.closed.iter().map(|closed| closed.size_bytes).sum();
         self.stats.segments_bytes.store(closed_bytes + self.active.header.size_bytes, Ordering::Relaxed);
         self.metrics.wal_segments.set(i64::try_from(segments).expect("the number of files fits an i64"));
-        self.stats.active_bytes.store(self.active.tail, Ordering::Relaxed);
+        self.stats.active_bytes.store(self.active.tail_offset(), Ordering::Relaxed);
         self.stats.active_available_bytes.store(self.active.available_bytes(), Ordering::Relaxed);
     }
 }

@@ -1,10 +1,11 @@
-//! A segment: one file of the log. It holds a header and then frames. `docs/design/formats.md` has
-//! the byte map.
+//! A segment: one file of the log. It holds a header, and then sectors with frames.
+//! `docs/design/formats.md` has the byte map.
 //!
 //! A new segment is preallocated, so that a full disk is detected early. It has a temporary name
 //! until its header and first frame are durable. Then it is renamed to `<id>.wal`. Its file may
 //! be the *spare*, which was allocated ahead of time or *recycled* from an obsolete segment.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use raftkv_base::rare_paths::Threshold;
@@ -12,12 +13,14 @@ use raftkv_cluster::parse_hex;
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
-use crate::record::seal_frame;
+use crate::record::{FRAME_HEADER_BYTES, read_frame, seal_frame};
+use crate::sector;
+use crate::sector::SectorWriter;
 
 /// The minimum WAL segment size: 16 MiB, twice the maximum frame length.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 /// The header has its own block, so that no frame shares a disk sector with it.
-pub const HEADER_BYTES: u64 = 4096;
+pub const HEADER_BYTES: u64 = sector::FIRST_OFFSET;
 /// The ID of the first segment of a log.
 pub const FIRST_ID: u64 = 1;
 /// Frames below this size zero-fill the space ahead of the tail. A sync is slower if the file
@@ -35,7 +38,7 @@ const ZERO_AHEAD_BYTES_MIN: u64 = 16 << 10;
 const ZERO_AHEAD_BYTES_MAX: u64 = 1 << 20;
 
 const MAGIC: [u8; 8] = *b"raftkvW\n";
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 /// Offset of the checksum. It covers the other bytes of the header.
 const CRC_AT: usize = 12;
 const CRC_END: usize = CRC_AT + 4;
@@ -55,8 +58,7 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub struct Segment {
     file: Box<dyn DiskFile>,
     pub header: SegmentHeader,
-    /// Offset of the next frame.
-    pub tail: u64,
+    sectors: SectorWriter,
     /// The sequence number of the next frame.
     pub next_sequence: u64,
     /// Up to this offset, the file contains written zeros or old frames. Beyond it, disk space is
@@ -100,7 +102,7 @@ impl Segment {
         Ok(Segment {
             file,
             header,
-            tail: HEADER_BYTES,
+            sectors: SectorWriter::default(),
             next_sequence: first_sequence,
             written,
             zero_ahead_bytes: 0,
@@ -126,35 +128,43 @@ impl Segment {
         Ok(self.file.sync_data()?)
     }
 
-    /// Reopens the last segment for appending, with the tail that recovery found.
+    /// Reopens the last segment for appending, at the position that recovery found.
     pub fn resume(
         file: Box<dyn DiskFile>,
         header: SegmentHeader,
         tail: u64,
         next_sequence: u64,
         last_index: u64,
-    ) -> Segment {
-        // It is unknown which blocks after the tail were written before, so the next write adds
-        // zeros again.
-        Segment { file, header, tail, next_sequence, written: tail, zero_ahead_bytes: 0, cached_bytes: 0, last_index }
+    ) -> Result<Segment, Error> {
+        let sectors = SectorWriter::resume(file.as_ref(), tail)?;
+        // It is unknown which blocks after the tail were written before, so they get zeros again.
+        let written = sector::covering(0..tail).end;
+        Ok(Segment { file, header, sectors, next_sequence, written, zero_ahead_bytes: 0, cached_bytes: 0, last_index })
+    }
+
+    /// Returns the offset in the file at which the next frame begins.
+    pub fn tail_offset(&self) -> u64 {
+        sector::offset(self.sectors.position())
     }
 
     /// Returns the space left for frames.
     pub fn available_bytes(&self) -> u64 {
-        self.header.size_bytes - self.tail
+        sector::capacity(self.header.size_bytes) - self.sectors.position()
     }
 
     /// Seals a frame and writes it at the tail. It is durable only after [`Segment::sync`].
     pub fn write(&mut self, frame: &mut Vec<u8>) -> Result<(), Error> {
         seal_frame(frame, self.header.salt, self.next_sequence);
         let len = frame.len();
-        let end = self.tail + len as u64;
+        let tail = self.sectors.position();
+        let end = sector::covering(tail..tail + len as u64).end;
         let size_bytes = self.header.size_bytes;
         assert!(end <= size_bytes, "a frame ends at {end} in a segment of {size_bytes} bytes");
 
         let is_small = (len as u64) < SMALL_FRAME_BYTES.get();
-        let enters_new_block = end > self.tail.next_multiple_of(BLOCK_BYTES);
+        let enters_new_block = end > self.tail_offset().next_multiple_of(BLOCK_BYTES);
         let block_end = end.next_multiple_of(BLOCK_BYTES);
+        let mut padding_bytes = 0;
         if end > self.written {
             // The frame reaches space that was never written. Only a small frame zero-fills the
             // space after it.
@@ -165,15 +175,13 @@ impl Segment {
         } else if enters_new_block && block_end <= size_bytes {
             // Pad the write to the end of its last block. For a partial write, the kernel would
             // first read that block from the disk.
-            frame.resize((block_end - self.tail) as usize, 0);
+            padding_bytes = block_end - end;
         }
-        self.file.write_at(self.tail, frame)?;
-        frame.truncate(len);
+        self.sectors.append(self.file.as_mut(), frame, padding_bytes as usize)?;
 
         if !is_small {
             self.cached_bytes += len as u64;
         }
-        self.tail = end;
         self.next_sequence += 1;
         Ok(())
     }
@@ -188,7 +196,7 @@ impl Segment {
         self.file.sync_data()?;
         if self.cached_bytes >= CACHED_BYTES_MAX.get() {
             self.cached_bytes = 0;
-            self.file.drop_from_page_cache(self.tail);
+            self.file.drop_from_page_cache(self.tail_offset());
         }
         Ok(())
     }
@@ -286,6 +294,24 @@ pub fn ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, Error> {
     Ok(ids)
 }
 
+/// Returns the offsets of the header and the payload of each valid frame in a segment file. Tests
+/// use them to choose where to inject a fault.
+pub fn frame_ranges(file: &[u8]) -> Vec<Range<usize>> {
+    let Ok(header) = SegmentHeader::decode(file) else { return Vec::new() };
+    let sectors = file.get(HEADER_BYTES as usize..).unwrap_or_default().chunks_exact(sector::SECTOR_BYTES);
+    let stream = Vec::from_iter(sectors.map(|sector| &sector[..sector::DATA_BYTES])).concat();
+    let offset = |position: usize| sector::offset(position as u64) as usize;
+
+    let mut ranges = Vec::new();
+    let mut start = 0;
+    while let Some(frame) = stream.get(start..).and_then(|rest| read_frame(rest, header.salt)) {
+        let last = start + FRAME_HEADER_BYTES + frame.payload.len() - 1;
+        ranges.push(offset(start)..offset(last) + 1);
+        start += frame.size_bytes();
+    }
+    ranges
+}
+
 /// Writes zeros from offset `from` up to offset `to`.
 fn write_zeros(file: &mut dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
     for at in (from..to).step_by(ZEROS.len()) {
@@ -317,7 +343,7 @@ mod tests {
 
     const GOLDEN: [&str; 7] = [
         "726166746b76570a",
-        "05000000f1dd3aa2",
+        "0600000035116ff6",
         "0200000000000000",
         "175a000000000000",
         "0900000000000000",
@@ -382,8 +408,9 @@ mod tests {
             unreachable!("the header has the size")
         }
 
-        fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), DiskError> {
-            unreachable!("an append reads nothing")
+        fn read_at(&self, _: u64, buffer: &mut [u8]) -> Result<(), DiskError> {
+            assert_eq!(buffer.len(), 0, "an append reads nothing");
+            Ok(())
         }
 
         fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
@@ -409,7 +436,7 @@ mod tests {
     fn traced_segment() -> (Segment, Receiver<Call>) {
         let (sender, calls) = mpsc::channel();
         let header = SegmentHeader { size_bytes: SEGMENT_BYTES_MIN, ..HEADER };
-        (Segment::resume(Box::new(TracedFile(sender)), header, HEADER_BYTES, 1, 0), calls)
+        (Segment::resume(Box::new(TracedFile(sender)), header, 0, 1, 0).unwrap(), calls)
     }
 
     #[test]
@@ -418,13 +445,13 @@ mod tests {
 
         let (mut segment, calls) = traced_segment();
         for (frame_bytes, expected, case) in [
-            (1000, vec![Write(5096, 21_480), Write(4096, 5096)], "16 KiB of zeros ahead"),
-            (1000, vec![Write(5096, 6096)], "within a block"),
-            (15_384, vec![Write(6096, 24_576)], "up to the last zero, padded to a block"),
-            (1000, vec![Write(22_480, 55_248), Write(21_480, 22_480)], "twice as many zeros"),
-            (40_000, vec![Write(22_480, 62_480)], "a large frame"),
-            (16_384, vec![Write(62_480, 78_864)], "the shortest large frame"),
-            (16_376, vec![Write(95_240, 111_624), Write(78_864, 95_240)], "16 KiB of zeros again"),
+            (1000, vec![Write(5120, 21_504), Write(4096, 5120)], "16 KiB of zeros ahead"),
+            (1000, vec![Write(4608, 6144)], "within a block, from the start of its first sector"),
+            (15_272, vec![Write(5632, 24_576)], "up to the last zero, padded to a block"),
+            (1000, vec![Write(22_528, 55_296), Write(21_504, 22_528)], "twice as many zeros"),
+            (40_000, vec![Write(22_016, 62_976)], "a large frame"),
+            (16_384, vec![Write(62_464, 79_360)], "the shortest large frame"),
+            (16_376, vec![Write(96_256, 112_640), Write(78_848, 96_256)], "16 KiB of zeros again"),
         ] {
             segment.write(&mut vec![7; frame_bytes]).unwrap();
             assert_eq!(Vec::from_iter(calls.try_iter()), expected, "{case}");
@@ -438,7 +465,7 @@ mod tests {
             segment.write(&mut vec![7; kib * 1024]).unwrap();
             segment.sync().unwrap();
             let last = calls.try_iter().last().unwrap();
-            assert_eq!(last == Call::DropCache(segment.tail), drops, "{kib} KiB: {last:?}");
+            assert_eq!(last == Call::DropCache(segment.tail_offset()), drops, "{kib} KiB: {last:?}");
         }
     }
 

@@ -17,8 +17,8 @@ use raftkv_cluster::metrics::Metrics;
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::Error;
-use crate::segment::{HEADER_BYTES, draft_path};
-use crate::{FreeSpace, Options};
+use crate::segment::draft_path;
+use crate::{FreeSpace, Options, sector};
 
 const NAME: &str = "spare";
 const UNFINISHED: &str = "spare.new";
@@ -175,7 +175,7 @@ impl Spare {
 
     /// Returns the space for frames in the spare, or 0 if it is not ready.
     pub fn available_bytes(&self) -> u64 {
-        if self.is_ready() { self.segment_bytes - HEADER_BYTES } else { 0 }
+        if self.is_ready() { sector::capacity(self.segment_bytes) } else { 0 }
     }
 
     /// Returns the disk space of the spare, or 0 if it is not ready.
@@ -197,6 +197,7 @@ impl Spare {
 mod tests {
     use super::*;
     use crate::disk_memory::MemoryDisk;
+    use crate::segment::HEADER_BYTES;
 
     const DIR: &str = "/data/wal";
     const SEGMENT_BYTES: u64 = 2 * HEADER_BYTES;
@@ -213,7 +214,7 @@ mod tests {
             open(&disk, SEGMENT_BYTES).prepare().unwrap();
             let spare = open(&disk, size);
             let fits = size == SEGMENT_BYTES;
-            assert_eq!(spare.available_bytes(), if fits { SEGMENT_BYTES - HEADER_BYTES } else { 0 });
+            assert_eq!(spare.available_bytes(), if fits { sector::capacity(SEGMENT_BYTES) } else { 0 });
             assert_eq!(disk.list(DIR.as_ref()).unwrap().len(), usize::from(fits), "{size} bytes");
             assert_eq!((spare.take().unwrap().is_some(), spare.available_bytes()), (fits, 0));
             assert!(spare.take().unwrap().is_none(), "there was one spare at most");
@@ -244,7 +245,7 @@ mod tests {
         assert!(spare.prepare().unwrap_err().is_disk_full());
         assert_eq!((spare.free_space(), spare.available_bytes()), (FreeSpace::Full, 0));
         spare.recycle(old).unwrap();
-        assert_eq!((spare.free_space(), spare.available_bytes()), (FreeSpace::Ok, SEGMENT_BYTES - HEADER_BYTES));
+        assert_eq!((spare.free_space(), spare.available_bytes()), (FreeSpace::Ok, sector::capacity(SEGMENT_BYTES)));
         spare.prepare().unwrap();
         assert_eq!(disk.used_bytes(), SEGMENT_BYTES, "there is a spare already");
     }

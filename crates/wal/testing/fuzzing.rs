@@ -16,9 +16,10 @@ use raftkv_cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl};
 use crate::disk::Disk;
 use crate::disk_memory::MemoryDisk;
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, Malformed, Record, read_frame};
+use crate::sector::SectorWriter;
 use crate::segment::{HEADER_BYTES, SegmentHeader};
 use crate::snapshot::{Meta, SnapshotReader, Snapshots};
-use crate::{Append, Error, Options, Recovered, Wal, record, recovery, segment};
+use crate::{Append, Error, Options, Recovered, Wal, record, recovery, sector, segment};
 
 /// Small segments with space for a few frames.
 const SEGMENT_BYTES: u64 = HEADER_BYTES + 1024;
@@ -81,7 +82,7 @@ fn seal(payload: &[u8], salt: u64, sequence: u64) -> Vec<u8> {
 /// Builds a segment from frames with valid and invalid checksums, and opens it.
 fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
     let flags: u8 = u.arbitrary()?;
-    let (mut bytes, mut sequence) = (vec![0; HEADER_BYTES as usize], 1);
+    let (mut bytes, mut sequence) = (Vec::new(), 1);
     if flags & 1 == 0 {
         let mut first = Vec::new();
         record::put_bootstrap(&mut first, &initial_members());
@@ -103,11 +104,11 @@ fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
             _ => bytes.resize(bytes.len().next_multiple_of(FRAME_ALIGN) + usize::from(len), 0),
         }
     }
-    let header = SegmentHeader { id: segment::FIRST_ID, salt: SALT, first_sequence: 1, size_bytes: bytes.len() as u64 };
+    let size_bytes = sector::covering(0..bytes.len() as u64).end;
+    let header = SegmentHeader { id: segment::FIRST_ID, salt: SALT, first_sequence: 1, size_bytes };
     assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
-    bytes[..HEADER_BYTES as usize].copy_from_slice(&header.encode());
     let disk = MemoryDisk::new();
-    disk.set_content(&segment::path(&options().dir, header.id), bytes);
+    write_segment(&disk, &segment::path(&options().dir, header.id), header.encode(), &bytes);
     let found = recovery::recover(&disk, &options().dir);
     let opened = open(&disk);
     assert_eq!(found.is_ok(), opened.is_ok(), "a log that recovery accepts can be opened");
@@ -115,6 +116,13 @@ fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
         check_next_append(&disk, wal, &recovered);
     }
     Ok(())
+}
+
+/// Stores `file` at `path`, and overwrites its first sectors with intact ones that hold `frames`.
+fn write_segment(disk: &MemoryDisk, path: &Path, file: Vec<u8>, frames: &[u8]) {
+    disk.set_content(path, file);
+    let written = disk.open(path).and_then(|mut file| SectorWriter::default().append(file.as_mut(), frames, 0));
+    written.expect("the memory disk does not fail");
 }
 
 /// Corrupts a directory of valid segments and opens it. The log equals an earlier state of the log,
@@ -267,9 +275,14 @@ fn corrupt_segment(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> 
             return Ok(false);
         }
         _ => {
-            let forged = change_sealed_frame(u, &mut bytes, usize::from(len))?;
-            disk.set_content(&path, bytes);
-            return Ok(forged);
+            let Ok(SegmentHeader { salt, .. }) = SegmentHeader::decode(&bytes) else { return Ok(false) };
+            let mut frames = vec![0; sector::capacity(bytes.len() as u64) as usize];
+            let read = disk.open(&path).and_then(|file| sector::read(file.as_ref(), 0, &mut frames));
+            if read.is_err() || !change_sealed_frame(u, &mut frames, salt, usize::from(len))? {
+                return Ok(false);
+            }
+            write_segment(disk, &path, bytes, &frames);
+            return Ok(true);
         }
     }
     disk.set_content(&path, bytes);
@@ -277,9 +290,8 @@ fn corrupt_segment(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> 
 }
 
 /// Changes the payload of a frame and corrects its checksum. Returns false if there is no frame.
-fn change_sealed_frame(u: &mut Unstructured<'_>, bytes: &mut [u8], nth: usize) -> Result<bool> {
-    let Ok(SegmentHeader { salt, .. }) = SegmentHeader::decode(bytes) else { return Ok(false) };
-    let mut at = HEADER_BYTES as usize;
+fn change_sealed_frame(u: &mut Unstructured<'_>, bytes: &mut [u8], salt: u64, nth: usize) -> Result<bool> {
+    let mut at = 0;
     for _ in 0..nth % 8 {
         at += read_frame(&bytes[at.min(bytes.len())..], salt).map_or(0, |frame| frame.size_bytes());
     }

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use raftkv_wal::frame_ranges;
+
 use crate::disk::data_directory::{Content, Directory};
 use crate::harness::{Cluster, Node, free_port, run, wait_for};
 
@@ -15,7 +17,6 @@ const FIRST_SEGMENT: &str = "wal/0000000000000001.wal";
 const SECOND_SEGMENT: &str = "wal/0000000000000002.wal";
 const LAST_SEGMENT: &str = "wal/0000000000000003.wal";
 const HEADER_BYTES: u64 = 4096;
-const FRAME_HEADER_BYTES: usize = 24;
 /// A fixed seed, so that each run corrupts the same offsets.
 const SEED: u64 = 0x5eed_0008;
 
@@ -46,10 +47,6 @@ impl Corruption {
 struct Sample {
     directory: Directory,
     writes: BTreeMap<String, Vec<u8>>,
-    /// The last key written, and its value before that write.
-    last: (String, Vec<u8>),
-    /// Offset of the last frame in the last segment.
-    last_frame: u64,
     cluster: String,
 }
 
@@ -72,7 +69,6 @@ fn sample(root: &Path) -> Sample {
             wait_for("a snapshot", || (node.status()?["snapshot"]["index"].as_u64()? + 12 > n as u64).then_some(()));
         }
     }
-    let last = ("key-9".to_owned(), writes["key-9"].clone());
     node.must_put("key-9", "the last one");
     writes.insert("key-9".to_owned(), b"the last one".to_vec());
     node.kill();
@@ -82,24 +78,7 @@ fn sample(root: &Path) -> Sample {
         assert!(names.contains(&segment), "{names:?}");
     }
     assert_eq!(names.iter().filter(|name| name.ends_with(".snap")).count(), 2, "{names:?}");
-    let last_frame = *frames(&directory.files[LAST_SEGMENT].bytes()).last().unwrap();
-    Sample { directory, writes, last, last_frame, cluster }
-}
-
-/// Returns the offsets of the frames in a segment.
-fn frames(bytes: &[u8]) -> Vec<u64> {
-    let mut starts = Vec::new();
-    let mut at = HEADER_BYTES as usize;
-    while let Some(header) = bytes.get(at..at + FRAME_HEADER_BYTES) {
-        match u32::from_le_bytes(header[..4].try_into().unwrap()) as usize {
-            0 => break,
-            len => {
-                starts.push(at as u64);
-                at = (at + FRAME_HEADER_BYTES + len).next_multiple_of(8);
-            }
-        }
-    }
-    starts
+    Sample { directory, writes, cluster }
 }
 
 /// Returns corruptions of every file: at its start, middle and end, and in its unused space.
@@ -129,19 +108,16 @@ fn corruptions(sample: &Sample) -> Vec<(String, Corruption)> {
             add(Corruption::Truncate(rng.u64(used..size)));
         }
     }
-    for frame in frames(&sample.directory.files[LAST_SEGMENT].bytes()) {
-        corruptions.push((LAST_SEGMENT.to_owned(), Corruption::Truncate(frame)));
+    for frame in frame_ranges(&sample.directory.files[LAST_SEGMENT].bytes()) {
+        corruptions.push((LAST_SEGMENT.to_owned(), Corruption::Truncate(frame.start as u64)));
+        corruptions.push((LAST_SEGMENT.to_owned(), Corruption::Flip(frame.start as u64 + 4)));
     }
-    corruptions.push((LAST_SEGMENT.to_owned(), Corruption::Flip(sample.last_frame + 4)));
     corruptions
 }
 
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
 enum Startup {
     Served,
-    /// The node serves everything except the last write, because the last frame looks like a torn
-    /// write.
-    Torn,
     Rejected,
 }
 
@@ -171,15 +147,12 @@ fn start_corrupt(sample: &Sample, dir: &Path, file: &str, corruption: Corruption
         assert!(error.starts_with("raftkv: ") && error.contains(named), "{file} with {corruption:?}: {log}");
         return Startup::Rejected;
     }
-    let mut torn = false;
     for (key, value) in &sample.writes {
         let found = node.must_get(key);
-        let missing = (key, &found) == (&sample.last.0, &sample.last.1);
-        assert!(found == *value || missing, "{file} with {corruption:?}: {key} is {found:?}");
-        torn |= missing;
+        assert!(found == *value, "{file} with {corruption:?}: {key} is {found:?}");
     }
     node.must_put("more", "x");
-    if torn { Startup::Torn } else { Startup::Served }
+    Startup::Served
 }
 
 #[test]
@@ -198,9 +171,6 @@ fn corrupt_directory_is_recovered_or_rejected() {
                 while let Some((file, corruption)) = corruptions.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let dir = root.join(format!("copy-{worker}"));
                     let outcome = start_corrupt(sample, &dir, file, *corruption);
-                    let torn =
-                        file == LAST_SEGMENT && matches!(corruption, Corruption::Flip(at) if *at >= sample.last_frame);
-                    assert!(torn || outcome != Startup::Torn, "{file} with {corruption:?}: the last write is missing");
                     outcomes.push((file.clone(), *corruption, outcome));
                     // Each case starts with an empty log file.
                     std::fs::remove_file(dir.with_extension("log")).unwrap();
@@ -214,9 +184,9 @@ fn corrupt_directory_is_recovered_or_rejected() {
         println!("{outcome:?}: {file} with {corruption:?}");
     }
     let count = |wanted| outcomes.iter().filter(|(.., outcome)| *outcome == wanted).count();
-    let counts = [Startup::Served, Startup::Torn, Startup::Rejected].map(count);
-    println!("served, served without the last write, rejected: {counts:?}");
-    assert!(counts[0] >= 5 && counts[2] >= 25, "{counts:?}");
+    let counts = [Startup::Served, Startup::Rejected].map(count);
+    println!("served and rejected: {counts:?}");
+    assert!(counts[0] >= 5 && counts[1] >= 25, "{counts:?}");
 }
 
 /// Its identity file has the member ID 0.

@@ -4,4 +4,5 @@ mod corruption;
 pub mod data_directory;
 mod full;
 mod hung;
+mod last_frame;
 mod replaced;

@@ -1,16 +1,16 @@
 //! Tests that a member refuses files in a format that it does not know. `docs/design/formats.md`
 //! gives the offsets.
 
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::disk::data_directory::{Content, Directory};
 use crate::harness::{Cluster, request, wait_for};
 
-/// Returns the offsets of the entries that hold commands.
+/// Returns the positions of the entries that hold commands, in the frames of a segment.
 fn entries(bytes: &[u8]) -> Vec<usize> {
     let length = |at: usize| bytes.get(at..at + 4).map_or(0, |_| u32_at(bytes, at) as usize);
     let mut found = Vec::new();
-    let mut frame = 4096;
+    let mut frame = 0;
     while length(frame) > 0 {
         let (mut record, end) = (frame + 24, frame + 24 + length(frame));
         while record < end {
@@ -117,9 +117,15 @@ fn other_format_is_rejected_for_each_file_kind() {
     assert!(error.contains("the state has format 99") && !error.contains("remove"), "{error}");
 
     let error = rejection(".wal", |bytes| {
-        let command = command(bytes, *entries(bytes).last().unwrap());
-        bytes[command] = 99;
-        fix_frame_checksum(bytes, command);
+        let salt = u64::from_le_bytes(bytes[24..32].try_into().unwrap());
+        let mut frames = Vec::from_iter(bytes[4096..].chunks(512).map(|sector| &sector[..508])).concat();
+        let command = command(&frames, *entries(&frames).last().unwrap());
+        frames[command] = 99;
+        fix_frame_checksum(&mut frames, salt, command);
+        for (offset, data) in (4096..).step_by(512).zip(frames.chunks(508)) {
+            bytes[offset..][..508].copy_from_slice(data);
+            put_crc(bytes, offset + 508, (xxh3_64(data) ^ offset as u64) as u32);
+        }
     });
     assert!(error.contains("a command has format 99"), "{error}");
 }
@@ -146,12 +152,11 @@ fn fix_block_checksums(bytes: &mut [u8], mut at: usize) {
     }
 }
 
-/// Recomputes the checksum of the frame that contains `offset`.
-fn fix_frame_checksum(bytes: &mut [u8], offset: usize) {
-    let salt = u64::from_le_bytes(bytes[24..32].try_into().unwrap());
+/// Recomputes the checksum of the frame that contains `position`.
+fn fix_frame_checksum(bytes: &mut [u8], salt: u64, position: usize) {
     let end = |bytes: &[u8], at: usize| at + 24 + u32_at(bytes, at) as usize;
-    let mut at = 4096;
-    while end(bytes, at) <= offset {
+    let mut at = 0;
+    while end(bytes, at) <= position {
         at = end(bytes, at).next_multiple_of(8);
     }
     let crc = crc32c::crc32c(&bytes[at + 24..end(bytes, at)]);

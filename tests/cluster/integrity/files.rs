@@ -1,8 +1,9 @@
 //! Corrupts the files of a running member.
 
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::path::Path;
+
+use raftkv_test_support::segments::flip;
 
 use super::*;
 
@@ -17,13 +18,6 @@ fn start(members: usize, flags: &[&str]) -> Cluster {
         cluster.nodes[0].put_with_retries("filler", &"x".repeat(1000));
     }
     cluster
-}
-
-fn flip(path: &Path, offset: u64) {
-    let file = File::options().read(true).write(true).open(path).unwrap();
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, offset).unwrap();
-    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
 /// Flips a bit in a file of the first member, which must report and replace it.

@@ -4,9 +4,9 @@
 //! This file parses the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use bytes::Bytes;
+use fastrand::Rng;
 use raftkv_channels::{Change, ChangeFailure};
 use raftkv_demo_language::{
     Action, COMMANDS, Command, LAB_COMMANDS, Members, NetworkChange, Partitions, ProcessState, Request, Target,
@@ -16,7 +16,7 @@ use raftkv_log::status::Role;
 use raftkv_store::command::VALUE_BYTES_MAX;
 use raftkv_store::testing::caller;
 use raftkv_store::{Consistency, Service};
-use raftkv_wal::{Options, Wal};
+use raftkv_wal::disk_memory::MemoryDisk;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -24,13 +24,14 @@ use crate::checkers::recovery;
 use crate::script_runner::event_log::EventLog;
 use crate::script_runner::log_table::{self, Row, Volatile};
 use crate::workloads::clients;
+use crate::world::corruption::{Damage, bit_in_any_frame, bit_in_last_frame};
 use crate::world::host::{State, member};
 use crate::world::message_rules::{MessageRules, Trace, parse_kind};
 use crate::world::network::Link;
 use crate::world::observer::{Observation, Observer};
 use crate::world::settings::Settings;
 use crate::world::slow_link::SlowLink;
-use crate::world::{Millis, Shared, World, corruption, faults, lock, run_for, run_until, run_while};
+use crate::world::{Millis, Shared, World, faults, lock, run_for, run_until, run_while};
 
 /// Seed of the simulated disks.
 const SEED: u64 = 1;
@@ -665,7 +666,8 @@ fn host_command(world: &mut World, name: &str, arguments: &[&str], members: &Mem
             host.disk.stop_at(host.disk.operations());
         }
         ("wipe", [member]) => world.wipe(members.find(member)?),
-        ("flip", [member]) => flip(world, members.find(member)?)?,
+        ("flip", [member]) => flip(world, members.find(member)?, bit_in_any_frame)?,
+        ("flip", [member, "last"]) => flip(world, members.find(member)?, bit_in_last_frame)?,
         ("full-disk", [member, "off"]) => {
             let disk = &world.host(members.find(member)?).disk;
             if !disk.has_capacity_limit() {
@@ -727,26 +729,18 @@ fn lose(rules: &mut MessageRules, what: &[&str], members: &Members) -> StepResul
 }
 
 /// Flips a bit on the disk of a stopped host, so that its next start fails.
-fn flip(world: &mut World, id: u64) -> StepResult {
+fn flip(world: &mut World, id: u64, choose: fn(&MemoryDisk, &mut Rng) -> Option<Damage>) -> StepResult {
     if world.hosts[&id].process.is_some() {
         return Err(format!("member {id} must be down; `kill {id}` kills it"));
     }
-    let segment_bytes = world.hosts[&id].settings.segment_bytes;
-    let options = Options { dir: "/data/wal".into(), segment_bytes };
-    let mut rng = world.rng.fork();
-    for _ in 0..1000 {
-        let disk = world.hosts[&id].disk.fork();
-        let flip = corruption::flip(&disk, segment_bytes, &mut rng)?;
-        let opened = Wal::open(Arc::new(disk.fork()), &options, 1, Arc::default());
-        if let (Some(flip), Err(_)) = (flip, opened) {
-            world.note(format_args!("host {id}: flipped {flip}"));
-            let host = world.host(id);
-            (host.disk, host.corrupt) = (disk, true);
-            host.flipped.insert(flip.file);
-            return Ok(());
-        }
-    }
-    Err("found no bit that makes the start fail".to_owned())
+    let disk = world.hosts[&id].disk.clone();
+    let damage = choose(&disk, &mut world.rng.fork()).ok_or(format!("member {id} has no log"))?;
+    damage.apply(&disk);
+    world.note(format_args!("host {id}: {damage}"));
+    let host = world.host(id);
+    host.corrupt = true;
+    host.flipped.insert(damage.file);
+    Ok(())
 }
 
 fn result_text<E: ToString>(outcome: Result<(), E>) -> String {

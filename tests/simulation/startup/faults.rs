@@ -101,9 +101,9 @@ impl World {
         self.cut_power(host);
         let disk = self.hosts[&host].disk.clone();
         disk.set_capacity(None);
-        let flipped = corruption::flip(&disk, self.settings.segment_bytes, &mut self.rng);
-        let Some(flip) = flipped.expect("the log recovers exactly or not at all") else { return };
-        self.note(format_args!("host {host} has a flip of {flip}"));
+        let damaged = corruption::damage(&disk, self.settings.segment_bytes, &mut self.rng);
+        let Some(damage) = damaged.expect("the log recovers exactly or not at all") else { return };
+        self.note(format_args!("host {host} has {damage}"));
         let directory = &mut self.host(host).directory;
         (directory.defect, directory.view) = (Some(Defect::Corrupt), None);
     }

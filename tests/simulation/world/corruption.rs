@@ -1,7 +1,6 @@
-//! Flips bits on the disk of a stopped host and checks that its log detects the corruption.
+//! Damages the disk of a stopped host, and checks that its log detects the corruption.
 //!
-//! Recovery must restore the exact log, reject the file, or lose only the last frame. A corrupt
-//! last frame is indistinguishable from a torn write, so that case is never injected into a host.
+//! Recovery must restore the exact log or reject the file, also if a bit flips in the last frame.
 
 use std::fmt;
 use std::ops::Range;
@@ -11,61 +10,113 @@ use std::sync::Arc;
 use fastrand::Rng;
 use raftkv_wal::disk::Disk;
 use raftkv_wal::disk_memory::MemoryDisk;
-use raftkv_wal::record::{FRAME_HEADER_BYTES, read_frame};
-use raftkv_wal::{Options, Recovered, Wal};
+use raftkv_wal::{Options, Recovered, Wal, frame_ranges};
 
 pub const IDENTITY: &str = "/data/identity";
 /// Offset of the first frame in a segment.
 pub const FIRST_FRAME: usize = 4096;
+const SECTOR_BYTES: usize = 512;
 
-/// A bit that was flipped.
-pub struct Flip {
+/// A change that the disk has made to a file.
+pub struct Damage {
     pub file: PathBuf,
-    bit: u64,
+    kind: Kind,
 }
 
-impl fmt::Display for Flip {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "bit {} of {}", self.bit, self.file.display())
+#[derive(Clone, Copy)]
+enum Kind {
+    FlippedBit(usize),
+    /// The sector at this offset reads as zeros. A lost write in a new segment looks the same.
+    ZeroedSector(usize),
+}
+
+impl Damage {
+    pub fn apply(&self, disk: &MemoryDisk) {
+        let mut bytes = disk.content(&self.file).expect("the file exists");
+        match self.kind {
+            Kind::FlippedBit(bit) => bytes[bit / 8] ^= 1 << (bit % 8),
+            Kind::ZeroedSector(offset) => bytes[offset..][..SECTOR_BYTES].fill(0),
+        }
+        disk.set_content(&self.file, bytes);
+    }
+
+    /// Whether the damage is in space that the log has not used yet.
+    fn is_in_free_space(&self, disk: &MemoryDisk) -> bool {
+        let Kind::FlippedBit(bit) = self.kind else { return false };
+        // A spare has no frames, or only those of its earlier use.
+        let bytes = disk.content(&self.file).filter(|_| is_segment(&self.file)).unwrap_or_default();
+        self.file.starts_with("/data/wal") && frame_ranges(&bytes).last().is_none_or(|last| last.end <= bit / 8)
     }
 }
 
-/// Flips one bit and returns it, or returns `None` if the member could not detect the corruption.
-/// Returns an error if the log recovers a wrong state.
-pub fn flip(disk: &MemoryDisk, segment_bytes: u64, rng: &mut Rng) -> Result<Option<Flip>, String> {
-    let Some((path, bit)) = choose(disk, rng) else { return Ok(None) };
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.kind {
+            Kind::FlippedBit(bit) => write!(f, "a flip of bit {bit} of {}", self.file.display()),
+            Kind::ZeroedSector(offset) => write!(f, "zeros in the sector at byte {offset} of {}", self.file.display()),
+        }
+    }
+}
+
+/// Damages one file, or returns `None` if it has left the disk as it was. Returns an error if the
+/// log recovers a wrong state.
+pub fn damage(disk: &MemoryDisk, segment_bytes: u64, rng: &mut Rng) -> Result<Option<Damage>, String> {
     let options = Options { dir: "/data/wal".into(), segment_bytes };
     let recover = |disk: MemoryDisk| Wal::open(Arc::new(disk), &options, 1, Arc::default());
     let Ok((_, before)) = recover(disk.fork()) else { return Ok(None) };
+    let chosen = match rng.u32(0..6) {
+        0 | 1 => bit_in_last_frame(disk, rng),
+        2 => sector_before_last_frame(disk, rng),
+        _ => any_bit(disk, rng),
+    };
+    let Some(damage) = chosen else { return Ok(None) };
+
     let corrupt = disk.fork();
-    corrupt.flip(&path, bit);
-    if let Ok((_, after)) = recover(corrupt)
-        && !same(&before, &after)
-    {
-        let without_last_frame = last_frame(disk).filter(|(file, start)| path == *file && *start <= bit / 8);
-        let without_last_frame = without_last_frame.and_then(|(file, start)| {
-            let cut = disk.fork();
-            let mut bytes = disk.content(&file)?;
-            bytes[start as usize..][..FRAME_HEADER_BYTES].fill(0);
-            cut.set_content(&file, bytes);
-            recover(cut).ok()
-        });
-        return if without_last_frame.is_some_and(|(_, expected)| same(&expected, &after)) {
-            Ok(None)
-        } else {
-            Err(format!(
-                "after a flip of {}, the log recovers {after:?} instead of {before:?}",
-                Flip { file: path, bit }
-            ))
-        };
+    damage.apply(&corrupt);
+    if let Ok((_, after)) = recover(corrupt) {
+        if !same(&before, &after) {
+            return Err(format!("after {damage}, the log recovers {after:?} instead of {before:?}"));
+        }
+        // Such damage counts once the log ends in that sector. By then, the scenario may have taken
+        // other disks away, and a majority would be damaged.
+        if damage.is_in_free_space(disk) {
+            return Ok(None);
+        }
     }
-    disk.flip(&path, bit);
-    Ok(Some(Flip { file: path, bit }))
+    damage.apply(disk);
+    Ok(Some(damage))
 }
 
-/// Chooses a bit in the log or in a snapshot. Half of the choices are near the start of the file,
-/// because most of a segment is empty.
-fn choose(disk: &MemoryDisk, rng: &mut Rng) -> Option<(PathBuf, u64)> {
+pub fn bit_in_last_frame(disk: &MemoryDisk, rng: &mut Rng) -> Option<Damage> {
+    let file = last_segment(disk)?;
+    let frame = frame_ranges(&disk.content(&file)?).pop()?;
+    Some(Damage { file, kind: bit_in(frame, rng)? })
+}
+
+pub fn bit_in_any_frame(disk: &MemoryDisk, rng: &mut Rng) -> Option<Damage> {
+    let file = last_segment(disk)?;
+    let frame = rng.choice(frame_ranges(&disk.content(&file)?))?;
+    Some(Damage { file, kind: bit_in(frame, rng)? })
+}
+
+/// Chooses a bit at these offsets of a segment, but not in the checksum of a sector. A start ignores
+/// that checksum if the frames are valid.
+fn bit_in(offsets: Range<usize>, rng: &mut Rng) -> Option<Kind> {
+    let byte = rng.choice(Vec::from_iter(offsets.filter(|byte| byte % SECTOR_BYTES < SECTOR_BYTES - 4)))?;
+    Some(Kind::FlippedBit(8 * byte + rng.usize(0..8)))
+}
+
+/// Zeros in the last frame would look like a torn write.
+fn sector_before_last_frame(disk: &MemoryDisk, rng: &mut Rng) -> Option<Damage> {
+    let file = last_segment(disk)?;
+    let frame = frame_ranges(&disk.content(&file)?).pop()?;
+    let sector = rng.choice(FIRST_FRAME / SECTOR_BYTES..frame.start / SECTOR_BYTES)?;
+    Some(Damage { file, kind: Kind::ZeroedSector(sector * SECTOR_BYTES) })
+}
+
+/// Chooses a bit in any file. Half of the choices are near the start of the file, because most of a
+/// segment is empty.
+fn any_bit(disk: &MemoryDisk, rng: &mut Rng) -> Option<Damage> {
     let mut files = Vec::new();
     for dir in ["/data", "/data/wal", "/data/snap"] {
         let names = disk.list(Path::new(dir)).ok()?;
@@ -74,26 +125,29 @@ fn choose(disk: &MemoryDisk, rng: &mut Rng) -> Option<(PathBuf, u64)> {
     // No start reads the copy of the identity.
     files.retain(|file| !file.ends_with("wal/identity"));
     files.retain(|file| disk.content(file).is_some_and(|content| !content.is_empty()));
-    if files.is_empty() {
-        return None;
-    }
-    let file = files.swap_remove(rng.usize(0..files.len()));
-    let bits = disk.content(&file)?.len() as u64 * 8;
+    let file = rng.choice(files)?;
+    let bits = disk.content(&file)?.len() * 8;
     let reach = if rng.bool() { bits } else { bits.min(8 * 8192) };
-    Some((file, rng.u64(0..reach)))
+    Some(Damage { file, kind: Kind::FlippedBit(rng.usize(0..reach)) })
 }
 
 /// Flips a bit that the next start depends on. The host may be running.
-pub fn flip_needed_bit(disk: &MemoryDisk, rng: &mut Rng) -> Flip {
+pub fn flip_needed_bit(disk: &MemoryDisk, rng: &mut Rng) -> Damage {
     loop {
         let file = rng.choice(needed_files(disk)).expect("there is an identity");
         let bytes = disk.content(&file).expect("the file exists");
-        let is_segment = file.starts_with("/data/wal");
-        let range = if is_segment { rng.choice(frames(&bytes)) } else { Some(0..bytes.len()) };
-        if let Some(range) = range {
-            let bit = rng.usize(8 * range.start..8 * range.end) as u64;
-            disk.flip(&file, bit);
-            return Flip { file, bit };
+        let kind = if is_segment(&file) {
+            // The next append would repair the last sector from memory.
+            let frames = frame_ranges(&bytes);
+            let last_sector = frames.last().map_or(0, |last| (last.end - 1) / SECTOR_BYTES * SECTOR_BYTES);
+            rng.choice(frames).and_then(|frame| bit_in(frame.start..frame.end.min(last_sector), rng))
+        } else {
+            Some(Kind::FlippedBit(rng.usize(0..8 * bytes.len())))
+        };
+        if let Some(kind) = kind {
+            let damage = Damage { file, kind };
+            damage.apply(disk);
+            return damage;
         }
     }
 }
@@ -107,31 +161,19 @@ pub fn needed_files(disk: &MemoryDisk) -> Vec<PathBuf> {
     list("/data/wal", ".wal").chain(list("/data/snap", ".snap").max()).chain([IDENTITY.into()]).collect()
 }
 
+fn is_segment(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "wal")
+}
+
+fn last_segment(disk: &MemoryDisk) -> Option<PathBuf> {
+    let names = disk.list(Path::new("/data/wal")).ok()?;
+    names.into_iter().map(|name| Path::new("/data/wal").join(name)).filter(|file| is_segment(file)).max()
+}
+
 fn same(before: &Recovered, after: &Recovered) -> bool {
     let entries = |log: &Recovered| -> Vec<_> {
         log.entries.read().map(|entry| entry.expect("the entry was read before")).collect()
     };
     (&before.hard_state, entries(before), &before.directory_ids, before.compacted)
         == (&after.hard_state, entries(after), &after.directory_ids, after.compacted)
-}
-
-/// Returns the file and the offset of the last frame in the log, according to the file format.
-/// Recovery must not lose any frame before it.
-fn last_frame(disk: &MemoryDisk) -> Option<(PathBuf, u64)> {
-    let mut names = disk.list(Path::new("/data/wal")).ok()?;
-    names.retain(|name| name.ends_with(".wal"));
-    let path = Path::new("/data/wal").join(names.into_iter().max()?);
-    let last = frames(&disk.content(&path)?).pop()?;
-    Some((path, last.start as u64))
-}
-
-/// Returns the bytes of each frame in a segment, without the padding.
-fn frames(bytes: &[u8]) -> Vec<Range<usize>> {
-    let salt = bytes[24..32].try_into().map(u64::from_le_bytes).expect("eight bytes");
-    let (mut frames, mut next) = (Vec::new(), FIRST_FRAME);
-    while let Some(frame) = bytes.get(next..).and_then(|rest| read_frame(rest, salt)) {
-        frames.push(next..next + FRAME_HEADER_BYTES + frame.payload.len());
-        next += frame.size_bytes();
-    }
-    frames
 }

@@ -395,7 +395,7 @@ fn can_lose_one(world: &World) -> bool {
     [voters, members].iter().all(|ids| ids.iter().filter(is_healthy).count() > ids.len() / 2 + 1)
 }
 
-/// Flips a bit on the disk of a host, if the host can detect it, and restarts the host.
+/// Flips a bit or zeroes a sector on the disk of a host, and restarts the host.
 fn flip(world: &mut World, id: u64) {
     if !can_lose_one(world) {
         return;
@@ -403,12 +403,12 @@ fn flip(world: &mut World, id: u64) {
     world.kill(id);
     let mut rng = world.rng.fork();
     let segment_bytes = world.hosts[&id].settings.segment_bytes;
-    match corruption::flip(&world.hosts[&id].disk, segment_bytes, &mut rng) {
-        Ok(Some(flip)) => {
-            world.note(format_args!("host {id}: flipped {flip}"));
+    match corruption::damage(&world.hosts[&id].disk, segment_bytes, &mut rng) {
+        Ok(Some(damage)) => {
+            world.note(format_args!("host {id}: {damage}"));
             let host = world.host(id);
             host.corrupt = true;
-            host.flipped.insert(flip.file);
+            host.flipped.insert(damage.file);
         }
         Ok(None) => {}
         Err(why) => world.oracle.fail(format!("host {id}: {why}")),

@@ -318,11 +318,7 @@ impl World {
         }
         let disk_failed = host.disk_fault || host.disk_limited;
         let is_named = |file: &PathBuf| why.contains(&*file.to_string_lossy());
-        // Recovery treats a corrupt last frame as torn. If that frame released an older segment,
-        // recovery then reports the older segment as missing.
-        let is_of_log = |file: &PathBuf| file.starts_with("/data/wal");
-        let is_missing = why.contains("/data/wal") && why.contains("is missing") && host.flipped.iter().any(is_of_log);
-        let corrupt = host.corrupt && (is_missing || host.flipped.iter().any(is_named));
+        let corrupt = host.corrupt && host.flipped.iter().any(is_named);
         self.note_because(format_args!("host {id} does not start: "), why);
         if corrupt {
             self.host(id).state = State::Lost(why.to_owned());

@@ -1,13 +1,15 @@
 //! Reads the frames of a segment in order. Only a part of the file is in memory at a time.
 //!
 //! A *segment* is one file of the log, and a *frame* is one checksummed write in it. The *tail* is
-//! the offset after the last valid frame that was read. Recovery and the scrubber use this reader.
+//! the [position](sector) after the last valid frame that was read. Recovery and the scrubber use
+//! this reader.
 
 use raftkv_base::rare_paths::Threshold;
 
 use crate::disk::{DiskError, DiskFile};
 use crate::record::{FRAME_HEADER_BYTES, Frame, read_frame, read_frame_header};
-use crate::segment::{HEADER_BYTES, SegmentHeader};
+use crate::sector;
+use crate::segment::SegmentHeader;
 
 /// The number of bytes to read at a time. A longer frame is still read as a whole. Tests use a
 /// small value, so that frames cross the end of the buffer in every way.
@@ -16,21 +18,20 @@ pub const READ_BYTES: Threshold = Threshold { normal: if cfg!(test) { 8 } else {
 /// A reader for the frames of one segment.
 pub struct FrameReader {
     file: Box<dyn DiskFile>,
-    size_bytes: u64,
+    /// The position after the last sector.
+    capacity: u64,
     /// The segment's seed for the checksums of frame headers.
     salt: u64,
-    /// Offset after the last valid frame.
     tail: u64,
-    /// The file content starting at `buffer_offset`.
+    /// The frames starting at `buffer_position`.
     buffer: Vec<u8>,
-    buffer_offset: u64,
+    buffer_position: u64,
 }
 
 impl FrameReader {
     pub fn new(file: Box<dyn DiskFile>, header: &SegmentHeader) -> Self {
-        let SegmentHeader { salt, size_bytes, .. } = *header;
-        let tail = HEADER_BYTES;
-        FrameReader { file, size_bytes, salt, tail, buffer: Vec::new(), buffer_offset: tail }
+        let capacity = sector::capacity(header.size_bytes);
+        FrameReader { file, capacity, salt: header.salt, tail: 0, buffer: Vec::new(), buffer_position: 0 }
     }
 
     /// Returns the next frame, or `None` if the bytes at the tail are not a complete frame with a
@@ -53,7 +54,17 @@ impl FrameReader {
         read_frame_header(self.buffered(), self.salt).map_or(0, |header| header.frame_bytes() as u64)
     }
 
-    /// Returns the offset after the last valid frame.
+    /// Returns the offset of a corrupt sector that belongs to the invalid frame at the tail. Call it
+    /// after `next` has returned `None`.
+    ///
+    /// Without an intact header, only the sectors of the header count. If they are intact, the
+    /// header has never reached the disk, so no later sector can belong to an acknowledged frame.
+    pub fn find_corrupt_sector(&self) -> Result<Option<u64>, DiskError> {
+        let end = self.tail + self.torn_bytes().max(FRAME_HEADER_BYTES as u64);
+        sector::find_corrupt(self.file.as_ref(), self.tail..end.min(self.capacity))
+    }
+
+    /// Returns the position after the last valid frame.
     pub fn tail(&self) -> u64 {
         self.tail
     }
@@ -65,7 +76,7 @@ impl FrameReader {
 
     /// Returns at least `len` bytes starting at the tail, or fewer if the file ends first.
     fn fill(&mut self, len: usize) -> Result<&[u8], DiskError> {
-        let left_in_file = (self.size_bytes - self.tail) as usize;
+        let left_in_file = self.capacity.saturating_sub(self.tail) as usize;
         let unread = self.buffered().len();
         if unread >= len.min(left_in_file) {
             return Ok(self.buffered());
@@ -74,7 +85,7 @@ impl FrameReader {
         // Move the unread bytes to the front of the buffer, and read more behind them.
         let consumed = self.buffer.len() - unread;
         self.buffer.copy_within(consumed.., 0);
-        self.buffer_offset = self.tail;
+        self.buffer_position = self.tail;
 
         let wanted = READ_BYTES.get().max(len).min(left_in_file);
         if wanted > self.buffer.len() {
@@ -84,13 +95,13 @@ impl FrameReader {
             self.buffer = larger;
         }
         self.buffer.truncate(wanted);
-        self.file.read_at(self.tail + unread as u64, &mut self.buffer[unread..])?;
+        sector::read(self.file.as_ref(), self.tail + unread as u64, &mut self.buffer[unread..])?;
         Ok(self.buffered())
     }
 
     /// Returns the buffered bytes starting at the tail.
     fn buffered(&self) -> &[u8] {
         // The padding of the last frame may not be in the buffer.
-        self.buffer.get((self.tail - self.buffer_offset) as usize..).unwrap_or_default()
+        self.buffer.get((self.tail - self.buffer_position) as usize..).unwrap_or_default()
     }
 }

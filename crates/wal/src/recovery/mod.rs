@@ -1,16 +1,16 @@
-//! Reads a log back from its segments. Recovery returns exactly what was written, or fails. It
-//! cannot detect corruption of the last frame, which looks like a torn write.
+//! Reads a log back from its segments. Recovery returns exactly what was written, or fails.
 //!
-//! An invalid frame can mean two things:
+//! An invalid frame is either a *torn write*, which a crash has interrupted, or corruption. A torn
+//! write was never acknowledged, so the next frame overwrites it. Two things prove corruption:
 //!
-//! - No valid frame header follows it: the node crashed during the last write. That write was never
-//!   acknowledged, so the next frame overwrites this torn tail.
-//! - A valid frame header follows it: the log is corrupt, and recovery fails.
+//! - **The header of a later frame exists.** Frame n + 1 is written only after the sync of frame n
+//!   has returned, so frame n was once complete.
+//! - **A [sector] of the frame fails its own checksum.** A crash leaves each sector old or new, and
+//!   both versions are intact.
 //!
-//! The distinction is safe because frame n + 1 is written only after the sync of frame n has
-//! returned. For example, the log ends with the frames 7, 8 and 9. If frame 8 is invalid and the
-//! header of frame 9 is there, frame 8 had been synced, so it is corrupt. If frame 9 is invalid and
-//! nothing follows, the power may have failed while it was written.
+//! For example, the log ends with frame 9, which spans three sectors. If the second one still has
+//! its old content, the power has failed during the write. If it has a flipped bit instead, the
+//! member may have acknowledged the frame, and recovery fails.
 //!
 //! `frame_reader` reads the frames of a segment, and `replay` applies their records. `entries` then
 //! returns the entries, whose `terms` are known by then.
@@ -31,7 +31,7 @@ use crate::disk::{Disk, DiskError, DiskFile};
 use crate::error::Error;
 use crate::record::{FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
 use crate::segment::{BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
-use crate::{record, segment};
+use crate::{record, sector, segment};
 
 /// A log as recovery found it.
 pub struct RecoveredLog {
@@ -39,9 +39,9 @@ pub struct RecoveredLog {
     /// The segments before the last one, oldest first.
     pub closed: VecDeque<ClosedSegment>,
     pub active: Segment,
-    /// Offset and bytes of the last frame in the active segment. `Wal::open` writes it again,
-    /// because it may exist only in the page cache.
-    pub last_frame: Option<(u64, Vec<u8>)>,
+    /// Offset and bytes of the sectors with the last frame. `Wal::open` writes them again, because
+    /// they may exist only in the page cache.
+    pub last_frame: (u64, Vec<u8>),
     /// The length of the torn write at the end of the log, or 0 if its header is invalid, too. The
     /// next frame replaces it.
     pub cut_bytes: u64,
@@ -79,11 +79,20 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     }
 
     let cut_bytes = frames.torn_bytes();
+    let corrupt_sector = frames.find_corrupt_sector()?;
     let file = frames.into_file();
+    let invalid =
+        |why: String| corrupt(&path, sector::offset(scan.tail), format!("frame {} {why}", scan.next_sequence));
     if let Some((offset, FrameHeader { sequence, .. })) = find_later_frame(file.as_ref(), &header, scan.tail)? {
-        let why = format!("frame {} is invalid, but frame {sequence} follows at byte {offset}", scan.next_sequence);
-        return Err(corrupt(&path, scan.tail, why));
+        return Err(invalid(format!("is invalid, but frame {sequence} follows at byte {offset}")));
     }
+    if let Some(offset) = corrupt_sector {
+        return Err(invalid(format!("is unreadable, because the sector at byte {offset} fails its checksum")));
+    }
+    // A segment gets its name only after its first frame is durable.
+    let Some(last_frame) = scan.last_frame else {
+        return Err(invalid("is invalid, but the first frame of a segment cannot be torn".to_owned()));
+    };
 
     let Scanner { replay, closed, .. } = scanner;
     // The oldest segments are gone, and no compaction record accounts for that.
@@ -91,13 +100,11 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
         let missing = segment::path(dir, first.saturating_sub(1));
         return Err(corrupt(&missing, 0, "this segment is missing, but the log needs it"));
     }
-    replay.check().map_err(|why| corrupt(&path, scan.tail, why))?;
+    replay.check().map_err(|why| corrupt(&path, sector::offset(scan.tail), why))?;
 
-    let last_frame = match scan.last_frame {
-        Some(start) => Some((start, read(file.as_ref(), start, scan.tail)?)),
-        None => None,
-    };
-    let active = Segment::resume(file, header, scan.tail, scan.next_sequence, scan.last_index);
+    let sectors = sector::covering(last_frame..scan.tail);
+    let last_frame = (sectors.start, read(file.as_ref(), sectors.start, sectors.end)?);
+    let active = Segment::resume(file, header, scan.tail, scan.next_sequence, scan.last_index)?;
     Ok(RecoveredLog { replay, closed, active, last_frame, cut_bytes })
 }
 
@@ -124,7 +131,7 @@ pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result
     for sequence in header.first_sequence..end {
         throttle.pause();
         if frames.next()?.is_none_or(|frame| frame.sequence != sequence) {
-            return Err(corrupt(path, frames.tail(), format!("frame {sequence} is invalid")));
+            return Err(corrupt(path, sector::offset(frames.tail()), format!("frame {sequence} is invalid")));
         }
     }
     Ok(header.first_sequence)
@@ -146,18 +153,19 @@ fn find_later_frame(
 ) -> Result<Option<(u64, FrameHeader)>, DiskError> {
     let zeros = vec![0; READ_BYTES.get() + FRAME_HEADER_BYTES];
     let mut bytes = zeros.clone();
-    for start in (tail + FRAME_ALIGN as u64..header.size_bytes).step_by(READ_BYTES.get()) {
+    let capacity = sector::capacity(header.size_bytes);
+    for start in (tail + FRAME_ALIGN as u64..capacity).step_by(READ_BYTES.get()) {
         // Each chunk overlaps the next one by the length of a header.
-        let end = header.size_bytes.min(start + (READ_BYTES.get() + FRAME_HEADER_BYTES) as u64);
+        let end = capacity.min(start + (READ_BYTES.get() + FRAME_HEADER_BYTES) as u64);
         bytes.truncate((end - start) as usize);
-        file.read_at(start, &mut bytes)?;
+        sector::read(file, start, &mut bytes)?;
         // The unused part of a segment is zeros, and often nearly all of it.
         if zeros.starts_with(&bytes) {
             continue;
         }
         for at in (0..bytes.len()).step_by(FRAME_ALIGN) {
             if let Some(later) = record::read_frame_header(&bytes[at..], header.salt) {
-                return Ok(Some((start + at as u64, later)));
+                return Ok(Some((sector::offset(start + at as u64), later)));
             }
         }
     }
@@ -175,9 +183,9 @@ struct Scanner {
 /// The result of reading one segment.
 #[derive(Default)]
 struct Scan {
-    /// Offset after the last valid frame.
+    /// The position after the last valid frame.
     tail: u64,
-    /// Offset of the last valid frame.
+    /// The position of the last valid frame.
     last_frame: Option<u64>,
     next_sequence: u64,
     /// The highest entry index in the segment that is still needed.
@@ -196,7 +204,7 @@ impl Scanner {
             let expected = scan.next_sequence;
             let found = header.first_sequence;
             let why = format!("frame {expected} should follow, but the next segment begins with frame {found}");
-            return Err(corrupt(path, scan.tail, why));
+            return Err(corrupt(path, sector::offset(scan.tail), why));
         }
         let scan = self.scan_frames(path, &mut segment)?;
         if scan.is_reset {
@@ -213,12 +221,13 @@ impl Scanner {
         let frames = &mut segment.frames;
         let mut scan = Scan { tail: frames.tail(), next_sequence: segment.header.first_sequence, ..Scan::default() };
         while let Some(frame) = frames.next()? {
+            let offset = sector::offset(scan.tail);
             if frame.sequence != scan.next_sequence {
                 let why = format!("found frame {}, expected frame {}", frame.sequence, scan.next_sequence);
-                return Err(corrupt(path, scan.tail, why));
+                return Err(corrupt(path, offset, why));
             }
             for record in record::records(frame.payload) {
-                let record = record.map_err(|why| corrupt(path, scan.tail, why.to_string()))?;
+                let record = record.map_err(|why| corrupt(path, offset, why.to_string()))?;
                 if let Record::Entry(entry) = &record {
                     scan.last_index = scan.last_index.max(entry.index);
                 }
@@ -226,7 +235,7 @@ impl Scanner {
                     scan.last_index = 0;
                     scan.is_reset = true;
                 }
-                self.replay.apply(record).map_err(|why| corrupt(path, scan.tail, why))?;
+                self.replay.apply(record).map_err(|why| corrupt(path, offset, why))?;
             }
             scan.last_frame = Some(scan.tail);
             scan.next_sequence += 1;

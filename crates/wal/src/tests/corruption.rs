@@ -4,8 +4,8 @@
 //! The directory has three segments, two snapshots and an identity. Each file is truncated at every
 //! byte, flipped at every byte, zeroed at every sector, removed, and replaced by an older version.
 //!
-//! Corruption of the last frame is indistinguishable from a torn write. Recovery discards that
-//! frame and keeps all earlier ones.
+//! Zeros at the end of the log, and an older version of its last segment, look like writes that
+//! never happened. Recovery then keeps all earlier frames.
 
 use std::io::Read;
 use std::ops::Range;
@@ -119,7 +119,7 @@ fn directory() -> Directory {
     let mut wal = create(&disk).unwrap();
     let identity = identity.record_log(&disk, Path::new(DATA)).unwrap();
     let snapshots = snapshots(&disk).unwrap();
-    let first = HEADER_BYTES as usize..wal.active.tail as usize;
+    let first = HEADER_BYTES as usize..wal.active.tail_offset() as usize;
     let mut frames = vec![Frame { segment: 1, range: first, before: Model::default() }];
     let mut model = Model::default();
     let appends = [
@@ -136,7 +136,7 @@ fn directory() -> Directory {
     ];
     for (nth, append) in appends.iter().enumerate() {
         let mut add_frame = |wal: &Wal, before: &Model| {
-            let (segment, end) = (wal.active.header.id, wal.active.tail as usize);
+            let (segment, end) = (wal.active.header.id, wal.active.tail_offset() as usize);
             let previous = frames.last().filter(|frame| frame.segment == segment);
             let start = previous.map_or(HEADER_BYTES as usize, |frame| frame.range.end);
             frames.push(Frame { segment, range: start..end, before: before.clone() });
@@ -217,22 +217,22 @@ impl Directory {
     fn content_if_torn(&self, path: &Path, corruption: &Corruption) -> Option<&Model> {
         let corrupt = match corruption {
             Corruption::Replace(what) => return self.replacement(path, what).log.as_ref(),
-            // The header contains the file size, so truncation is always detected.
-            Corruption::Truncate(_) | Corruption::Remove => return None,
-            Corruption::Flip(..) | Corruption::Zero(_) => corruption.range(self.disk.content(path)?.len())?,
+            Corruption::Truncate(_) | Corruption::Remove | Corruption::Flip(..) => return None,
+            Corruption::Zero(range) => range,
         };
         let last = self.segment_of(path) == Some(3) && self.frames_of(3).all(|frame| frame.range.start < corrupt.end);
         self.frames_of(3).find(|frame| last && corrupt.start < frame.range.end).map(|frame| &frame.before)
     }
 
-    /// Returns the offsets that an error may name, from the start of the corrupt frame on. A
-    /// snapshot with a corrupt length looks truncated, so its error may name the end of the file.
+    /// Returns the offsets that an error may name, from the start of the corrupt frame to the end
+    /// of the sector. A snapshot with a corrupt length looks truncated, so its error may name the
+    /// end of the file.
     fn offsets(&self, path: &Path, corruption: &Corruption) -> Range<u64> {
         let len = self.disk.content(path).unwrap().len();
         let corrupt = corruption.range(len).expect("the corruption has a range");
         let Some(segment) = self.segment_of(path) else { return 0..len as u64 + 1 };
         let starts = self.frames_of(segment).map(|frame| frame.range.start).filter(|start| *start <= corrupt.start);
-        starts.max().unwrap_or(0) as u64..corrupt.end.max(corrupt.start + 1) as u64
+        starts.max().unwrap_or(0) as u64..corrupt.end.max(corrupt.start + 1).next_multiple_of(SECTOR_BYTES) as u64
     }
 
     /// Starts from a copy with this corruption and checks the result. Returns true if startup

@@ -1,10 +1,11 @@
 //! Recovery returns exactly the log that was written, or fails with an error.
 //!
-//! The tests cut the power at every operation, tear the last frame at every byte, flip bits, fill
+//! The tests cut the power at every operation, tear the last frame in every way, flip bits, fill
 //! the disk and inject I/O errors.
 
 mod corruption;
 mod history;
+mod last_frame;
 mod repair;
 
 use std::collections::BTreeMap;
@@ -20,7 +21,7 @@ use raftkv_cluster::{LogPosition, Member};
 use crate::disk::{Disk, RealDisk};
 use crate::disk_memory::MemoryDisk;
 use crate::record::FRAME_BYTES_MAX;
-use crate::segment::{HEADER_BYTES, SegmentHeader};
+use crate::segment::HEADER_BYTES;
 use crate::{Append, Error, FreeSpace, Options, Recovered, SEGMENT_BYTES_MIN, Wal, record, segment};
 
 /// Small segments with space for a few frames.
@@ -127,10 +128,9 @@ impl From<&Recovered> for Model {
     }
 }
 
-/// A log of three segments, with its content before and after the last append.
+/// A log of three segments, and its content.
 struct Sample {
     disk: MemoryDisk,
-    before: Model,
     after: Model,
     /// The range of the last frame in the last segment.
     last_frame: Range<u64>,
@@ -142,11 +142,11 @@ fn sample() -> Sample {
     let mut after = Model::default();
     for index in 0.. {
         let append = append(1 + index / 4, 2 + 3 * index..5 + 3 * index);
-        let (before, start) = (after.clone(), wal.active.tail);
+        let start = wal.active.tail_offset();
         wal.append(std::slice::from_ref(&append)).unwrap();
         after = after.with(&append);
-        if wal.closed.len() == 2 && start < wal.active.tail {
-            return Sample { disk, before, after, last_frame: start..wal.active.tail };
+        if wal.closed.len() == 2 && start < wal.active.tail_offset() {
+            return Sample { disk, after, last_frame: start..wal.active.tail_offset() };
         }
     }
     unreachable!()
@@ -238,7 +238,7 @@ fn only_small_frames_need_zeros_ahead() {
         }
         disk.operations() - before
     };
-    assert_eq!(operations(10, 512 << 10), 20, "each append needs a write and a sync");
+    assert_eq!(operations(4, 32 << 10), 8, "each append needs a write and a sync");
     assert!((2001..2040).contains(&operations(1000, 1 << 10)), "a few writes of zeros");
 }
 
@@ -260,7 +260,7 @@ fn batch_larger_than_a_frame_is_split() {
     assert!(matches!(error, Error::RecordTooLarge { .. }), "{error}");
 }
 
-/// A frame of these segments has at most 1016 bytes. Its header needs 24, and each entry 30.
+/// A frame of these segments has at most 1008 bytes. Its header needs 24, and each entry 30.
 #[test]
 fn frame_is_filled_exactly_to_its_limit() {
     let frames = |sizes: &[usize]| -> Result<u64, Error> {
@@ -270,10 +270,10 @@ fn frame_is_filled_exactly_to_its_limit() {
         wal.append(&[Append { entries, ..Append::default() }])?;
         Ok(wal.stats.syncs.load(Ordering::Relaxed) - before)
     };
-    assert_eq!(frames(&[900, 32]).unwrap(), 1);
-    assert_eq!(frames(&[900, 33]).unwrap(), 2);
-    assert_eq!(frames(&[962]).unwrap(), 1);
-    assert!(matches!(frames(&[963]), Err(Error::RecordTooLarge { bytes: 993, max: 1016 })));
+    assert_eq!(frames(&[900, 24]).unwrap(), 1);
+    assert_eq!(frames(&[900, 25]).unwrap(), 2);
+    assert_eq!(frames(&[954]).unwrap(), 1);
+    assert!(matches!(frames(&[955]), Err(Error::RecordTooLarge { bytes: 985, max: 1008 })));
 }
 
 #[test]
@@ -318,50 +318,14 @@ fn entries_continue_only_a_state_of_their_history() {
 }
 
 #[test]
-fn last_frame_torn_at_any_byte_is_discarded() {
-    let Sample { disk, before, after, last_frame } = sample();
-    let whole = disk.content(&segment_path(3)).unwrap();
-    let start = last_frame.start as usize;
-    let zeros_at_end = whole[..last_frame.end as usize].iter().rev().take_while(|byte| **byte == 0).count() as u64;
-    let salt = SegmentHeader::decode(&whole).unwrap().salt;
-    let frame_bytes = record::read_frame_header(&whole[start..], salt).unwrap().frame_bytes();
-    for cut in last_frame.start..=last_frame.end {
-        let mut zeros = whole.clone();
-        zeros[cut as usize..].fill(0);
-        let mut garbage = whole.clone();
-        garbage[cut as usize..last_frame.end as usize].fill(0xa5);
-        // If the cut replaces zeros with zeros, the frame is still complete.
-        let unchanged = last_frame.end - cut <= zeros_at_end;
-        let in_padding = cut >= (start + frame_bytes) as u64;
-        for (torn, complete) in [(zeros, unchanged), (garbage, in_padding)] {
-            let disk = disk.fork();
-            disk.set_content(&segment_path(3), torn);
-            let (mut wal, recovered) = open(&disk).unwrap_or_else(|error| panic!("cut at {cut}: {error}"));
-            let model = Model::from(&recovered);
-            assert!(model == before || model == after, "cut at {cut}");
-            assert_eq!(model == after, complete, "cut at {cut}");
-            assert!(!complete || recovered.cut_bytes == 0, "cut at {cut}: {} bytes", recovered.cut_bytes);
-            let again = open(&disk.fork()).unwrap().1;
-            assert_eq!((Model::from(&again), again.cut_bytes), (model.clone(), 0), "cut at {cut}, second start");
-            // The log accepts more appends.
-            let more = append(9, model.entries.len() as u64 + 2..model.entries.len() as u64 + 4);
-            wal.append(std::slice::from_ref(&more)).unwrap();
-            drop(wal);
-            assert_eq!(Model::from(&open(&disk).unwrap().1), model.with(&more), "cut at {cut}");
-        }
-    }
-}
-
-#[test]
 fn long_torn_frame_is_discarded_once() {
     let disk = MemoryDisk::new();
     let options = Options { segment_bytes: SEGMENT_BYTES_MIN, ..options() };
     let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &initial_members(), 1, Arc::default()).unwrap();
-    let start = wal.active.tail as usize;
     let entries = vec![entry(1, 2, vec![7; 3 << 20])];
     wal.append(&[Append { number: 1, entries, ..Append::default() }]).unwrap();
     let mut torn = disk.content(&segment_path(1)).unwrap();
-    torn[start + 512..start + 1024].fill(0);
+    torn[8192..8192 + 512].fill(0);
     disk.set_content(&segment_path(1), torn);
     for cut_bytes in [(3 << 20)..(3 << 20) + 100, 0..1] {
         let (_, recovered) = Wal::open(Arc::new(disk.clone()), &options, 1, Arc::default()).unwrap();
@@ -462,6 +426,17 @@ fn log_of_another_format_is_rejected() {
     assert!(matches!(open(&disk), Err(Error::OtherFormat { version: 9, .. })));
 }
 
+/// Recovery would otherwise take the empty segment for the end of the log.
+#[test]
+fn segment_with_zeroed_frames_is_rejected() {
+    let Sample { disk, .. } = sample();
+    let mut bytes = disk.content(&segment_path(3)).unwrap();
+    bytes[HEADER_BYTES as usize..].fill(0);
+    disk.set_content(&segment_path(3), bytes);
+    let error = open(&disk).err().unwrap().to_string();
+    assert!(error.contains("the first frame of a segment cannot be torn"), "{error}");
+}
+
 /// The last frame is torn. Its header shows that the frame before it was durable, so that one is
 /// corrupt, and not part of the torn write.
 #[test]
@@ -469,10 +444,10 @@ fn corruption_before_a_torn_frame_is_rejected() {
     let disk = MemoryDisk::new();
     let mut wal = create(&disk).unwrap();
     wal.append(&[append(1, 2..3)]).unwrap();
-    let start = wal.active.tail as usize;
-    wal.append(&[append(1, 3..4)]).unwrap();
+    let start = wal.active.tail_offset() as usize;
+    wal.append(&[append(1, 3..9)]).unwrap();
     let mut bytes = disk.content(&segment_path(1)).unwrap();
-    bytes[start + record::FRAME_HEADER_BYTES] ^= 1;
+    bytes[HEADER_BYTES as usize + 512..].fill(0);
     disk.set_content(&segment_path(1), bytes.clone());
     assert_eq!(Model::from(&open(&disk.fork()).unwrap().1), Model::default().with(&append(1, 2..3)), "a torn write");
     bytes[start - 1 - record::FRAME_ALIGN] ^= 1;
@@ -502,7 +477,7 @@ fn old_frames_in_a_recycled_file_are_ignored() {
     }
     let bytes = disk.content(&segment_path(id + 1)).unwrap();
     assert!(
-        bytes[wal.active.tail as usize..].windows(3).any(|window| window == b"1/2"),
+        bytes[wal.active.tail_offset() as usize..].windows(2).any(|window| window == b"1/"),
         "the file contains old frames"
     );
     for _ in 0..3 {

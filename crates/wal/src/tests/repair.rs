@@ -34,7 +34,7 @@ fn running() -> Running {
         index += 1;
     }
     // A new leader overwrites most entries, so that the log ends at entry 5.
-    let last_frame = wal.active.tail;
+    let last_frame = wal.active.tail_offset();
     wal.append(&[append(2, 5..6)]).unwrap();
     let snapshots = Snapshots::open(Arc::new(disk.clone()), data_dir).unwrap();
     write_snapshot(&snapshots, SNAPSHOT);

@@ -13,8 +13,8 @@ use std::sync::mpsc::Sender;
 use raftkv_base::rare_paths::Threshold;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use crate::segment::{FIRST_ID, HEADER_BYTES};
-use crate::{Append, Error, FreeSpace, Wal};
+use crate::segment::FIRST_ID;
+use crate::{Append, Error, FreeSpace, Wal, sector};
 
 /// The maximum size of a batch. A longer queue is written in several batches.
 const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 4 << 20, tiny: 2 << 10 };
@@ -132,7 +132,7 @@ impl LogThread {
 
     fn is_quarter_full(&self) -> bool {
         let active = &self.wal.active;
-        active.available_bytes() < (active.header.size_bytes - HEADER_BYTES) / 4 * 3
+        active.available_bytes() < sector::capacity(active.header.size_bytes) / 4 * 3
     }
 
     /// Requests a spare, at most once for each active segment.

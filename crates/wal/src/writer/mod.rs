@@ -207,6 +207,7 @@ mod tests {
     use crate::Options;
     use crate::disk::Disk;
     use crate::disk_memory::MemoryDisk;
+    use crate::sector;
     use crate::segment::HEADER_BYTES;
     use crate::tests::position;
 
@@ -407,7 +408,7 @@ mod tests {
         let options = Options { dir: "/data/wal".into(), segment_bytes: HEADER_BYTES + 2 * FRAME_BYTES_MAX };
         let (wal, _) = Wal::create(Arc::new(MemoryDisk::new()), &options, &[], 1, Arc::default()).unwrap();
         let (writer, mut disk) = ManualWriter::new(wal, |_| {});
-        let whole = 2 * FRAME_BYTES_MAX;
+        let whole = sector::capacity(options.segment_bytes);
         let assert_capacity = |active_bytes, bytes| {
             writer.stats.active_available_bytes.store(active_bytes, Ordering::Relaxed);
             assert!(writer.has_space_for(bytes), "{active_bytes} bytes in the active segment");
@@ -436,7 +437,7 @@ mod tests {
         append
     }
 
-    /// The first frame starts segment 2, the second fills exactly a quarter of it, and the third
+    /// The first frame starts segment 2, the second fills nearly a quarter of it, and the third
     /// causes the request for a spare.
     #[tokio::test]
     async fn status_follows_rotation_and_the_next_spare() {
@@ -449,8 +450,9 @@ mod tests {
         assert!(log.iterate());
         log.prepare_spare(false);
 
+        let capacity = sector::capacity(SEGMENT_BYTES);
         let mut used_bytes = 0;
-        for (index, frame_bytes, spares) in [(3, 512, 0), (4, 512, 0), (5, 56, 1)] {
+        for (index, frame_bytes, spares) in [(3, 512, 0), (4, 496, 0), (5, 56, 1)] {
             writer.append(append_of_frame(index, frame_bytes));
             assert_eq!(writer.metrics.wal_queued_bytes.get(), writer.queued_bytes().cast_signed());
             log.work().await;
@@ -461,9 +463,9 @@ mod tests {
             used_bytes += frame_bytes;
             let status = writer.status();
             assert_eq!((status.segments, status.disk_bytes), (2, (2 + spares) * SEGMENT_BYTES));
-            assert_eq!(status.active_bytes, HEADER_BYTES + used_bytes);
-            assert_eq!(status.available_bytes, (1 + spares) * 4096 - used_bytes);
-            assert_eq!((status.syncs, status.written_bytes, status.full), (index, 4096 + used_bytes, false));
+            assert_eq!(status.active_bytes, sector::offset(used_bytes));
+            assert_eq!(status.available_bytes, (1 + spares) * capacity - used_bytes);
+            assert_eq!((status.syncs, status.written_bytes, status.full), (index, capacity + used_bytes, false));
             assert_eq!(writer.free_bytes(), (8 - spares) * SEGMENT_BYTES);
         }
     }

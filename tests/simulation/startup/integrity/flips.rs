@@ -109,7 +109,7 @@ impl Scenario {
         for _ in 0..self.rng.u32(1..=3) {
             sleep_random(&self.world, 1..3000).await;
             let flip = flip_needed_bit(&disk, &mut self.rng);
-            lock(&self.world).note(format_args!("host {host} has a flip of {flip}"));
+            lock(&self.world).note(format_args!("host {host} has {flip}"));
             self.begin(&[host], &[FindingKind::File]);
             // A regular snapshot may replace the file first.
             let is_found =
