@@ -110,6 +110,7 @@ impl<A: Send + 'static> Node<A> {
             } else if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
                 self.changes.on_change_ignored();
             }
+            self.core.record_term_hash(&entry);
             self.snapshotter.taker.count_published(entry_writes(&entry));
             if self.wal.is_full() && self.rules.may_free_space(&entry) {
                 self.snapshotter.taker.note_free_space();

@@ -15,7 +15,7 @@ use raftkv_cluster::settings::SharedSettings;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
 use raftkv_wal::Recovered;
 use raftkv_wal::record::entry_bytes;
-use raftkv_wal::snapshot::Meta;
+use raftkv_wal::snapshot::{Meta, TermHashes};
 use tokio::sync::watch;
 
 use crate::commits::commit;
@@ -50,6 +50,7 @@ pub struct Replay {
     applied: LogPosition,
     /// The hash of the log through that entry.
     applied_hash: u64,
+    term_hashes: TermHashes,
     /// Log growth since the snapshot. Only applied writes count.
     log: Growth,
     pub policy: Policy,
@@ -90,6 +91,7 @@ impl Replay {
             kept_base: base,
             applied: meta.position(),
             applied_hash: meta.log_hash,
+            term_hashes: meta.term_hashes.clone(),
             log: Growth::default(),
             policy,
         }
@@ -123,6 +125,7 @@ impl Replay {
 
         self.applied = LogPosition { term: entry.term, index: entry.index };
         self.applied_hash = extend_hash(self.applied_hash, &entry);
+        self.term_hashes.record(&entry, || self.applied_hash);
         self.log.writes += entry_writes(&entry);
         if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
             self.apply_change(&entry);
@@ -161,7 +164,8 @@ impl Replay {
 
     /// Returns the metadata for a snapshot of the current state.
     pub fn meta(&self) -> Meta {
-        self.members.meta(self.applied.index, self.applied.term, self.applied_hash, self.raft.conf_state())
+        let meta = self.members.meta(self.applied.index, self.applied.term, self.applied_hash, self.raft.conf_state());
+        Meta { term_hashes: self.term_hashes.clone(), ..meta }
     }
 
     /// Returns the cluster ID, if this member knows it yet.
@@ -192,21 +196,18 @@ impl Replay {
 
     /// Returns the node's initial state. Call it after the last entry.
     pub(crate) fn finish(self, settings: &Settings) -> Replayed {
-        let mut applied = metadata(&self.snapshot);
-        applied.index = self.applied.index;
-        applied.term = self.applied.term;
-        applied.set_conf_state(self.raft.conf_state().clone());
+        let applied = self.meta();
         let mut core = Core::new(Start {
             id: self.id,
             base: self.kept_base,
-            applied,
+            applied: metadata(&applied),
             hard_state: self.hard_state,
             entries: self.kept.into(),
             election_ticks: settings.election_ticks,
             seed: settings.seed,
             message_bytes_max: settings.message_bytes_max,
         });
-        core.set_log_hash(self.applied.index, self.applied_hash);
+        core.set_hashes(&applied);
         let retention = Retention::new(self.policy, self.snapshot.index, self.snapshot_bytes);
         let origin = Origin { retention, newest: self.snapshot.position(), log: self.log, log_base: self.log_base };
         let Replay { members, applied_changes, .. } = self;
@@ -426,8 +427,13 @@ mod tests {
             prop_assert_eq!(commits, expected);
             let conf_state = replay.raft.conf_state().clone();
             let after = || entries.iter().filter(|entry| entry.index > meta.index);
-            let log_hash = after().filter(|entry| entry.index <= commit).fold(meta.log_hash, extend_hash);
-            prop_assert_eq!((replay.applied(), replay.meta()), (commit, Meta { log_hash, ..members }));
+            let (mut log_hash, mut term_hashes) = (meta.log_hash, TermHashes::default());
+            for entry in after().filter(|entry| entry.index <= commit) {
+                log_hash = extend_hash(log_hash, entry);
+                term_hashes.record(entry, || log_hash);
+            }
+            let expected = Meta { log_hash, term_hashes, ..members };
+            prop_assert_eq!((replay.applied(), &replay.meta()), (commit, &expected));
             let bytes = after().map(|entry| entry_bytes(entry) as u64).sum();
             let writes = after().filter(|entry| entry.index <= commit).map(entry_writes).sum();
             prop_assert_eq!(replay.log, Growth { writes, bytes }, "the log after the snapshot");
@@ -455,7 +461,7 @@ mod tests {
             let start = replay.kept_base;
             let Replayed { mut core, applied, origin, .. } = replay.finish(&settings);
             prop_assert_eq!((applied, core.compacted_to()), (commit, start));
-            prop_assert_eq!(core.log_hash(commit), Some(log_hash));
+            prop_assert_eq!((core.log_hash(commit), core.term_hashes()), (Some(log_hash), &expected.term_hashes));
             prop_assert_eq!((origin.log_base, origin.retention.index()), (base, meta.index));
             let status = core.status();
             prop_assert_eq!((status.commit, status.last, core.conf_state()), (commit, last, &conf_state));

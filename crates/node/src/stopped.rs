@@ -40,8 +40,9 @@ pub enum Stopped {
     UnknownVoter { id: u64 },
     #[error(
         "this member's log contradicts that of member {peer} and the cluster, probably because members were restored \
-         from old copies. It may hold acknowledged writes that the cluster has lost. Save them with `raftkv export` or \
-         `raftkv revert --from`, then move the data directory aside and start again"
+         from old copies, or it is thousands of terms behind. It may hold acknowledged writes that the cluster has \
+         lost. Save them with `raftkv export` or `raftkv revert --from`, then move the data directory aside and start \
+         again"
     )]
     Diverged { peer: u64 },
     #[error(

@@ -75,3 +75,52 @@ fn diverged_member_stops_and_its_keys_come_back() {
     assert_eq!(diverged.must_get("newer"), b"kept");
     wait_exit_code(sound, "status", 0);
 }
+
+/// Neither side has the entries of the fork in memory, whichever has the longer log.
+#[test]
+fn old_fork_is_noticed_before_a_snapshot() {
+    for is_survivor_ahead in [false, true] {
+        let mut cluster = Cluster::with_flags(3, &["--snapshot-log-bytes=1MiB"]);
+        let fill = |node: &Node| (0..30).for_each(|_| node.put_with_retries("filler", &"x".repeat(50_000)));
+        cluster.start_all();
+        cluster.must_agree();
+        cluster.nodes.iter_mut().for_each(Node::kill);
+        for node in &cluster.nodes[..2] {
+            copy_dir(&node.dir, &node.dir.with_extension("old"));
+        }
+
+        cluster.start_all();
+        cluster.nodes[2].put_with_retries("before", "the rollback");
+        if is_survivor_ahead {
+            // With a higher term, it can win an election.
+            cluster.nodes.iter_mut().for_each(Node::kill);
+            cluster.start_all();
+            fill(&cluster.nodes[2]);
+        }
+        let [first, second, survivor] = &mut cluster.nodes[..] else { unreachable!() };
+        assert_eq!(survivor.stop(), Some(0));
+
+        [&mut *first, &mut *second].into_iter().for_each(Node::wipe);
+        for node in [&mut *first, &mut *second] {
+            fs::rename(node.dir.with_extension("old"), &node.dir).unwrap();
+            node.start();
+        }
+        first.put_with_retries("after", "the rollback");
+        if !is_survivor_ahead {
+            fill(first);
+        }
+        // A running leader keeps more entries for a member that was recently up.
+        for node in [&mut *first, second] {
+            assert_eq!(node.stop(), Some(0));
+        }
+        cluster.nodes.iter_mut().for_each(Node::start);
+
+        let [first, _, survivor] = &mut cluster.nodes[..] else { unreachable!() };
+        assert_eq!(survivor.wait().code(), Some(1), "{}", survivor.log());
+        assert!(survivor.dir.join("mark.diverged").exists(), "{}", survivor.log());
+        let kept = must_run(&["export", "--from", survivor.dir.to_str().unwrap(), "--output=plain"]);
+        assert!(kept.starts_with("before\tthe rollback\n"), "ahead: {is_survivor_ahead}");
+        first.wait_ready();
+        assert_eq!(first.must_get("after"), b"the rollback");
+    }
+}

@@ -26,6 +26,7 @@ use raft::{Config, ReadOnlyOption, SnapshotStatus, StateRole};
 use raftkv_channels::{Rejection, Writes};
 use raftkv_cluster::LogPosition;
 use raftkv_cluster::status::{Progress, ProgressState, Role};
+use raftkv_wal::snapshot::{Meta, TermHashes};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::flow_control::APPENDS_MAX;
@@ -86,6 +87,8 @@ pub struct Core {
     /// The target of the last leadership transfer, or 0.
     last_successor: u64,
     restoring: Option<Restoring>,
+    /// The hashes by which members compare entries that are no longer in memory.
+    term_hashes: TermHashes,
 }
 
 /// Messages that wait until the write with this number is durable.
@@ -188,6 +191,7 @@ impl Core {
             has_unwritten_hard_state: false,
             last_successor: 0,
             restoring: None,
+            term_hashes: TermHashes::default(),
         }
     }
 
@@ -244,9 +248,21 @@ impl Core {
         if is_stored { self.raft.store().hash(index) } else { None }
     }
 
-    /// Sets the hash of the log through `index`, at startup or after a snapshot is installed.
-    pub fn set_log_hash(&mut self, index: u64, hash: u64) {
-        self.raft.mut_store().set_hash(index, hash);
+    /// Returns the term hashes of the published entries.
+    pub fn term_hashes(&self) -> &TermHashes {
+        &self.term_hashes
+    }
+
+    /// Extends the term hashes by the next entry that the node publishes.
+    pub fn record_term_hash(&mut self, entry: &Entry) {
+        let log = self.raft.store();
+        self.term_hashes.record(entry, || log.hash(entry.index).expect("an unpublished entry is in memory"));
+    }
+
+    /// Sets the hashes as of the last applied entry, at startup or after a snapshot is installed.
+    pub fn set_hashes(&mut self, applied: &Meta) {
+        self.raft.mut_store().set_hash(applied.index, applied.log_hash);
+        self.term_hashes = applied.term_hashes.clone();
     }
 
     /// Returns the index of the last entry in the log.

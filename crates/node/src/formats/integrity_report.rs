@@ -141,7 +141,7 @@ mod tests {
         {
             let (index, applied, own_voters, their_voters, expected) = case;
             let [mut two, three] = pair();
-            two.header.hashes = Some(Hashes { index: applied, log: 0, state: 0 });
+            two.header.hashes = Some(Hashes { index: applied, log: 0, state: 0, term: 0 });
             two.voters = (1..=their_voters).collect();
             assert_eq!(two.has_quorum(index, &[&two, &three], &Vec::from_iter(1..=own_voters)), expected, "{case:?}");
         }
@@ -150,8 +150,8 @@ mod tests {
     #[test]
     fn member_stuck_before_the_entry_has_no_quorum() {
         let [mut two, mut three] = pair();
-        two.header.hashes = Some(Hashes { index: 5, log: 0, state: 0 });
-        three.header.hashes = Some(Hashes { index: 6, log: 0, state: 0 });
+        two.header.hashes = Some(Hashes { index: 5, log: 0, state: 0, term: 0 });
+        three.header.hashes = Some(Hashes { index: 6, log: 0, state: 0, term: 0 });
         assert!(!two.has_quorum(6, &[&two, &three], &[1, 2, 3]));
     }
 }

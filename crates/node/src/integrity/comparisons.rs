@@ -10,8 +10,9 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_channels::state_checks::StateChecks;
 use raftkv_cluster::status::FindingKind;
 use raftkv_transport::{Hashes, Header};
+use raftkv_wal::snapshot::Meta;
 
-use super::log_comparison::{LogComparison, PeerEntry, compare_logs};
+use super::log_comparison::{LogComparison, PeerEntry, compare_logs, continues_log, term_hash};
 use crate::core::Core;
 use crate::core::memory_log::extend_hash;
 use crate::formats::integrity_report::{Comparison, is_quorum};
@@ -51,19 +52,20 @@ impl Comparisons {
 
     /// Returns this member's hashes, if it has applied the entry at `index` recently enough.
     pub fn hashes_at(&self, index: u64, core: &Core) -> Option<Hashes> {
-        Some(Hashes { index, log: core.log_hash(index)?, state: self.checks.hash_at(index)? })
+        let term = term_hash(core.term_hashes(), index);
+        Some(Hashes { index, log: core.log_hash(index)?, state: self.checks.hash_at(index)?, term })
     }
 
     /// Compares the hashes at a peer's applied index. If this member has not applied that entry
     /// yet, the peer does the comparison instead, at this member's applied index.
     pub fn compare(&mut self, peer: u64, header: &Header, core: &Core, now: u64) {
-        let Some(Hashes { index, log, state }) = header.hashes else { return };
+        let Some(Hashes { index, log, state, term }) = header.hashes else { return };
         let status = core.status();
         // A leader has every entry that was committed up to its term (Raft paper, §5.4).
         let is_complete = core.is_leader() && header.term <= status.term;
         let must_match_through = if is_complete { u64::MAX } else { status.commit };
 
-        let applied = PeerEntry { index, term: None, log_hash: log };
+        let applied = PeerEntry { index, term: None, log_hash: log, term_hash: Some(term) };
         let difference = match compare_logs(core, applied, must_match_through) {
             LogComparison::Inconclusive => return,
             LogComparison::Contradictory => Some(FindingKind::Log),
@@ -84,14 +86,22 @@ impl Comparisons {
             return;
         }
 
-        let mut theirs = PeerEntry { index: append.index, term: Some(append.log_term), log_hash: hash };
+        let mut theirs =
+            PeerEntry { index: append.index, term: Some(append.log_term), log_hash: hash, term_hash: None };
         let mut overlapping = append.entries.iter().take_while(|entry| entry.index <= status.last);
         while compare_logs(core, theirs, status.commit) != LogComparison::Contradictory {
             let Some(entry) = overlapping.next() else { return };
             let log_hash = extend_hash(theirs.log_hash, entry);
-            theirs = PeerEntry { index: entry.index, term: Some(entry.term), log_hash };
+            theirs = PeerEntry { index: entry.index, term: Some(entry.term), log_hash, term_hash: None };
         }
         self.record(append.from, Comparison { index: theirs.index, difference: Some(FindingKind::Log) }, now);
+    }
+
+    /// Checks that a peer's snapshot includes the entries that this member has published.
+    pub fn compare_snapshot(&mut self, peer: u64, snapshot: &Meta, published: u64, core: &Core, now: u64) {
+        if !continues_log(core, published, snapshot) {
+            self.record(peer, Comparison { index: published, difference: Some(FindingKind::Log) }, now);
+        }
     }
 
     /// Adopts the peer's result if it is for a later entry. Often only the member that is ahead has
@@ -218,10 +228,24 @@ mod tests {
             ("ahead of a deposed leader", &leader, 3, 9, false, 90, None),
         ] {
             let log = core.log_hash(index).unwrap_or(0) ^ u64::from(has_other_log);
-            let header = Header { term, hashes: Some(Hashes { index, log, state }), ..Header::default() };
+            let header = Header { term, hashes: Some(Hashes { index, log, state, term: 0 }), ..Header::default() };
             let mut comparisons = comparisons();
             comparisons.compare(2, &header, core, 0);
             assert_eq!(result(&comparisons), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn compacted_entry_is_compared_by_its_term_hash() {
+        let mut core = follower();
+        (2..=3).for_each(|index| core.record_term_hash(&entry(index, 2, "a")));
+        let term = core.log_hash(2).unwrap();
+        core.shrink(3, 0);
+        for (index, term, expected) in [(2, term, None), (2, term ^ 1, Some((2, Some(Log)))), (1, 0, None)] {
+            let header = Header { hashes: Some(Hashes { index, log: 0, state: 0, term }), ..Header::default() };
+            let mut comparisons = comparisons();
+            comparisons.compare(2, &header, &core, 0);
+            assert_eq!(result(&comparisons), expected, "entry {index}");
         }
     }
 

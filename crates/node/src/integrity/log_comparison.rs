@@ -2,10 +2,13 @@
 //!
 //! Raft assumes that two entries with the same index and term are equal. That fails if members are
 //! restored from old copies, because the cluster can then use a term twice. So members also
-//! exchange *log hashes*. The log hash at an index covers all entries up to that index.
+//! exchange *log hashes*. The log hash at an index covers all entries up to that index. For an
+//! entry that is no longer in memory, they compare its [*term hash*](TermHashes) instead.
 //!
 //! A peer's hashes arrive in message headers, in integrity reports and in handshakes.
-//! [`compare_logs`] judges them all.
+//! [`compare_logs`] judges them all. A snapshot has its own hashes, for [`continues_log`].
+
+use raftkv_wal::snapshot::{Meta, TermHashes};
 
 use crate::core::Core;
 
@@ -16,15 +19,18 @@ pub struct PeerEntry {
     /// The term of the entry, if the peer has sent it.
     pub term: Option<u64>,
     pub log_hash: u64,
+    /// The term hash of the entry, if the peer has applied it.
+    pub term_hash: Option<u64>,
 }
 
 /// How two logs compare up to one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogComparison {
     Equal,
-    /// The logs differ in a way that raft cannot repair.
+    /// The logs differ in a way that raft cannot repair, or the entry is too old to rule that out.
     Contradictory,
-    /// This member does not have the entry in memory, or raft may still replace it.
+    /// Nothing contradicts the entry, but this member does not have it in memory, or raft may still
+    /// replace it.
     Inconclusive,
 }
 
@@ -41,6 +47,35 @@ pub fn compare_logs(core: &Core, entry: PeerEntry, must_match_through: u64) -> L
         Some(_) if must_match || has_same_term() => LogComparison::Contradictory,
         // This log should have the entry, but ends before it.
         None if must_match && entry.index > core.last_index() => LogComparison::Contradictory,
+        None if is_compacted_fork(core, entry) => LogComparison::Contradictory,
         Some(_) | None => LogComparison::Inconclusive,
     }
+}
+
+fn is_compacted_fork(core: &Core, entry: PeerEntry) -> bool {
+    // During a restore, the log already begins at the snapshot, but has the old term hashes.
+    let is_compacted = entry.index < core.compacted_to().index && !core.is_restoring();
+    is_compacted && entry.term_hash.is_some_and(|hash| !core.term_hashes().agree_with(entry.index, hash))
+}
+
+/// Returns the term hash of an entry that this member has published, or 0 if the log has no entries.
+pub fn term_hash(own: &TermHashes, index: u64) -> u64 {
+    own.at(index).unwrap_or(0)
+}
+
+/// Whether a snapshot may replace this member's log, which is published up to `published`.
+///
+/// The sender has usually compared the logs already. But its snapshot may be meant for an earlier
+/// process of this member, which had other files.
+pub fn continues_log(core: &Core, published: u64, snapshot: &Meta) -> bool {
+    // After a crash, the last entries may be committed without this member knowing that.
+    let recorded = snapshot.term_hashes.iter().map(|hash| (hash.index, hash.term, hash.log_hash));
+    for (index, term, log_hash) in recorded.chain([(snapshot.index, snapshot.term, snapshot.log_hash)]) {
+        let entry = PeerEntry { index, term: Some(term), log_hash, term_hash: None };
+        if compare_logs(core, entry, published) == LogComparison::Contradictory {
+            return false;
+        }
+    }
+    // Raft ignores a snapshot of entries that it has already committed.
+    snapshot.index <= published || snapshot.term_hashes.agree_with(published, term_hash(core.term_hashes(), published))
 }

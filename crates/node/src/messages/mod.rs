@@ -347,16 +347,19 @@ impl<A: Send + 'static> Node<A> {
 
     /// Steps raft with a received snapshot once its file is open.
     pub(crate) fn on_received(&mut self, message: Message, received: Received) -> Result<(), Stopped> {
-        // If this member's log contradicts the sender's, it may hold the only copy of acknowledged
-        // writes, so the snapshot must not replace it.
-        if self.snapshotter.receiver.is_installing()
-            || self.integrity.has_loss()
-            || self.integrity.contradicts(message.from)
-        {
+        if self.snapshotter.receiver.is_installing() || self.integrity.has_loss() {
             return Ok(());
         }
         if !received.matches(&message) {
             self.count_rejected("snapshot meta");
+            return Ok(());
+        }
+        // If this member's log contradicts the sender's, it may hold the only copy of acknowledged
+        // writes, so the snapshot must not replace it.
+        let published = self.commits.published();
+        self.integrity.comparisons.compare_snapshot(message.from, &received.meta, published, &self.core, self.now);
+        if self.integrity.contradicts(message.from) {
+            self.count_rejected("diverged");
             return Ok(());
         }
         match admit(&message, &self.core) {

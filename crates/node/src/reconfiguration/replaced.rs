@@ -8,7 +8,7 @@
 use raftkv_cluster::LogSummary;
 use raftkv_transport::{PeerCheck, PeerRejection};
 
-use crate::integrity::log_comparison::{LogComparison, PeerEntry, compare_logs};
+use crate::integrity::log_comparison::{LogComparison, PeerEntry, compare_logs, term_hash};
 use crate::{Node, Stopped};
 
 impl<A: Send + 'static> Node<A> {
@@ -32,7 +32,9 @@ impl<A: Send + 'static> Node<A> {
         let last = self.core.last_index();
         let applied_hash = self.core.log_hash(applied)?;
         let last_hash = self.core.log_hash(last)?;
-        Some(LogSummary { applied, applied_hash, last, last_term: self.core.term_at(last)?, last_hash })
+        let last_term = self.core.term_at(last)?;
+        let applied_term_hash = term_hash(self.core.term_hashes(), applied);
+        Some(LogSummary { applied, applied_hash, applied_term_hash, last, last_term, last_hash })
     }
 
     /// Returns the response to the handshake of a removed peer. It is always a rejection, and only
@@ -49,20 +51,21 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Compares the log of a replaced peer with the entries that are still in memory.
+    /// Compares the log of a replaced peer with this member's.
     fn is_contradicted_by(&self, log: LogSummary) -> bool {
         // With the same log, a peer that is ahead would have applied its replacement and stopped.
         if log.applied > self.commits.published() {
             return true;
         }
 
-        let applied = PeerEntry { index: log.applied, term: None, log_hash: log.applied_hash };
+        let term_hash = Some(log.applied_term_hash);
+        let applied = PeerEntry { index: log.applied, term: None, log_hash: log.applied_hash, term_hash };
         if compare_logs(&self.core, applied, log.applied) == LogComparison::Contradictory {
             return true;
         }
 
         // The peer's last entry may be uncommitted, so it must match only if the terms are equal.
-        let last = PeerEntry { index: log.last, term: Some(log.last_term), log_hash: log.last_hash };
+        let last = PeerEntry { index: log.last, term: Some(log.last_term), log_hash: log.last_hash, term_hash: None };
         compare_logs(&self.core, last, 0) == LogComparison::Contradictory
     }
 }

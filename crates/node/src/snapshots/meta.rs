@@ -22,7 +22,8 @@ pub fn copy_state<A>(
     let index = commits.published();
     let term = core.term_at(index).expect("the last entry applied is held");
     let log_hash = core.log_hash(index).expect("the last entry applied is held");
-    let meta = members.meta(index, term, log_hash, core.conf_state());
+    let term_hashes = core.term_hashes().clone();
+    let meta = Meta { term_hashes, ..members.meta(index, term, log_hash, core.conf_state()) };
     let (reply, data) = oneshot::channel();
     commits.request_snapshot(reply);
     async move {

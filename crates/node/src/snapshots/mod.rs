@@ -148,7 +148,7 @@ impl Snapshotter {
         info!(index = meta.index, "snapshot installed");
 
         members.restore(&meta);
-        core.set_log_hash(meta.index, meta.log_hash);
+        core.set_hashes(&meta);
         self.taker.on_installed(meta.position(), size_bytes, core);
         self.tasks.purge(self.policy().files, meta.index);
         commits.restore(meta.index, meta.cluster_id, data);

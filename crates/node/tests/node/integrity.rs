@@ -124,7 +124,7 @@ async fn contradicted_follower_keeps_log_and_serves_none() {
     let mut leader = Leader::of(&node);
     leader.commit();
     sleep(TICK).await;
-    let header = Header { hashes: Some(Hashes { index: 3, log: 1, state: 0 }), ..Header::default() };
+    let header = Header { hashes: Some(Hashes { index: 3, log: 1, state: 0, term: 0 }), ..Header::default() };
     let message = leader.message(MessageType::MsgHeartbeat);
     node.others.emit(Event::Message(Packet { header, message }));
     leader.append(Bytes::new(), Bytes::new());
@@ -141,6 +141,36 @@ async fn contradicted_follower_keeps_log_and_serves_none() {
     leader.send_snapshot(&node.disk, &Counter::default());
     sleep(TICK).await;
     assert_eq!(node.status().await.commit, 3, "no snapshot replaces the log");
+}
+
+/// No message before the snapshot has hashes, so only the receiver can notice the fork. It may have
+/// compacted the entry of the fork, or may not know that the entry is committed.
+#[tokio::test(start_paused = true)]
+async fn snapshot_of_another_history_is_not_installed() {
+    let no_memory = Policy { log_bytes: 8, ..Policy::default() };
+    for (policy, is_committed, counter, count) in [
+        (Policy::default(), true, 1, 5),
+        (no_memory.clone(), true, 1, 5),
+        (Policy::default(), true, 2, 2),
+        (no_memory, true, 2, 2),
+        (Policy::default(), false, 2, 0),
+    ] {
+        let node = TestNode::start(&MemoryDisk::new(), 3, policy);
+        let write = |leader: &mut Leader, counter| {
+            let (context, data) = Writes::one(RequestId { node: 2, boot: 1, counter }, "x".into()).into_entry();
+            leader.append(context, data);
+        };
+        let (mut first, mut second) = (Leader::of(&node), Leader::of(&node));
+        (1..=2).for_each(|counter| write(&mut first, counter));
+        first.send_entries(if is_committed { first.last() } else { 3 });
+        sleep(TICK).await;
+
+        (counter..counter + 5).for_each(|counter| write(&mut second, counter));
+        second.send_snapshot(&node.disk, &Counter { count: 5, kept: Vec::new() });
+        sleep(2 * TICK).await;
+        assert_eq!(node.handle.read_stale(|state| state.count), count);
+        assert_eq!(node.handle.check_stale_read().await.is_ok(), count == 5);
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,9 @@
 //! A fake leader that the test controls.
 
 use raft::eraftpb::Entry;
+use raftkv_node::core::memory_log::extend_hash;
 use raftkv_node::snapshots::metadata;
+use raftkv_wal::Recovered;
 
 use super::*;
 
@@ -11,6 +13,9 @@ pub struct Leader {
     /// The entries from index 2 on.
     pub log: Vec<Entry>,
     committed: usize,
+    /// The hashes of the entries that the node has committed without this leader, which its snapshots
+    /// include.
+    history: Meta,
     /// The membership in its snapshots.
     pub members: Vec<Member>,
     /// Every command that was in the log of any leader.
@@ -24,7 +29,9 @@ impl Leader {
         node.others.state().up.clear();
         let others = node.others.clone();
         let members = (1..=3).map(member).collect();
-        let mut leader = Leader { term: 1, log: Vec::new(), committed: 0, members, logged: BTreeSet::new(), others };
+        let history = Meta::default();
+        let mut leader =
+            Leader { term: 1, log: Vec::new(), committed: 0, history, members, logged: BTreeSet::new(), others };
         leader.replace(false);
         leader
     }
@@ -64,10 +71,15 @@ impl Leader {
 
     /// Commits everything, and tells the node.
     pub fn commit(&mut self) {
+        self.send_entries(self.last());
+    }
+
+    /// Sends the new entries, and tells the node that those up to `commit` are committed.
+    pub fn send_entries(&mut self, commit: u64) {
         let mut message = self.message(MessageType::MsgAppend);
         LogPosition { term: message.log_term, index: message.index } = self.committed();
         message.entries = self.log[self.committed..].to_vec().into();
-        message.commit = self.last();
+        message.commit = commit;
         self.committed = self.log.len();
         self.others.deliver(message);
     }
@@ -83,7 +95,9 @@ impl Leader {
         self.committed = self.log.len();
         let initial_members: Vec<Member> = (1..=3).map(member).collect();
         let LogPosition { term, index } = self.committed();
-        let meta = Meta { index, term, initial_members, command_format: 1, ..Meta::bootstrap(&self.members) };
+        let Meta { log_hash, term_hashes, .. } = with_entries(self.history.clone(), &self.log);
+        let meta = Meta { index, term, log_hash, term_hashes, ..Meta::bootstrap(&self.members) };
+        let meta = Meta { initial_members, command_format: 1, ..meta };
         let snapshots = Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap();
         // The state includes no requests.
         let data = [&[0; 8], &serde_json::to_vec(state).unwrap()[..]].concat();
@@ -95,7 +109,14 @@ impl Leader {
 
     /// Elects another leader, whose snapshot at `index` replaces the log of the node.
     pub async fn replace_log_of(&mut self, node: &TestNode, index: u64) {
-        self.term = node.status().await.term;
+        let status = node.status().await;
+        let snapshots = Snapshots::open_read_only(Arc::new(node.disk.clone()), "/data".as_ref());
+        let newest = snapshots.list().unwrap().pop().map(|newest| snapshots.verify(newest.index, newest.term).unwrap());
+        let (log, _) = Recovered::read(Arc::new(node.disk.clone()), "/data/wal".as_ref()).unwrap();
+        let committed = log.entries.read().map(Result::unwrap).filter(|entry| entry.index <= status.commit);
+        self.history = with_entries(newest.unwrap_or_default(), &Vec::from_iter(committed));
+
+        self.term = status.term;
         self.replace(false);
         while self.last() < index {
             self.append(Bytes::new(), Bytes::new());
@@ -116,4 +137,16 @@ impl Leader {
         message.set_msg_type(kind);
         message
     }
+}
+
+/// Extends the hashes of a snapshot by the entries after it.
+fn with_entries(mut meta: Meta, entries: &[Entry]) -> Meta {
+    for entry in entries {
+        if entry.index > meta.index {
+            meta.index = entry.index;
+            meta.log_hash = extend_hash(meta.log_hash, entry);
+            meta.term_hashes.record(entry, || meta.log_hash);
+        }
+    }
+    meta
 }

@@ -95,6 +95,8 @@ pub struct LogSummary {
     pub applied: u64,
     /// The hash of the log through that entry.
     pub applied_hash: u64,
+    /// The log hash at the start of that entry's term, for a peer that has compacted the entry.
+    pub applied_term_hash: u64,
     /// The index of the last entry. It may be committed without the member knowing that.
     pub last: u64,
     /// The term of the last entry.

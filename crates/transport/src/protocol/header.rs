@@ -67,4 +67,6 @@ pub struct Hashes {
     pub index: u64,
     pub log: u64,
     pub state: u64,
+    /// The log hash at the start of that entry's term, for a peer that has compacted the entry.
+    pub term: u64,
 }

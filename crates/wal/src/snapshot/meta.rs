@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LearnerReason, LogPosition, Member, Process, ReplacedMember};
 use serde::{Deserialize, Serialize};
 
+use super::term_hashes::TermHashes;
+
 /// A snapshot's log position, and the cluster membership at that position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -45,6 +47,8 @@ pub struct Meta {
     pub removed: BTreeSet<u64>,
     /// The removed members that may rejoin, oldest first.
     pub replaced: Vec<ReplacedMember>,
+    /// The log hashes at the start of the terms up to this entry.
+    pub term_hashes: TermHashes,
 }
 
 impl Meta {

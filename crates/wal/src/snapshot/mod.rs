@@ -12,6 +12,7 @@ mod backup_meta;
 mod format;
 mod meta;
 mod synced_appender;
+mod term_hashes;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +28,7 @@ use self::format::SnapshotWriter;
 pub use self::format::{MAGIC, SnapshotReader, Trailer};
 pub use self::meta::Meta;
 use self::synced_appender::{Destination, Outgoing, SyncedAppender};
+pub use self::term_hashes::TermHashes;
 use crate::disk::Disk;
 use crate::error::Error;
 use crate::identity::SNAPSHOT_DIR;

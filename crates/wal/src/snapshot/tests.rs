@@ -107,12 +107,12 @@ fn snapshot_encoding_matches_golden_bytes() {
 }
 
 const GOLDEN: &str = concat!(
-    r"raftkvS\n\x06\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x00J\x01\x00\x00-1c^",
+    r"raftkvS\n\x06\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x00[\x01\x00\x00\xcc1\xbc8",
     r#"{\"index\":3,\"term\":2,\"log_hash\":0,"#,
     r#"\"cluster_id\":null,\"voters\":[1],\"voters_outgoing\":[],\"learners\":[],"#,
     r#"\"learners_next\":[],\"auto_leave\":false,\"members\":[],\"initial_members\":[],"#,
     r#"\"processes\":{\"1\":{\"directory_id\":7,\"boot\":0,\"name\":\"\",\"client_urls\":[],\"command_format\":0}},"#,
-    r#"\"command_format\":0,\"learner_reasons\":{},\"removed\":[],\"replaced\":[]}"#,
+    r#"\"command_format\":0,\"learner_reasons\":{},\"removed\":[],\"replaced\":[],\"term_hashes\":[]}"#,
     r"\x05\x00\x00\x00L\xb5\\\xecimage",
     r#"\x00\x00\x00\x00\x0cU\x1d\"\x05\x00\x00\x00\x00\x00\x00\x00\xbe\xfc\xfb\x95"#,
 );

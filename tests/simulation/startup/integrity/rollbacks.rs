@@ -26,11 +26,12 @@ impl Scenario {
     pub async fn roll_back(&mut self) {
         let (minority, majority) = self.fork_log().await;
         let mut detected_millis_max = COMPARED_MILLIS_MAX;
-        if self.fault == Fault::RollbackWithElection {
+        let has_election = matches!(self.fault, Fault::RollbackWithElection | Fault::OldRollback(3));
+        if has_election {
             self.restart(&majority);
         }
         // The higher term of an old leader can depose the new one.
-        if self.fault == Fault::RollbackWithElection || minority.iter().any(|host| lock(&self.world).leads(*host)) {
+        if has_election || minority.iter().any(|host| lock(&self.world).leads(*host)) {
             detected_millis_max += ELECTION_MILLIS_MAX;
         }
         self.allow_exit(&minority);
@@ -80,7 +81,8 @@ impl Scenario {
         self.hide_from_oracle().await;
         let disks = Vec::from_iter(majority.iter().map(|host| lock(&self.world).hosts[host].disk.fork()));
         // After one election, both branches use the same term. After more, the lost one can win.
-        for _ in 0..self.rng.u32(0..=3) {
+        let elections = if let Fault::OldRollback(elections) = self.fault { elections } else { self.rng.u32(0..=3) };
+        for _ in 0..elections {
             self.restart(&self.hosts);
             self.write_unchecked(minority[0], "election").await;
         }
@@ -115,7 +117,12 @@ impl Scenario {
             world.host(*host).directory.defect = None;
         }
         self.pause_clients(self.is_idle);
-        for _ in 0..self.rng.u32(1..8) {
+        let is_far_ahead = matches!(self.fault, Fault::OldRollback(0 | 1));
+        if is_far_ahead {
+            // The leader keeps more entries for a member that has been silent only briefly.
+            sleep(Duration::from_secs(15)).await;
+        }
+        for _ in 0..if is_far_ahead { 30 } else { self.rng.u32(1..8) } {
             for host in &majority {
                 self.write(*host, KEPT_KEY).await;
             }

@@ -141,6 +141,7 @@ impl Members {
             learner_reasons: self.learner_reasons.clone(),
             removed: self.removed.clone(),
             replaced: self.replaced.clone(),
+            ..Meta::default()
         }
     }
 
