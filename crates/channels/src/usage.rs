@@ -17,4 +17,6 @@ pub struct Usage {
     pub log_bytes: AtomicU64,
     /// The directories with files that the member has set aside.
     pub set_aside: Mutex<Vec<PathBuf>>,
+    /// The path of an open directory that was moved or unmounted, and now holds no store.
+    pub moved_dir: Mutex<Option<PathBuf>>,
 }

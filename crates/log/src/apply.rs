@@ -38,7 +38,7 @@ pub struct SharedState<S> {
     changes: watch::Receiver<()>,
     pub(super) clock: Arc<Clock>,
     pub(crate) checks: Arc<StateChecks>,
-    pub(crate) usage: Arc<Usage>,
+    pub usage: Arc<Usage>,
 }
 
 impl<S> SharedState<S> {

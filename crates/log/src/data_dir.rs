@@ -202,10 +202,18 @@ impl DataDir {
 
     /// Fails if the path no longer leads to the directory that the member has opened.
     pub fn check_path(&self) -> Result<(), wal::Error> {
-        match self.disk.replaced_dir() {
-            Some(dir) => Err(wal::Error::DirectoryReplaced { dir }),
+        match self.disk.moved_dir() {
+            Some(moved) => Err(wal::Error::DirectoryReplaced { dir: moved.path }),
             None => Ok(()),
         }
+    }
+
+    /// Like [`DataDir::check_path`], for a member that is starting. It passes if the member has data
+    /// and the path has none, because a restart would then lose sight of that data.
+    pub fn check_path_at_startup(&self) -> Result<(), wal::Error> {
+        let Some(moved) = self.disk.moved_dir() else { return Ok(()) };
+        let has_data = Wal::exists(self.disk.as_ref(), &self.log().dir)? || self.has_set_aside()?;
+        if has_data && !moved.has_other_store { Ok(()) } else { Err(wal::Error::DirectoryReplaced { dir: moved.path }) }
     }
 
     /// Repeats a `check` on a blocking thread until it fails.
@@ -223,15 +231,18 @@ impl DataDir {
         }
     }
 
-    /// Waits until the path no longer leads to the files with this identity. Meanwhile, it keeps
-    /// the list of the files that were set aside current.
+    /// Waits until another store has taken the place of the files with this identity. Meanwhile, it
+    /// tells the node whether they were moved, and which files were set aside.
     pub async fn watch_files(self, identity: Identity, usage: Arc<Usage>) -> wal::Error {
         let check = move |DataDir { disk, path, .. }: &DataDir| {
             // After an error, the last list is the best one until the next attempt.
             if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
                 *usage.set_aside.lock() = dirs;
             }
-            identity.check_owner(disk.as_ref(), path)
+            identity.check_owner(disk.as_ref(), path)?;
+            let moved = disk.moved_dir();
+            *usage.moved_dir.lock() = moved.map(|moved| moved.path);
+            Ok(())
         };
         self.watch(check).await
     }

@@ -72,10 +72,10 @@ impl<S: StateMachine> Prepared<S> {
             biased;
             started = startup::open(&options.startup, &options.settings, &data_dir, &environment) => started?,
             // Stop waiting for a cluster if the volume with the real data is mounted late.
-            error = data_dir.clone().watch(DataDir::check_path) => return Err(error.into()),
+            error = data_dir.clone().watch(DataDir::check_path_at_startup) => return Err(error.into()),
         };
         let checked = data_dir.clone();
-        blocking::run(move || checked.check_path()).await?;
+        blocking::run(move || checked.check_path_at_startup()).await?;
 
         let name = format!("member-{}", started.opened.identity.member);
         let settings = options.settings.clone();

@@ -48,8 +48,9 @@ pub trait Disk: Send + Sync {
     fn is_mount_point(&self, _dir: &Path) -> bool {
         false
     }
-    /// Returns the path of an open directory that was moved, replaced or mounted over, if any.
-    fn replaced_dir(&self) -> Option<PathBuf> {
+    /// Returns an open directory that was moved, replaced or mounted over, if any. One whose path
+    /// leads to another store takes precedence.
+    fn moved_dir(&self) -> Option<MovedDir> {
         None
     }
     /// Returns whether the files are never synced, and are gone when the member stops.
@@ -58,6 +59,14 @@ pub trait Disk: Send + Sync {
     }
     /// Returns a random number. As a file's salt, it distinguishes new content from stale bytes.
     fn random(&self) -> Result<u64, getrandom::Error>;
+}
+
+/// An open directory to which its path no longer leads.
+#[derive(Debug, Clone)]
+pub struct MovedDir {
+    pub path: PathBuf,
+    /// Whether the path leads to other data now. Otherwise a start there would find an empty store.
+    pub has_other_store: bool,
 }
 
 /// An open file. Its content and size are durable only after [`DiskFile::sync_data`].

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use raftkv_cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 use rustix::fs::OFlags;
 
-use crate::disk::{Disk, create_private_dir, failed, open_at, read_all, replace_file};
+use crate::disk::{Disk, MovedDir, create_private_dir, failed, open_at, read_all, replace_file};
 use crate::error::Error;
 use crate::segment;
 
@@ -135,13 +135,13 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Checks that the path of the data directory still leads to the files with this identity.
+    /// Checks that no other store has taken the place of the files with this identity.
     ///
-    /// Fails only if the directory was provably replaced. The scrubber handles an identity file
-    /// that is missing, corrupt or unreadable.
+    /// A path without a store passes, because a restart would begin there with an empty one. The
+    /// scrubber handles an identity file that is missing, corrupt or unreadable.
     pub fn check_owner(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
-        if let Some(dir) = disk.replaced_dir() {
-            return Err(Error::DirectoryReplaced { dir });
+        if let Some(MovedDir { path, has_other_store: true }) = disk.moved_dir() {
+            return Err(Error::DirectoryReplaced { dir: path });
         }
         for dir in [data_dir.to_owned(), data_dir.join(LOG_DIR)] {
             if let Ok(Some(found)) = Identity::load(disk, &dir)

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, fstatvfs, mkdirat, renameat, statat, unlinkat};
 
-use crate::disk::{Disk, DiskError, DiskFile, RealDisk, RealFile, failed, open_at};
-use crate::identity::{LOG_DIR, Lock, SNAPSHOT_DIR};
+use crate::disk::{Disk, DiskError, DiskFile, MovedDir, RealDisk, RealFile, failed, open_at};
+use crate::identity::{Identity, LOG_DIR, Lock, SNAPSHOT_DIR};
 
 /// Whether a data directory must outlive its process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -128,18 +128,17 @@ impl LockedDisk {
     /// Finds out whether `path` still leads to the open directory `dir`.
     fn whereabouts(&self, path: &Path, dir: &File) -> io::Result<Whereabouts> {
         let own = dir.metadata()?;
-        let found = if_found(File::open(self.base.join(path)))?;
-        if let Some(found) = &found {
-            let other = found.metadata()?;
-            if (other.dev(), other.ino()) == (own.dev(), own.ino()) {
-                return Ok(Whereabouts::AtItsPath);
-            }
-            if !names(found)?.is_empty() {
-                return Ok(Whereabouts::Elsewhere);
-            }
+        let path = self.base.join(path);
+        if let Some(found) = if_found(path.metadata())?
+            && (found.dev(), found.ino()) == (own.dev(), own.ino())
+        {
+            return Ok(Whereabouts::AtItsPath);
+        }
+        if holds_store(&path)? {
+            return Ok(Whereabouts::Replaced);
         }
         // A deleted directory is always empty. So if this one has files, it was moved.
-        Ok(if names(dir)?.is_empty() { Whereabouts::Deleted } else { Whereabouts::Elsewhere })
+        Ok(if names(dir)?.is_empty() { Whereabouts::Deleted } else { Whereabouts::Moved })
     }
 
     fn open_file(&self, path: &Path, flags: OFlags) -> io::Result<Box<dyn DiskFile>> {
@@ -156,10 +155,27 @@ impl LockedDisk {
 #[derive(Debug, PartialEq, Eq)]
 enum Whereabouts {
     AtItsPath,
-    /// It was moved, or its path leads to another directory.
-    Elsewhere,
-    /// It is empty, and there are no files at its path. A new directory can take its place.
+    /// Its path leads to another store.
+    Replaced,
+    /// It was moved, unmounted or mounted over, and its path holds no store.
+    Moved,
+    /// It is empty, and its path holds no store. A new directory can take its place.
     Deleted,
+}
+
+/// Whether a data directory, or its log or snapshot directory, has a member's data.
+///
+/// Other files do not count, such as a `lost+found`, or those of a member that has only waited for
+/// its cluster. A member that starts beside them is empty.
+fn holds_store(path: &Path) -> io::Result<bool> {
+    for dir in [path.to_owned(), path.join(LOG_DIR), path.join(SNAPSHOT_DIR)] {
+        let Some(dir) = if_found(File::open(dir))? else { continue };
+        if names(&dir)?.iter().any(|name| name.ends_with(".wal") || name.ends_with(".snap")) {
+            return Ok(true);
+        }
+    }
+    // The log may be on another volume.
+    Ok(matches!(Identity::load(&RealDisk, path), Ok(Some(Identity { has_log: true, .. }))))
 }
 
 /// Returns the names in an open directory. The log creates only UTF-8 names.
@@ -242,18 +258,25 @@ impl Disk for LockedDisk {
         Ok(stats.f_bavail * stats.f_frsize)
     }
 
-    fn replaced_dir(&self) -> Option<PathBuf> {
+    fn moved_dir(&self) -> Option<MovedDir> {
         // Iterate over a copy. With the mutex locked, a volume that hangs would block the others.
         let held = self.held.lock().clone();
+        let mut moved = Vec::new();
         for (path, dir) in held {
-            let Ok(Whereabouts::Elsewhere) = self.whereabouts(&path, &dir) else { continue };
+            let has_other_store = match self.whereabouts(&path, &dir) {
+                Ok(Whereabouts::Replaced) => true,
+                Ok(Whereabouts::Moved) => false,
+                // An unmount may uncover a directory of root, and a file may have taken the path.
+                Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotADirectory) => false,
+                Ok(Whereabouts::AtItsPath | Whereabouts::Deleted) | Err(_) => continue,
+            };
             // The member itself may have moved the directory aside in the meantime.
             let is_still_held = self.held.lock().get(&path).is_some_and(|now| Arc::ptr_eq(now, &dir));
             if is_still_held {
-                return Some(path);
+                moved.push(MovedDir { path, has_other_store });
             }
         }
-        None
+        moved.into_iter().min_by_key(|dir| !dir.has_other_store)
     }
 
     fn is_mount_point(&self, dir: &Path) -> bool {

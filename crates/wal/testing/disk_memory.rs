@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use crate::disk::{Disk, DiskError, DiskFile};
+use crate::disk::{Disk, DiskError, DiskFile, MovedDir};
 
 /// A disk writes a sector completely or not at all.
 const SECTOR_BYTES: usize = 512;
@@ -31,7 +31,7 @@ struct Shared {
     operations: u64,
     syncs: u64,
     deletions: u64,
-    replaced_dir: Option<PathBuf>,
+    moved_dir: Option<MovedDir>,
     fail_at: Option<u64>,
     stop_at: Option<u64>,
     crashes: u64,
@@ -80,10 +80,10 @@ impl MemoryDisk {
         shared.names.iter().map(|(path, id)| (path.clone(), shared.files[id].bytes.clone())).collect()
     }
 
-    /// Sets the path that leads to another disk now, as after a mount. The files here stay usable,
-    /// like those of a directory that is held open.
-    pub fn set_replaced_dir(&self, dir: PathBuf) {
-        self.shared().replaced_dir = Some(dir);
+    /// Sets the path that leads elsewhere now, as after a mount. The files here stay usable, like
+    /// those of a directory that is held open.
+    pub fn set_moved_dir(&self, dir: Option<MovedDir>) {
+        self.shared().moved_dir = dir;
     }
 
     /// Returns the number of files that were removed or renamed so far.
@@ -418,8 +418,8 @@ impl Disk for MemoryDisk {
         Ok(self.shared().capacity_bytes.map_or(u64::MAX, |capacity| capacity.saturating_sub(used)))
     }
 
-    fn replaced_dir(&self) -> Option<PathBuf> {
-        self.shared().replaced_dir.clone()
+    fn moved_dir(&self) -> Option<MovedDir> {
+        self.shared().moved_dir.clone()
     }
 
     /// Returns a number that depends only on the seed and the call count, so that tests are

@@ -7,7 +7,10 @@ use std::path::{Path, PathBuf};
 
 use raftkv_backup::restore::{FirstRevision, Survivor, restore};
 use raftkv_log::{Member, PeerUrl};
+use raftkv_wal::disk::RealDisk;
+use raftkv_wal::identity::Identity;
 
+use crate::backups::wait_archived;
 use crate::harness::{Cluster, Node, must_run, run, wait_for, wait_for_or};
 
 /// Returns the checksum of each file in a directory tree.
@@ -88,13 +91,55 @@ fn waiting_member_notices_its_volume() {
     assert_eq!(checksums(&node.dir), BTreeMap::new());
 }
 
+/// Supervisors would restart the members on the empty paths, where they would bootstrap.
 #[test]
-fn moved_directory_stops_the_member() {
-    let mut cluster = Cluster::start(1);
-    let node = &mut cluster.nodes[0];
-    fs::rename(&node.dir, node.dir.with_file_name("moved")).unwrap();
-    must_stop(node, "is no longer the directory");
-    assert!(!node.dir.exists());
+fn moved_directories_are_reported_and_stay_in_use() {
+    let target = tempfile::tempdir().unwrap();
+    let backup_to = format!("--backup-to={}", target.path().display());
+    let mut cluster = Cluster::with_flags(3, &["--snapshot-count=5", &backup_to]);
+    cluster.start_all();
+    cluster.nodes[0].put_with_retries("precious", "data");
+    for node in &cluster.nodes {
+        fs::rename(&node.dir, node.dir.with_extension("moved")).unwrap();
+    }
+    // An unmount uncovers a directory, which may have the files of a member that once waited there.
+    let uncovered = &cluster.nodes[1].dir;
+    fs::create_dir_all(uncovered.join("lost+found")).unwrap();
+    Identity::create(&RealDisk, uncovered, 0, 0, None).unwrap();
+    let before = checksums(uncovered);
+
+    let endpoint = cluster.nodes[0].endpoint();
+    for command in ["status", "verify"] {
+        wait_for("a report for each member", || {
+            let (code, _, stderr) = run(&[command, "--endpoints", &endpoint]);
+            (code == Some(1) && stderr.matches("no longer leads to its files").count() == 3).then_some(())
+        });
+    }
+    for (node, n) in cluster.nodes.iter().cycle().zip(0..20) {
+        node.put_with_retries("later", &n.to_string());
+    }
+    cluster.nodes.iter().for_each(|node| node.wait_logged("snapshot taken", 2));
+    wait_archived(&cluster.nodes[0]);
+    assert!(!cluster.nodes[0].dir.exists() && checksums(uncovered) == before);
+
+    fs::remove_dir_all(uncovered).unwrap();
+    for node in &cluster.nodes {
+        fs::rename(node.dir.with_extension("moved"), &node.dir).unwrap();
+    }
+    wait_for("the end of the reports", || (run(&["verify", "--endpoints", &endpoint]).0 == Some(0)).then_some(()));
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.start_all();
+    cluster.must_hold(&[("precious", "data"), ("later", "19")].map(|(key, value)| (key.into(), value.into())).into());
+}
+
+#[test]
+fn file_at_the_path_is_reported() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    fs::rename(&node.dir, node.dir.with_extension("moved")).unwrap();
+    fs::write(&node.dir, "no directory").unwrap();
+    node.wait_logged("no longer leads to its files", 1);
+    node.must_put("key", "value");
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! Runs the shipped startup on a simulated host, and checks its decision.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
@@ -60,7 +59,7 @@ impl World {
             let started = tokio::select! {
                 biased;
                 started = startup::open(&flags, &settings, &data_dir, &environment) => started,
-                error = data_dir.clone().watch(DataDir::check_path) => Err(error.into()),
+                error = data_dir.clone().watch(DataDir::check_path_at_startup) => Err(error.into()),
             };
             let mut world = lock(&world);
             // Ignore whatever a power cut has caused.
@@ -82,7 +81,7 @@ impl World {
         if let Err(why) = self.check_start(host, &opened) {
             self.oracle.fail(why);
         }
-        let replaced = data_dir.clone().watch_files(opened.identity.clone(), Arc::default());
+        let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().usage.clone());
         self.run(host, data_dir, opened, members, own_urls)?;
         let world = self.shared();
         self.spawn(host, async move {

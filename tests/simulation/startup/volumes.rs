@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use raftkv_log::testing::startup::decision::WaitsFor;
+use raftkv_wal::disk::MovedDir;
 use raftkv_wal::disk_memory::MemoryDisk;
 use tokio::time::sleep;
 
@@ -105,7 +106,8 @@ impl World {
 
     fn mount(&mut self, host: u64, volume: Volume) {
         self.note(format_args!("the path of host {host} leads to another directory"));
-        self.hosts[&host].disk.set_replaced_dir(self.data_dir(host).path);
+        let moved = MovedDir { path: self.data_dir(host).path, has_other_store: true };
+        self.hosts[&host].disk.set_moved_dir(Some(moved));
         self.host(host).next_volume = Some(volume);
     }
 

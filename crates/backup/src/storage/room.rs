@@ -59,7 +59,8 @@ impl Room {
         // A file system that allocates inodes on demand reports none.
         let files = if stats.f_files == 0 { u64::MAX } else { stats.f_favail };
         let free = Space { bytes: stats.f_bavail * stats.f_frsize, files };
-        if fs::metadata(&existing)?.dev() != fs::metadata(log.data_dir())?.dev() {
+        // The data directory may have been moved, and backups must then go on.
+        if fs::metadata(&existing)?.dev() != fs::metadata(existing_ancestor(log.data_dir())?)?.dev() {
             return Ok(Room { free, ..Room::default() });
         }
         Ok(Room::shared(free, log.growth_bytes_max(state_bytes).map_err(io::Error::other)?))

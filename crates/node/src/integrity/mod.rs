@@ -27,6 +27,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use raft::eraftpb::MessageType;
 use raftkv_channels as channel;
 use raftkv_channels::state_checks::StateChecks;
+use raftkv_channels::usage::Usage;
 use raftkv_cluster::status::{FindingKind, Verification};
 use raftkv_transport::{Header, Packet, Peers};
 use tokio::sync::oneshot;
@@ -61,6 +62,7 @@ pub struct Integrity {
     boot: u64,
     election_ticks: u64,
     pub checks: Arc<StateChecks>,
+    usage: Arc<Usage>,
     pub comparisons: Comparisons,
     pub verifier: Verifier,
     pub findings: Findings,
@@ -104,6 +106,7 @@ impl Integrity {
             boot: settings.process.boot,
             election_ticks: settings.election_ticks as u64,
             checks: io.checks.clone(),
+            usage: io.usage.clone(),
             comparisons: Comparisons::new(io.checks.clone()),
             verifier: Verifier::new(io.scrubber.clone(), settings.verify_interval, settings.tick, settings.seed),
             findings: Findings::new(io.clock.clone(), io.metrics.clone()),
@@ -304,7 +307,7 @@ impl Integrity {
         }
     }
 
-    /// Collects this member's faults from its last verification and from the comparisons.
+    /// Collects this member's faults from its last verification, its path and the comparisons.
     ///
     /// A difference counts as this member's fault if it is outvoted, or if no quorum has agreed
     /// with it within an election timeout.
@@ -318,6 +321,14 @@ impl Integrity {
         self.is_outvoted = outvoted.is_some();
 
         self.faults = self.verifier.faults.clone();
+        if let Some(path) = &*self.usage.moved_dir.lock() {
+            let detail = format!(
+                "{} no longer leads to its files. It keeps using them, but would restart without them. Move the \
+                 directory back, or mount its volume again",
+                path.display()
+            );
+            self.faults.insert(FindingKind::File, detail);
+        }
         if let Some(Difference { peer, kind, index, .. }) = difference {
             let detail = format!("its {} differs from that of member {peer} at entry {index}", kind.name());
             self.faults.insert(kind, detail);
