@@ -1,9 +1,10 @@
-//! Bits that flip in the values, the files and the snapshot transfers of running members.
+//! Faults in the values, the files and the snapshot transfers of running members.
 
 use std::path::Path;
 use std::time::Duration;
 
 use raftkv_log::status::FindingKind;
+use raftkv_wal::disk::MovedDir;
 use tokio::time::sleep;
 
 use super::{COMPARED_MILLIS_MAX, Fault, OBSERVATION, Scenario, VERIFIED_MILLIS_MAX};
@@ -138,6 +139,20 @@ impl Scenario {
         corruption.abort();
         self.converge().await;
         self.restart(&hosts);
+    }
+
+    /// All members report that their paths hold no store, and keep serving from their open files.
+    pub async fn move_all_directories(&mut self) {
+        let hosts = self.hosts.clone();
+        let set_moved = |world: &World, moved: Option<MovedDir>| {
+            world.hosts.values().for_each(|host| host.disk.set_moved_dir(moved.clone()));
+        };
+        self.begin(&hosts, &[FindingKind::File]);
+        set_moved(&lock(&self.world), Some(MovedDir { path: "/data".into(), has_other_store: false }));
+        self.detect(&hosts, COMPARED_MILLIS_MAX).await;
+        sleep(OBSERVATION).await;
+        wait_until_all_serve(&self.world).await;
+        set_moved(&lock(&self.world), None);
     }
 
     /// The receiver of a corrupt snapshot keeps running, and the sender verifies itself.

@@ -40,6 +40,8 @@ enum Fault {
     RollbackWithElection,
     RollbackWithoutQuorum,
     RollbackUnderLeader,
+    /// The log in memory does not reach back to the fork. The lost branch has this many more terms.
+    OldRollback(u32),
     Memory,
     MemoryTwice,
     MemoryEverywhere,
@@ -47,6 +49,7 @@ enum Fault {
     StateEverywhere,
     File,
     FilesEverywhere,
+    MovedEverywhere,
     SnapshotInTransit,
     SnapshotOfBadMemory,
     SlowLeader,
@@ -62,7 +65,7 @@ enum Fault {
 }
 
 /// Each fault, with the smallest cluster that can have it.
-const FAULTS: [(Fault, u64); 25] = [
+const FAULTS: [(Fault, u64); 29] = [
     (Fault::Rollback, 3),
     (Fault::RollbackBehindPartition, 3),
     (Fault::RollbackWithElection, 3),
@@ -88,6 +91,12 @@ const FAULTS: [(Fault, u64); 25] = [
     (Fault::BrokenLink(LinkFault::LosesLarge), 3),
     (Fault::FullLeader, 3),
     (Fault::FailedTransfer, 5),
+    // The counterexamples of the models: a fork within a term, a term that both branches use, a lost
+    // branch that can win an election, and directories that are moved.
+    (Fault::OldRollback(0), 3),
+    (Fault::OldRollback(1), 3),
+    (Fault::OldRollback(3), 3),
+    (Fault::MovedEverywhere, 1),
 ];
 
 /// Runs one seed on this thread. Each scenario has its own duration.
@@ -113,13 +122,9 @@ impl Fault {
         let Settings { segment_bytes, snapshot_count, snapshot_keep, .. } = Settings::random(rng);
         let random = Settings { verify_interval, segment_bytes, snapshot_count, snapshot_keep, ..Settings::default() };
         match self {
-            // A member that needs a snapshot is not compared, and a restart reloads a stored state.
-            Fault::Rollback
-            | Fault::RollbackBehindPartition
-            | Fault::RollbackWithElection
-            | Fault::RollbackWithoutQuorum
-            | Fault::RollbackUnderLeader
-            | Fault::StateEverywhere => Settings { snapshot_count: 1 << 20, snapshot_log_bytes: 1 << 20, ..random },
+            // A restart would reload a stored state.
+            Fault::StateEverywhere => Settings { snapshot_count: 1 << 20, snapshot_log_bytes: 1 << 20, ..random },
+            Fault::OldRollback(_) => Settings { snapshot_count: 5, snapshot_log_bytes: 1 << 10, ..random },
             // No regular verification is due, so the transfer must cause one.
             Fault::SnapshotInTransit | Fault::SnapshotOfBadMemory => {
                 Settings { snapshot_count: 5, snapshot_log_bytes: 1 << 10, ..Settings::default() }
@@ -150,7 +155,8 @@ impl Scenario {
             Fault::Rollback
             | Fault::RollbackBehindPartition
             | Fault::RollbackWithElection
-            | Fault::RollbackUnderLeader => self.roll_back().await,
+            | Fault::RollbackUnderLeader
+            | Fault::OldRollback(_) => self.roll_back().await,
             Fault::RollbackWithoutQuorum => self.roll_back_without_quorum().await,
             Fault::Memory if self.hosts.len() < 3 => self.flip_without_quorum(1).await,
             Fault::Memory | Fault::State => self.flip_once().await,
@@ -158,6 +164,7 @@ impl Scenario {
             Fault::MemoryEverywhere | Fault::StateEverywhere => self.flip_without_quorum(self.hosts.len()).await,
             Fault::File => self.flip_in_files().await,
             Fault::FilesEverywhere => self.keep_files_corrupt().await,
+            Fault::MovedEverywhere => self.move_all_directories().await,
             Fault::SnapshotInTransit => self.corrupt_snapshots().await,
             Fault::SnapshotOfBadMemory => self.flip_before_transfer().await,
             Fault::SlowLeader => self.slow_down_leader().await,
