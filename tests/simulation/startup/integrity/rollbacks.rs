@@ -36,7 +36,10 @@ impl Scenario {
         }
         self.allow_exit(&minority);
         self.reconnect(&minority);
-        self.begin(&minority, &[FindingKind::Log]);
+        // Until the majority has a leader, it may be unable to confirm its own log, and reports the
+        // difference, too. It must not stop.
+        let reporters = if has_election { self.hosts.clone() } else { minority.clone() };
+        self.begin(&reporters, &[FindingKind::Log]);
         // A member that is already running, or finds no leader, serves stale reads at first.
         let stale_millis = if self.fault == Fault::Rollback { 0 } else { detected_millis_max };
         for host in &minority {
