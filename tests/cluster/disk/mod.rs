@@ -6,3 +6,4 @@ mod full;
 mod hung;
 mod last_frame;
 mod replaced;
+mod system_calls;
