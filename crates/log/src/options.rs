@@ -179,7 +179,10 @@ pub enum StartError {
          To join under a new ID, move the directory aside and start again"
     )]
     Copy { id: u64, url: PeerUrl },
-    #[error("the data directory {} is new, so there is nothing to resume from", data_dir.display())]
+    #[error(
+        "the data directory {} has no readable entries; use the directory of another member, or restore a backup",
+        data_dir.display()
+    )]
     NothingToResume { data_dir: PathBuf },
     #[error("member {id} is not in the list of members, and a first start needs its URL")]
     NotListed { id: u64 },

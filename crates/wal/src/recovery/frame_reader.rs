@@ -9,7 +9,6 @@ use raftkv_base::rare_paths::Threshold;
 use crate::disk::{DiskError, DiskFile};
 use crate::record::{FRAME_HEADER_BYTES, Frame, read_frame, read_frame_header};
 use crate::sector;
-use crate::segment::SegmentHeader;
 
 /// The number of bytes to read at a time. A longer frame is still read as a whole. Tests use a
 /// small value, so that frames cross the end of the buffer in every way.
@@ -29,9 +28,9 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    pub fn new(file: Box<dyn DiskFile>, header: &SegmentHeader) -> Self {
-        let capacity = sector::capacity(header.size_bytes);
-        FrameReader { file, capacity, salt: header.salt, tail: 0, buffer: Vec::new(), buffer_position: 0 }
+    pub fn new(file: Box<dyn DiskFile>, salt: u64, file_bytes: u64) -> Self {
+        let capacity = sector::capacity(file_bytes);
+        FrameReader { file, capacity, salt, tail: 0, buffer: Vec::new(), buffer_position: 0 }
     }
 
     /// Returns the next frame, or `None` if the bytes at the tail are not a complete frame with a

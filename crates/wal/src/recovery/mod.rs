@@ -67,7 +67,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     }
 
     let path = segment::path(dir, last);
-    let (OpenedSegment { header, header_block, frames }, scan) = scanner.scan_segment(disk, &path, last)?;
+    let (OpenedSegment { header, header_block, frames, .. }, scan) = scanner.scan_segment(disk, &path, last)?;
     // A segment gets its end marker once the next one exists. So the last must not have one.
     match header.is_full(&header_block) {
         Ok(false) => {}
@@ -125,7 +125,9 @@ pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> Replay
 /// Checks that a segment has every frame up to, but excluding, the sequence number `end`. Returns
 /// the sequence number of its first frame.
 pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result<u64, Error> {
-    let OpenedSegment { header, header_block, mut frames } = open_segment(disk, path, id)?;
+    let segment = open_segment(disk, path, id)?;
+    segment.check_size(path)?;
+    let OpenedSegment { header, header_block, mut frames, .. } = segment;
     header.is_full(&header_block).map_err(|_| corrupt(path, 0, "the end marker in the segment header is invalid"))?;
     let mut throttle = Throttle::default();
     for sequence in header.first_sequence..end {
@@ -207,6 +209,8 @@ impl Scanner {
             return Err(corrupt(path, sector::offset(scan.tail), why));
         }
         let scan = self.scan_frames(path, &mut segment)?;
+        // This comes last, so that a disaster recovery gets the frames before the end of the file.
+        segment.check_size(path)?;
         if scan.is_reset {
             // A snapshot replaced the whole log, so no earlier segment is needed.
             for earlier in &mut self.closed {
@@ -249,10 +253,22 @@ impl Scanner {
 pub struct OpenedSegment {
     header: SegmentHeader,
     header_block: Vec<u8>,
+    file_bytes: u64,
     pub frames: FrameReader,
 }
 
-/// Opens a segment for reading and checks its header.
+impl OpenedSegment {
+    /// Fails if the file was truncated.
+    fn check_size(&self, path: &Path) -> Result<(), Error> {
+        if self.file_bytes < self.header.size_bytes {
+            let why = format!("the file ends here, but its full size is {} bytes", self.header.size_bytes);
+            return Err(corrupt(path, self.file_bytes, why));
+        }
+        Ok(())
+    }
+}
+
+/// Opens a segment for reading and checks its header. The file may be truncated.
 pub fn open_segment(disk: &dyn Disk, path: &Path, id: u64) -> Result<OpenedSegment, Error> {
     let file = disk.open(path)?;
     let file_bytes = file.size()?;
@@ -266,12 +282,8 @@ pub fn open_segment(disk: &dyn Disk, path: &Path, id: u64) -> Result<OpenedSegme
         Err(BadHeader::OtherFormat { version }) => return Err(Error::OtherFormat { file: path.to_owned(), version }),
         Err(BadHeader::Corrupt) => return Err(corrupt(path, 0, "the segment header is invalid")),
     };
-    if file_bytes < header.size_bytes {
-        let why = format!("the file ends here, but its full size is {} bytes", header.size_bytes);
-        return Err(corrupt(path, file_bytes, why));
-    }
-    let frames = FrameReader::new(file, &header);
-    Ok(OpenedSegment { header, header_block, frames })
+    let frames = FrameReader::new(file, header.salt, file_bytes.min(header.size_bytes));
+    Ok(OpenedSegment { header, header_block, file_bytes, frames })
 }
 
 fn read(file: &dyn DiskFile, start: u64, end: u64) -> Result<Vec<u8>, DiskError> {

@@ -390,6 +390,16 @@ fn truncated_segment_is_rejected() {
     }
 }
 
+#[test]
+fn frames_before_a_truncation_stay_readable() {
+    let Sample { disk, after, .. } = sample();
+    let whole = disk.content(&segment_path(3)).unwrap();
+    disk.set_content(&segment_path(3), whole[..whole.len() - 1].to_vec());
+    let (recovered, corruption) = Recovered::read(Arc::new(disk), &options().dir).unwrap();
+    assert!(corruption.is_some());
+    assert_eq!(Model::from(&recovered), after);
+}
+
 /// The power fails after the new segment has its name, and before the earlier one has its end
 /// marker.
 #[test]
