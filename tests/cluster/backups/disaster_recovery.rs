@@ -215,7 +215,7 @@ fn backup_needs_force_to_overwrite_other_data() {
 }
 
 #[test]
-fn recover_refuses_while_quorum_is_reachable() {
+fn recover_refuses_while_newer_data_is_reachable() {
     let mut cluster = Cluster::start(3);
     cluster.must_agree();
     cluster.nodes[2].kill();
@@ -223,15 +223,18 @@ fn recover_refuses_while_quorum_is_reachable() {
     let args = ["recover", "--yes", "--data-dir", text(&dir)];
     let (code, _, why) = run(&args);
     assert!(code == Some(1) && why.contains("still has a quorum"), "{why}");
+    cluster.nodes[0].put_with_retries("newer", "write");
     cluster.nodes[1].kill();
     wait_for("the quorum is lost", || (cluster.nodes[0].status()?["leader"] == 0).then_some(()));
-    must_run(&args);
+    let (code, _, why) = run(&args);
+    assert!(code == Some(1) && why.contains("member 1 is running, and has committed entries"), "{why}");
+    must_run(&["recover", "--yes", "--data-dir", text(&cluster.nodes[1].dir)]);
 
     // A second recovery from another old directory would start a second cluster.
     cluster.nodes[0].kill();
-    cluster.nodes[2].start();
-    cluster.nodes[2].wait_ready();
-    let (code, _, why) = run(&["recover", "--yes", "--data-dir", text(&cluster.nodes[1].dir)]);
+    cluster.nodes[1].start();
+    cluster.nodes[1].wait_ready();
+    let (code, _, why) = run(&args);
     assert!(code == Some(1) && why.contains("another cluster with a leader"), "{why}");
 }
 

@@ -71,6 +71,11 @@ pub enum Error {
     )]
     HasQuorum(u64),
     #[error(
+        "member {0} is running, and has committed entries that this directory lacks. Stop it, and recover from its \
+         directory instead. To discard those entries, stop it and run this command again"
+    )]
+    NewerMember(u64),
+    #[error(
         "the former peer {0} belongs to another cluster with a leader, perhaps one that was already recovered or \
          restored. To join it, move this data directory aside and start this member with its usual flags. If that \
          cluster is obsolete, stop its members first"
@@ -283,7 +288,7 @@ impl Survivor {
     }
 
     /// Fails if the other members have a leader, or if enough of them respond to elect one. Also
-    /// fails if a running member requires other credentials than those in `tls`.
+    /// fails if a running member has newer data, or requires other credentials than those in `tls`.
     pub fn check_quorum_is_lost(&self, tls: &Tls) -> Result<(), Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
         let views = runtime.block_on(self.survey(tls));
@@ -296,6 +301,9 @@ impl Survivor {
             if has_other_leader || view.has_majority_in(own.iter()) {
                 return Err(Error::HasQuorum(view.id));
             }
+        }
+        if let Some(view) = own.iter().find(|view| view.commit > self.salvaged.position().index) {
+            return Err(Error::NewerMember(view.id));
         }
         if let Some(view) = foreign.iter().find(|view| view.leader != 0)
             && let Some(url) = view.urls.first()

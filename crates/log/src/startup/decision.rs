@@ -201,7 +201,7 @@ impl Startup {
         if survey.responses.is_empty() && survey.has_listened {
             return Err(StartError::Wal(wal::Error::Marked(marked.clone())).into());
         }
-        let recover = "If a majority of the disks is lost, stop this member and run `raftkv recover`";
+        let recover = "If a majority of the disks is lost, run `raftkv recover` on the newest data directory";
         let Some((url, view)) = self.find_cluster(directory, survey)? else {
             return wait(OwnCluster, format!("{marked}. No other member responds. {recover}"));
         };
