@@ -29,8 +29,8 @@ pub enum Error {
     Locked(PathBuf),
     #[error(
         "{} is no longer the directory that this member has opened: a volume was mounted or unmounted there, or the \
-         directory was moved or replaced. The member has changed nothing at that path. Check that it holds the right \
-         data, and start the member again",
+         directory was moved or replaced. The member has changed nothing at that path, so its latest writes are not \
+         there. Check that the path holds the right data, and start the member again",
         dir.display()
     )]
     DirectoryReplaced { dir: PathBuf },
