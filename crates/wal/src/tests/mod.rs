@@ -392,12 +392,13 @@ fn truncated_segment_is_rejected() {
 
 #[test]
 fn frames_before_a_truncation_stay_readable() {
-    let Sample { disk, after, .. } = sample();
-    let whole = disk.content(&segment_path(3)).unwrap();
-    disk.set_content(&segment_path(3), whole[..whole.len() - 1].to_vec());
+    let disk = MemoryDisk::new();
+    create(&disk).unwrap().append(&[append(1, 2..3)]).unwrap();
+    let whole = disk.content(&segment_path(1)).unwrap();
+    disk.set_content(&segment_path(1), whole[..whole.len() - 1].to_vec());
     let (recovered, corruption) = Recovered::read(Arc::new(disk), &options().dir).unwrap();
     assert!(corruption.is_some());
-    assert_eq!(Model::from(&recovered), after);
+    assert_eq!(Model::from(&recovered), Model::default().with(&append(1, 2..3)));
 }
 
 /// The power fails after the new segment has its name, and before the earlier one has its end
