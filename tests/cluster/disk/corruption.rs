@@ -198,5 +198,5 @@ fn directory_of_waiting_member_has_nothing_to_export() {
     node.wait_logged("waiting to start", 1);
     node.kill();
     let (code, _, stderr) = run(&["export", "--from", node.dir.to_str().unwrap()]);
-    assert!(code == Some(1) && !stderr.contains("panicked"), "{code:?}: {stderr}");
+    assert!(code == Some(3) && stderr.contains("has no readable entries"), "{code:?}: {stderr}");
 }
