@@ -24,6 +24,9 @@ fn flipped_bit_in_last_frame_loses_no_write() {
     let leader = cluster.leader();
     cluster.nodes.swap(0, leader);
     let [leader, damaged, behind] = &mut cluster.nodes[..] else { unreachable!() };
+    // With the second write, it stores a commit index that covers the cluster ID.
+    behind.put_with_retries("key", "first");
+    behind.put_with_retries("key", "second");
     behind.kill();
     leader.put_with_retries("key", "precious");
     damaged.kill();
