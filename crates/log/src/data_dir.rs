@@ -430,32 +430,7 @@ impl DataDir {
         let last = recovered.entries.last().unwrap_or(base.index);
         let newest = snapshots.newest(base, last, |index| recovered.entries.term(index))?;
         let Rebuilt { meta, replay, applier } = self.rebuild(&identity, &recovered, &snapshots, newest)?;
-
-        let is_alone = replay.members_in_log().iter().all(|member| member.id == identity.member);
-        if is_alone {
-            self.keep_snapshot_beyond_log(&snapshots, last)?;
-        }
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
-    }
-
-    /// Sets a copy of the newest snapshot aside if the log ends before it, at `last_index`.
-    ///
-    /// Such a snapshot usually comes from a leader. But if there are no other members, the log was
-    /// rolled back. The snapshot then has the only copy of the lost writes, and a later purge would
-    /// delete it.
-    fn keep_snapshot_beyond_log(&self, snapshots: &Snapshots, last_index: u64) -> Result<(), wal::Error> {
-        let Some(newest) = snapshots.list()?.pop() else { return Ok(()) };
-        if newest.index <= last_index {
-            return Ok(());
-        }
-        let path = snapshots.path(newest.index, newest.term);
-        if let Some(copy) = set_aside::keep_copy(self.disk.as_ref(), &self.path, &path)? {
-            warn!(
-                copy = %copy.display(),
-                "set a snapshot aside that is newer than the log; restore it if writes are missing"
-            );
-        }
-        Ok(())
     }
 
     /// Restores a snapshot, or the initial state, and applies the entries after it that are known

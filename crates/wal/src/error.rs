@@ -66,6 +66,12 @@ pub enum Error {
         dir.display()
     )]
     SnapshotMissing { dir: PathBuf, index: u64 },
+    #[error(
+        "the log was rolled back or has lost its end: it lacks entry {index}, which it had when the member wrote {}; \
+         {REPLACE_OR_RESTORE}",
+        snapshot.display()
+    )]
+    LogBehindSnapshot { snapshot: PathBuf, index: u64 },
     #[error("the received snapshot is corrupt at byte {offset}: {why}; it was discarded and must be sent again")]
     IncomingCorrupt { offset: u64, why: String },
     #[error("the snapshot needs {needed_bytes} bytes, and the disk is {missing_bytes} bytes short: {source}")]
@@ -89,9 +95,10 @@ impl Error {
     /// be mounted yet.
     pub fn mark(&self) -> Option<Mark> {
         match self {
-            Error::Corrupt { .. } | Error::IdentityMissing { .. } | Error::SnapshotMissing { .. } => {
-                Some(Mark::Corrupt)
-            }
+            Error::Corrupt { .. }
+            | Error::IdentityMissing { .. }
+            | Error::SnapshotMissing { .. }
+            | Error::LogBehindSnapshot { .. } => Some(Mark::Corrupt),
             Error::Disk(_)
             | Error::Locked(_)
             | Error::DirectoryReplaced { .. }

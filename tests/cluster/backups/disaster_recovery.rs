@@ -420,7 +420,7 @@ fn files_from_before_recovery_are_small_and_listed() {
 
 /// The log has a volume of its own, which returns to an earlier state.
 #[test]
-fn single_node_keeps_snapshot_beyond_its_log() {
+fn log_behind_its_snapshot_is_refused_and_recovered() {
     let mut cluster = Cluster::start(1);
     let (earlier, node) = (cluster.root.path().join("earlier"), &mut cluster.nodes[0]);
     node.stop();
@@ -432,8 +432,14 @@ fn single_node_keeps_snapshot_beyond_its_log() {
     node.stop();
     fs::remove_dir_all(node.dir.join("wal")).unwrap();
     fs::rename(earlier, node.dir.join("wal")).unwrap();
-    let copy = fs::read_dir(start_and_find_kept(node)).unwrap().next().unwrap().unwrap().path();
-    assert_eq!(restore(&copy, "restored", &[]).must_get("precious"), b"data");
+    node.start();
+    assert_eq!(node.wait().code(), Some(1), "{}", node.log());
+    node.wait_logged("the log was rolled back or has lost its end", 1);
+
+    must_run(&["recover", "--yes", "--data-dir", text(&node.dir)]);
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("precious"), b"data");
 }
 
 #[test]

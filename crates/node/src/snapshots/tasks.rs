@@ -89,6 +89,7 @@ impl Tasks {
         let files = self.files.clone();
         self.running.spawn(async move {
             let (meta, data) = state.await;
+            let meta = Meta { is_local: true, ..meta };
             let write = move || {
                 files.purge(keep, previous_index)?;
                 let size_bytes = files.write(&meta, data)?;

@@ -49,6 +49,9 @@ pub struct Meta {
     pub replaced: Vec<ReplacedMember>,
     /// The log hashes at the start of the terms up to this entry.
     pub term_hashes: TermHashes,
+    /// Whether the member has taken this snapshot itself, instead of receiving it. Its log then
+    /// durably held the last entry.
+    pub is_local: bool,
 }
 
 impl Meta {

@@ -136,7 +136,8 @@ impl Snapshots {
     ///
     /// The log begins after `base` and ends at `last`. `term_at` returns the terms of its entries.
     /// A snapshot belongs to the log if its index and term match `base` or an entry. Others are
-    /// skipped.
+    /// skipped, such as one that was received but not installed. But a later snapshot that the
+    /// member has taken itself proves that the log has lost entries, which is an error.
     ///
     /// A corrupt snapshot is skipped with a warning if an older snapshot or the initial state can
     /// replace it. Otherwise this returns an error, because the log alone does not contain the
@@ -154,6 +155,9 @@ impl Snapshots {
             let logged_term = if index == base.index { Some(base.term) } else { term_at(index) };
             let is_in_log = (base.index..=last).contains(&index) && logged_term == Some(term);
             if !is_in_log {
+                if index > base.index && self.is_local(index, term)? {
+                    return Err(Error::LogBehindSnapshot { snapshot: self.path(index, term), index });
+                }
                 tracing::info!(index, term, "skipped a snapshot that does not belong to the log");
                 continue;
             }
@@ -174,6 +178,14 @@ impl Snapshots {
         match first_corruption {
             Some(error) => Err(error),
             None => Err(Error::SnapshotMissing { dir: self.dir.clone(), index: base.index }),
+        }
+    }
+
+    /// Returns whether the metadata of a snapshot is intact, and has [`Meta::is_local`] set.
+    fn is_local(&self, index: u64, term: u64) -> Result<bool, Error> {
+        match self.read(index, term) {
+            Err(Error::Corrupt { .. }) => Ok(false),
+            read => Ok(read?.0.is_local),
         }
     }
 

@@ -107,12 +107,13 @@ fn snapshot_encoding_matches_golden_bytes() {
 }
 
 const GOLDEN: &str = concat!(
-    r"raftkvS\n\x06\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x00[\x01\x00\x00\xcc1\xbc8",
+    r"raftkvS\n\x06\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x00l\x01\x00\x00a\x03m\x89",
     r#"{\"index\":3,\"term\":2,\"log_hash\":0,"#,
     r#"\"cluster_id\":null,\"voters\":[1],\"voters_outgoing\":[],\"learners\":[],"#,
     r#"\"learners_next\":[],\"auto_leave\":false,\"members\":[],\"initial_members\":[],"#,
     r#"\"processes\":{\"1\":{\"directory_id\":7,\"boot\":0,\"name\":\"\",\"client_urls\":[],\"command_format\":0}},"#,
-    r#"\"command_format\":0,\"learner_reasons\":{},\"removed\":[],\"replaced\":[],\"term_hashes\":[]}"#,
+    r#"\"command_format\":0,\"learner_reasons\":{},\"removed\":[],\"replaced\":[],\"term_hashes\":[],"#,
+    r#"\"is_local\":false}"#,
     r"\x05\x00\x00\x00L\xb5\\\xecimage",
     r#"\x00\x00\x00\x00\x0cU\x1d\"\x05\x00\x00\x00\x00\x00\x00\x00\xbe\xfc\xfb\x95"#,
 );
@@ -366,6 +367,19 @@ fn newest_returns_the_newest_snapshot_in_the_log() {
     disk.flip(&path(20, 2), 8 * 400);
     disk.flip(&path(10, 1), 8 * 400);
     assert_eq!(newest(position(1, 1), 40).unwrap(), None, "the log still contains the whole state");
+}
+
+#[test]
+fn local_snapshot_reveals_lost_entries() {
+    let snapshots = open(&MemoryDisk::new());
+    snapshots.write(&Meta { is_local: true, ..meta(30, 2) }, |_| Ok(())).unwrap();
+    write(&snapshots, 50, 3).unwrap();
+    for (last, term) in [(29, 2), (40, 1)] {
+        let found = snapshots.newest(position(1, 1), last, |index| (index <= last).then_some(term));
+        assert!(matches!(found, Err(Error::LogBehindSnapshot { index: 30, .. })), "{found:?}");
+    }
+    assert_eq!(snapshots.newest(position(1, 1), 30, |_| Some(2)).unwrap().unwrap().index, 30);
+    assert_eq!(snapshots.newest(position(50, 3), 50, |_| None).unwrap().unwrap().index, 50);
 }
 
 #[test]
