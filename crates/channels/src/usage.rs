@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 
@@ -19,4 +19,6 @@ pub struct Usage {
     pub set_aside: Mutex<Vec<PathBuf>>,
     /// The path of an open directory that was moved or unmounted, and now holds no store.
     pub moved_dir: Mutex<Option<PathBuf>>,
+    /// Set when the file with the last write turns out to be deleted or replaced. The node clears it.
+    pub is_last_frame_lost: AtomicBool,
 }

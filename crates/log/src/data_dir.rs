@@ -8,11 +8,11 @@
 use std::any::Any;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
-use raftkv_channels::usage::Usage;
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use raftkv_node::{Policy, Replay, Stopped};
@@ -22,7 +22,7 @@ use raftkv_wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
 use raftkv_wal::mark::{Mark, Marked, Remedy, clear_reloaded, set_reloaded};
 pub use raftkv_wal::set_aside::SET_ASIDE;
 use raftkv_wal::snapshot::{Meta, Snapshots};
-use raftkv_wal::{Options, Recovered, Wal, set_aside};
+use raftkv_wal::{Options, Recovered, Scrubber, Wal, set_aside};
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
@@ -231,9 +231,12 @@ impl DataDir {
         }
     }
 
-    /// Waits until another store has taken the place of the files with this identity. Meanwhile, it
-    /// tells the node whether they were moved, and which files were set aside.
-    pub async fn watch_files(self, identity: Identity, usage: Arc<Usage>) -> wal::Error {
+    /// Waits until another store has taken the place of the opened files. Meanwhile, it tells the
+    /// node whether they were moved or deleted, and which files were set aside.
+    pub fn watch_files<S: StateMachine>(self, opened: &Opened<S>) -> impl Future<Output = wal::Error> + use<S> {
+        let identity = opened.identity.clone();
+        let scrubber = Scrubber::new(&opened.wal, identity.clone());
+        let usage = opened.applier.view().usage.clone();
         let check = move |DataDir { disk, path, .. }: &DataDir| {
             // After an error, the last list is the best one until the next attempt.
             if let Ok(dirs) = set_aside::list(disk.as_ref(), path) {
@@ -242,9 +245,10 @@ impl DataDir {
             identity.check_owner(disk.as_ref(), path)?;
             let moved = disk.moved_dir();
             *usage.moved_dir.lock() = moved.map(|moved| moved.path);
+            usage.is_last_frame_lost.store(scrubber.is_last_frame_lost(), Relaxed);
             Ok(())
         };
-        self.watch(check).await
+        self.watch(check)
     }
 
     pub fn marked(&self) -> Result<Option<Marked>, wal::Error> {

@@ -97,6 +97,8 @@ pub(crate) struct Extent {
     pub(crate) first_segment: u64,
     pub(crate) last_segment: u64,
     pub(crate) next_sequence: u64,
+    /// The position of that frame in the last segment.
+    pub(crate) last_frame: u64,
 }
 
 impl Wal {
@@ -489,7 +491,8 @@ impl Wal {
     fn update_stats(&self) {
         let last_segment = self.active.header.id;
         let first_segment = self.closed.front().map_or(last_segment, |oldest| oldest.id);
-        *self.stats.extent.lock() = Extent { first_segment, last_segment, next_sequence: self.active.next_sequence };
+        let Segment { next_sequence, last_frame, .. } = self.active;
+        *self.stats.extent.lock() = Extent { first_segment, last_segment, next_sequence, last_frame };
 
         let segments = self.closed.len() as u64 + 1;
         self.stats.segments.store(segments, Ordering::Relaxed);

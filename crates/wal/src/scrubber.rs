@@ -15,7 +15,7 @@ use tracing::warn;
 
 use crate::disk::{Disk, DiskError};
 use crate::identity::{IDENTITY, Identity, LOG_DIR, SNAPSHOT_DIR};
-use crate::log::Stats;
+use crate::log::{Extent, Stats};
 use crate::mark::clear_reloaded;
 use crate::snapshot::Snapshots;
 use crate::{Error, Wal, recovery, segment, set_aside};
@@ -90,6 +90,19 @@ impl Scrubber {
             }
         }
         Err(ScrubError::Repairable(error))
+    }
+
+    /// Returns whether a restart would miss the last frame, because its file was deleted, or replaced
+    /// with an older copy. The log would not notice, since it writes to the file that it has opened.
+    ///
+    /// This reads only two headers. It sets nothing aside.
+    pub fn is_last_frame_lost(&self) -> bool {
+        let Extent { last_segment, last_frame, .. } = *self.stats.extent.lock();
+        let path = segment::path(&self.data_dir.join(LOG_DIR), last_segment);
+        match recovery::has_frame_at(self.disk.as_ref(), &path, last_segment, last_frame) {
+            Ok(has_frame) => !has_frame,
+            Err(error) => error.is_bad_file(),
+        }
     }
 
     fn keep_copy(&self, path: &Path) -> Result<(), DiskError> {

@@ -61,6 +61,8 @@ pub struct Segment {
     sectors: SectorWriter,
     /// The sequence number of the next frame.
     pub next_sequence: u64,
+    /// The position of the last frame. It is 0 until this process has written one.
+    pub last_frame: u64,
     /// Up to this offset, the file contains written zeros or old frames. Beyond it, disk space is
     /// only reserved.
     written: u64,
@@ -104,6 +106,7 @@ impl Segment {
             header,
             sectors: SectorWriter::default(),
             next_sequence: first_sequence,
+            last_frame: 0,
             written,
             zero_ahead_bytes: 0,
             cached_bytes: 0,
@@ -139,7 +142,17 @@ impl Segment {
         let sectors = SectorWriter::resume(file.as_ref(), tail)?;
         // It is unknown which blocks after the tail were written before, so they get zeros again.
         let written = sector::covering(0..tail).end;
-        Ok(Segment { file, header, sectors, next_sequence, written, zero_ahead_bytes: 0, cached_bytes: 0, last_index })
+        Ok(Segment {
+            file,
+            header,
+            sectors,
+            next_sequence,
+            last_frame: 0,
+            written,
+            zero_ahead_bytes: 0,
+            cached_bytes: 0,
+            last_index,
+        })
     }
 
     /// Returns the offset in the file at which the next frame begins.
@@ -183,6 +196,7 @@ impl Segment {
             self.cached_bytes += len as u64;
         }
         self.next_sequence += 1;
+        self.last_frame = tail;
         Ok(())
     }
 

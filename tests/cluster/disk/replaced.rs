@@ -11,7 +11,7 @@ use raftkv_wal::disk::RealDisk;
 use raftkv_wal::identity::Identity;
 
 use crate::backups::wait_archived;
-use crate::harness::{Cluster, Node, must_run, run, wait_for, wait_for_or};
+use crate::harness::{Cluster, Node, must_run, run, wait_for};
 
 /// Returns the checksum of each file in a directory tree.
 fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
@@ -185,8 +185,8 @@ fn deleted_directory_is_written_again_from_memory() {
         if is_created_again {
             fs::create_dir(parent.join(deleted)).unwrap();
         }
-        let is_repaired = || run(&["verify", "--endpoints", &node.endpoint()]).0 == Some(0);
-        wait_for_or(|| format!("the repair of {deleted:?}\n{}", node.log()), || is_repaired().then_some(()));
+        // Nobody asks the member to verify its files.
+        node.wait_logged("the integrity finding of member 1 is resolved", 1);
         let (_, _, second) = run(&["--port", "0", "--data-dir", node.dir.to_str().unwrap()]);
         assert!(second.contains("is in use by another process"), "{second}");
 
@@ -195,6 +195,23 @@ fn deleted_directory_is_written_again_from_memory() {
         node.wait_ready();
         assert_eq!(node.must_get("precious"), b"data");
     }
+}
+
+/// That is how rsync replaces a file.
+#[test]
+fn segment_replaced_by_a_copy_is_written_again() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    let (segment, copy) = (node.dir.join("wal/0000000000000001.wal"), node.dir.with_file_name("copy"));
+    fs::copy(&segment, &copy).unwrap();
+    fs::rename(&copy, &segment).unwrap();
+    node.must_put("precious", "data");
+    node.wait_logged("the integrity finding of member 1 is resolved", 1);
+
+    node.kill();
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("precious"), b"data");
 }
 
 #[test]

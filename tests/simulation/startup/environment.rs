@@ -81,7 +81,7 @@ impl World {
         if let Err(why) = self.check_start(host, &opened) {
             self.oracle.fail(why);
         }
-        let replaced = data_dir.clone().watch_files(opened.identity.clone(), opened.applier.view().usage.clone());
+        let replaced = data_dir.clone().watch_files(&opened);
         self.run(host, data_dir, opened, members, own_urls)?;
         let world = self.shared();
         self.spawn(host, async move {

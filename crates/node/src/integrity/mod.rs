@@ -295,7 +295,8 @@ impl Integrity {
         }
     }
 
-    /// Makes a verification due if the state has failed its check during a snapshot or a backup.
+    /// Makes a verification due if the state has failed its check during a snapshot or a backup,
+    /// or if the log's last file is gone.
     fn verify_if_suspect(&mut self) {
         if !self.verifier.is_idle() {
             return;
@@ -303,6 +304,11 @@ impl Integrity {
         let is_suspect = self.checks.needs_verification.swap(false, Relaxed);
         // A failed verification also sets the flag, and must not trigger another verification.
         if is_suspect && !self.verifier.faults.contains_key(&FindingKind::Memory) {
+            self.verifier.expedite();
+        }
+        // After a failure, the verifier's backoff decides.
+        let has_failed = self.verifier.faults.contains_key(&FindingKind::File) || self.verifier.is_blocked();
+        if self.usage.is_last_frame_lost.swap(false, Relaxed) && !has_failed {
             self.verifier.expedite();
         }
     }

@@ -139,6 +139,15 @@ pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result
     Ok(header.first_sequence)
 }
 
+/// Returns whether a segment has an intact frame header at `position`.
+pub fn has_frame_at(disk: &dyn Disk, path: &Path, id: u64, position: u64) -> Result<bool, Error> {
+    let segment = open_segment(disk, path, id)?;
+    segment.check_size(path)?;
+    let mut bytes = [0; FRAME_HEADER_BYTES];
+    sector::read(segment.frames.into_file().as_ref(), position, &mut bytes)?;
+    Ok(record::read_frame_header(&bytes, segment.header.salt).is_some())
+}
+
 /// Returns the sequence number at which a segment begins, if its header is intact.
 pub fn first_sequence(disk: &dyn Disk, path: &Path, id: u64) -> Result<u64, Error> {
     Ok(open_segment(disk, path, id)?.header.first_sequence)

@@ -78,6 +78,19 @@ fn scrubber_names_each_bad_or_missing_file() {
     }
 }
 
+#[test]
+fn last_frame_is_lost_with_an_older_copy_of_its_segment() {
+    let Running { disk, mut wal, scrubber, .. } = running();
+    let path = segment_path(3);
+    let older = disk.content(&path).unwrap();
+    wal.append(&[append(2, 6..7)]).unwrap();
+    assert!(wal.active.header.id == 3 && !scrubber.is_last_frame_lost());
+    disk.set_content(&path, older);
+    assert!(scrubber.is_last_frame_lost());
+    disk.remove(&path).unwrap();
+    assert!(scrubber.is_last_frame_lost());
+}
+
 /// Returns the content of the bad files that were set aside.
 fn copies(disk: &MemoryDisk) -> Vec<Vec<u8>> {
     let dir = Path::new("/data/set-aside-corrupt");
