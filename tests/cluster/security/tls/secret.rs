@@ -170,8 +170,9 @@ fn recover_with_secret_checks_the_quorum() {
     cluster.nodes[0].kill();
     assert_recovery_is_refused(&cluster.nodes[0]);
     cluster.nodes[1].kill();
+    // The first member's directory may lack the entry of a later leader.
     wait_for("the last member has no leader", || {
-        (recover(&cluster.nodes[0], Some(&secret_file(&cluster.nodes[0]))).0 == Some(0)).then_some(())
+        (recover(&cluster.nodes[1], Some(&secret_file(&cluster.nodes[1]))).0 == Some(0)).then_some(())
     });
 }
 
