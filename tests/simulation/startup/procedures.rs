@@ -231,6 +231,7 @@ pub async fn restore(world: &Shared, host: u64, other: u64) {
     };
     let has_leader = |directory: &Directory| directory.view.as_ref().is_some_and(|view| view.leader != 0);
     wait_for(world, "the restored member is ready", |world| has_leader(&world.hosts[&host].directory)).await;
+    restart_if_misidentified(world, host).await;
     if style == Style::List {
         return start_all(world);
     }
@@ -241,6 +242,20 @@ pub async fn restore(world: &Shared, host: u64, other: u64) {
     start_undisturbed(world, host).await;
     if lock(world).rng.u32(0..4) == 0 {
         roll_back_to_restore(world, host, alone).await;
+    }
+}
+
+/// After a swap of addresses, stale DNS can make a restored member take another machine's entry of the
+/// list. The other members then wait, and ask the operator to restart it.
+async fn restart_if_misidentified(world: &Shared, host: u64) {
+    let has_own_url = |world: &World| {
+        let view = world.hosts[&host].directory.view.as_ref();
+        view.is_some_and(|view| view.urls.contains(&world.advertised_url(host)))
+    };
+    if !has_own_url(&lock(world)) {
+        lock(world).repair();
+        lock(world).restart(host);
+        wait_for(world, "the restored member advertises its own URL", has_own_url).await;
     }
 }
 
