@@ -153,7 +153,7 @@ pub use raftkv_cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, ReplacedMember,
     URLS_MAX, discovery, metrics, settings, status,
 };
-pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
+pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources, resolve};
 pub use raftkv_node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_transport::{VersionedReport, discover};
 pub use raftkv_wal::disk::DiskError;

@@ -318,7 +318,11 @@ impl Survivor {
         let mut requests = JoinSet::new();
         for url in self.peer_urls(tls).await? {
             let tls = tls.clone();
-            requests.spawn(async move { raftkv_log::discover(&tls, &url).await });
+            requests.spawn(async move {
+                // There is only one attempt, so wait for a slow name server. Discovery reports a failure.
+                raftkv_log::resolve(&url.authority()).await.ok();
+                raftkv_log::discover(&tls, &url).await
+            });
         }
         let mut views = Vec::new();
         for report in requests.join_all().await {

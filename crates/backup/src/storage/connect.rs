@@ -9,6 +9,8 @@ use crate::error::s3::S3Error;
 
 /// How long the server may be silent. It includes the time to send one part.
 const READ_TIMEOUT: &str = "30s";
+/// This includes the DNS lookup, in which each of two dead name servers costs 5 s.
+const CONNECT_TIMEOUT: &str = "15s";
 /// The limit for one request, including the download of a whole backup.
 const REQUEST_TIMEOUT: &str = "24h";
 
@@ -34,6 +36,7 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
         .with_bucket_name(bucket)
         .with_allow_http(is_plain)
         .with_config(Setting::Client(ClientConfigKey::NoSystemCertificates), needs_no_ca.to_string())
+        .with_config(Setting::Client(ClientConfigKey::ConnectTimeout), CONNECT_TIMEOUT)
         .with_config(Setting::Client(ClientConfigKey::ReadTimeout), READ_TIMEOUT)
         .with_config(Setting::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
         // Some S3 servers lack bulk deletion.

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use raftkv_cluster::PeerUrl;
-use raftkv_net::source_address;
+use raftkv_net::{resolve, source_address};
 use tokio::net::{TcpListener, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -14,7 +14,7 @@ use tracing::info;
 
 use crate::options::StartError;
 
-/// Timeout for resolving a host name.
+/// Timeout for resolving a host name. A slower lookup continues, and serves the next attempt.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of ports, from the default one upwards, in which to look for a free loopback port.
 const PORTS_TRIED_MAX: usize = 100;
@@ -61,8 +61,8 @@ pub fn adopt(listener: &std::net::TcpListener) -> io::Result<TcpListener> {
 
 /// Returns the addresses of a URL, or none if the lookup fails.
 async fn look_up(url: &PeerUrl) -> Vec<SocketAddr> {
-    match timeout(LOOKUP_TIMEOUT, lookup_host(url.authority())).await {
-        Ok(Ok(found)) => found.collect(),
+    match timeout(LOOKUP_TIMEOUT, resolve(&url.authority())).await {
+        Ok(Ok(found)) => found,
         Ok(Err(_)) | Err(_) => Vec::new(),
     }
 }

@@ -12,6 +12,7 @@ mod encrypted;
 mod limits;
 mod open_connections;
 mod protocol;
+mod resolve;
 mod route;
 mod serve;
 mod socket;
@@ -28,6 +29,7 @@ pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_av
 pub use self::connection::Connection;
 pub use self::limits::PortLimits;
 pub use self::protocol::{ConnectionRejection, Protocol};
+pub use self::resolve::resolve;
 pub use self::route::source_address;
 pub use self::serve::{Listener, serve};
 pub use self::tls::{DialError, PlainConnections, TLS_FIRST_BYTE, Tls};

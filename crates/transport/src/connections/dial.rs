@@ -13,13 +13,13 @@ use hyper::body::Body;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use raftkv_cluster::PeerUrl;
-use raftkv_net::{Connection, DialError, Port, Tls};
-use tokio::net::lookup_host;
+use raftkv_net::{Connection, DialError, Port, Tls, resolve};
 use tokio::time::timeout;
 
 use crate::state::peer::{Peer, Route};
 
-/// The timeout for a DNS lookup, and for each connection attempt.
+/// The timeout for each connection attempt, and for a DNS lookup. A slower lookup continues, and its
+/// answer serves the next attempt.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why there is no connection to a URL.
@@ -93,9 +93,9 @@ where
 
 /// Connects to the first reachable address of the URL's host.
 async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
-    let addresses = match timeout(CONNECT_TIMEOUT, lookup_host(url.authority())).await {
+    let addresses = match timeout(CONNECT_TIMEOUT, resolve(&url.authority())).await {
         Ok(resolved) => resolved.map_err(DialError::Connect)?,
-        Err(_) => return Err(DialError::Connect(io::ErrorKind::TimedOut.into())),
+        Err(_) => return Err(DialError::Connect(io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup is slow"))),
     };
 
     let mut failure = None;
