@@ -62,6 +62,15 @@ fn hint(error: &StartError) -> String {
         }
         StartError::DurableCluster { .. } => "; remove --temporary, or join a temporary member".to_owned(),
         StartError::TooSmall(_) => ". A member needs three times the data plus 64 MiB; see --memory-bytes".to_owned(),
+        StartError::LessMemory(caps) => {
+            let flags = Vec::from_iter(caps.0.iter().map(|cap| format!("--{} {}MiB", cap.name, cap.cap_bytes >> 20)));
+            format!(
+                ". Check --memory-bytes and the limit of its container. To accept the lower limits for the whole \
+                 cluster, add {}. History beyond them is deleted, and a store beyond them serves only reads and \
+                 deletions",
+                flags.join(" ")
+            )
+        }
         StartError::AmbiguousEntry => "; set --id to this member's position in --cluster".to_owned(),
         StartError::OtherMachine { here, .. } => format!("; use --id {here}, or correct --cluster"),
         StartError::OwnUrls(Conflict::Separated(_)) => {
@@ -128,6 +137,7 @@ fn start_exit_code(error: &StartError) -> u8 {
         | StartError::JoinRejected { .. }
         | StartError::DurableCluster { .. }
         | StartError::TooSmall(_)
+        | StartError::LessMemory(_)
         | StartError::OwnUrls(_) => USAGE,
         StartError::NotEmpty { .. }
         | StartError::Copy { .. }

@@ -1,16 +1,19 @@
 //! What the applier, the node and the handles share about the memory and the disk space in use.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
+use raftkv_cluster::settings::{Requirements, SharedSettings};
 
 /// The latest figures of this member. The node reports them in its status.
 #[derive(Debug, Default)]
 pub struct Usage {
     /// The memory usage of the state, which a new member must be able to hold.
-    pub state_bytes: Arc<AtomicU64>,
+    pub state_bytes: AtomicU64,
+    /// The size of the state's history.
+    pub history_bytes: AtomicU64,
     /// The largest state that the member's memory can hold now, if the service reports it.
     pub capacity_bytes: Mutex<Option<u64>>,
     /// The memory usage of the log entries at the last tick.
@@ -21,4 +24,11 @@ pub struct Usage {
     pub moved_dir: Mutex<Option<PathBuf>>,
     /// Set when the file with the last write turns out to be deleted or replaced. The node clears it.
     pub is_last_frame_lost: AtomicBool,
+}
+
+impl Usage {
+    /// Returns what a voter needs to hold the current state.
+    pub fn requirements(&self, settings: &SharedSettings) -> Requirements {
+        settings.requirements(self.state_bytes.load(Relaxed), self.history_bytes.load(Relaxed))
+    }
 }

@@ -291,6 +291,7 @@ impl<S: StateMachine> Applier<S> {
     fn record(&self, index: u64, state: &S) {
         self.view.checks.record(index, state.state_hash());
         self.view.usage.state_bytes.store(state.size_bytes(), Ordering::Relaxed);
+        self.view.usage.history_bytes.store(state.history_bytes(), Ordering::Relaxed);
     }
 
     /// Notifies watchers and clients. Call it after releasing the lock, when the writes are

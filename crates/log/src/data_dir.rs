@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use raftkv_base::blocking;
 use raftkv_base::rare_paths::Threshold;
 use raftkv_cluster::metrics::Metrics;
+use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use raftkv_node::{Policy, Replay, Stopped};
 use raftkv_wal as wal;
@@ -86,7 +87,7 @@ pub struct Opened<S> {
     pub applier: Applier<S>,
 }
 
-impl<S> Opened<S> {
+impl<S: StateMachine> Opened<S> {
     /// Whether a restore or a disaster recovery created the directory.
     ///
     /// Only then is the member the sole initial one and also has a cluster ID in its identity. A
@@ -94,6 +95,15 @@ impl<S> Opened<S> {
     pub fn is_restored(&self) -> bool {
         let Identity { member: id, cluster_id, .. } = self.identity;
         cluster_id.is_some() && self.recovered.initial_members.iter().all(|member| member.id == id)
+    }
+
+    /// Returns what the cluster needs according to this directory, if its member is a voter and would
+    /// lower a limit with the settings `own`.
+    pub fn requirements_if_lowered(&self, own: &MemberSettings) -> Option<Requirements> {
+        let settings = SharedSettings { own: own.clone(), ..self.replay.watch_settings().borrow().clone() };
+        let requirements = self.applier.view().usage.requirements(&settings);
+        let is_voter = settings.voters.contains_key(&self.identity.member);
+        (is_voter && !requirements.reductions(own).is_empty()).then_some(requirements)
     }
 }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_channels::{ChangeFailure, Conflict};
-use raftkv_cluster::settings::{MemberSettings, TooSmall};
+use raftkv_cluster::settings::{LowCaps, MemberSettings, TooSmall};
 use raftkv_cluster::{ClusterId, Member, PeerUrl};
 use raftkv_net::Tls;
 use raftkv_node as node;
@@ -196,6 +196,8 @@ pub enum StartError {
     JoinRejected { url: PeerUrl, failure: ChangeFailure },
     #[error("this member is too small to join: {0}")]
     TooSmall(#[from] TooSmall),
+    #[error("this member has too little memory for the cluster's data: {0}")]
+    LessMemory(#[from] LowCaps),
     #[error("the member at {url} keeps its data, and a temporary member would stay in its cluster as a dead voter")]
     DurableCluster { url: PeerUrl },
     #[error("this machine has the address of member {here}, not of member {id}")]
@@ -227,6 +229,7 @@ impl StartError {
             | StartError::Separated(_)
             | StartError::JoinRejected { .. }
             | StartError::TooSmall(_)
+            | StartError::LessMemory(_)
             | StartError::DurableCluster { .. }
             | StartError::OtherMachine { .. }
             | StartError::Bind { .. }

@@ -87,6 +87,14 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         0
     }
 
+    /// Returns the size of the history that the state keeps, if any. It is called after each entry.
+    ///
+    /// A voter does not restart with a lower cap for
+    /// [`HISTORY_BYTES`](raftkv_cluster::settings::HISTORY_BYTES), unless its operator accepts that.
+    fn history_bytes(&self) -> u64 {
+        0
+    }
+
     /// Returns the format that a command requires, or `None` if it cannot be decoded.
     ///
     /// The leader calls this for each command before appending it to the log. If your encoder only

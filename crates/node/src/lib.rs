@@ -205,7 +205,7 @@ impl<A: Send + 'static> Node<A> {
         let metrics = io.metrics;
         let Replayed { mut core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
-        members.state_bytes = io.usage.state_bytes.clone();
+        members.usage = io.usage.clone();
         if settings.is_last_resort {
             core.delay_campaigns();
         }

@@ -6,13 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-pub use raftkv_log::settings::{MemberSettings, QUOTA_BYTES, Setting, SharedSettings, UNLIMITED};
+pub use raftkv_log::settings::{HISTORY_BYTES, MemberSettings, QUOTA_BYTES, Setting, SharedSettings, UNLIMITED};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-/// The size limit of the history.
-pub const HISTORY_BYTES: &str = "history-bytes";
 /// 1 if the member has a target for scheduled backups, or else 0.
 pub const BACKUP_TO: &str = "backup-to";
 /// The milliseconds for which a moment stays restorable.

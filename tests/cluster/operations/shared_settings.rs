@@ -167,6 +167,55 @@ fn small_member_joins_only_if_the_data_fits() {
     wait_reported(large, "--history-bytes 32MiB (capped by the memory of member 2)");
 }
 
+/// Starts a member with too little memory, and returns the reason for which it exits.
+fn must_refuse_memory(node: &mut Node, memory: &str) -> String {
+    node.set_flags(&[memory]);
+    node.start();
+    assert_eq!(node.wait().code(), Some(2), "{}", node.log());
+    node.log().lines().last().unwrap().to_owned()
+}
+
+/// The data has grown while the member was down, so its own files do not show the shortage.
+#[test]
+fn small_restart_changes_nothing_for_the_others() {
+    let mut cluster = Cluster::with_flags(3, &["--memory-bytes=2GiB"]);
+    cluster.start_all();
+    wait_reported(&cluster.nodes[2], "settings in effect");
+    (0..2).for_each(|_| cluster.nodes[2].put_with_retries("key", "value"));
+    cluster.nodes[2].stop();
+    write_mebibytes(&cluster.nodes[0], 23, |n| format!("k{n}"));
+
+    let reason = must_refuse_memory(&mut cluster.nodes[2], "--memory-bytes=128MiB");
+    assert!(reason.contains("add --quota-bytes 21MiB."), "{reason}");
+    cluster.nodes[0].put_with_retries("after", "the refusal");
+
+    cluster.nodes[2].set_flags(&["--memory-bytes=256MiB"]);
+    cluster.nodes[2].start();
+    wait_reported(&cluster.nodes[0], "--quota-bytes 64MiB (capped by the memory of member 3)");
+}
+
+#[test]
+fn less_memory_is_accepted_only_with_flags() {
+    let mut cluster = Cluster::with_flags(1, &["--memory-bytes=2GiB"]);
+    cluster.start_all();
+    let node = &mut cluster.nodes[0];
+    write_mebibytes(node, 23, |n| format!("k{n}"));
+    write_mebibytes(node, 8, |_| "k0".to_owned());
+    node.stop();
+
+    let reason = must_refuse_memory(node, "--memory-bytes=256MiB");
+    assert!(reason.contains("add --history-bytes 32MiB."), "{reason}");
+    let reason = must_refuse_memory(node, "--memory-bytes=128MiB");
+    assert!(reason.contains("add --quota-bytes 21MiB --history-bytes 32MiB."), "{reason}");
+
+    node.set_flags(&["--memory-bytes=128MiB", "--quota-bytes=21MiB", "--history-bytes=32MiB"]);
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("k1").len(), 1 << 20);
+    assert_eq!(node.put("more", "data").unwrap().status, 507);
+    assert_eq!(request("DELETE", node.address(), "/v1/kv/k1", b"").unwrap().status, 204);
+}
+
 #[test]
 fn outgrown_learner_caps_nothing_and_gets_no_vote() {
     let mut cluster = Cluster::start(1);

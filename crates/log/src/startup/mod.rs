@@ -230,7 +230,7 @@ impl<'a, E: Environment> Opener<'a, E> {
 
     /// Continues as the member that owns the directory: chooses its URLs, and checks that starting
     /// is safe.
-    async fn resume<S>(&mut self, opened: Opened<S>) -> Result<OpenedMember<S>, StartError> {
+    async fn resume<S: StateMachine>(&mut self, opened: Opened<S>) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, environment, .. } = *self;
         let Identity { member: id, directory_id, .. } = opened.identity.clone();
         let boot = opened.recovered.boot;
@@ -260,6 +260,14 @@ impl<'a, E: Environment> Opener<'a, E> {
             && let Err(blocked) = flags.check_restored(&own_urls, &self.survey(&own_urls).await)
         {
             self.wait(blocked).await?;
+        }
+        // The other members have not seen this start's settings yet, so a refusal changes nothing for them.
+        if let Some(local) = opened.requirements_if_lowered(self.settings) {
+            let urls = known.members.iter().flat_map(|member| member.urls.clone()).collect();
+            let survey = Survey::take(urls, &own_urls, |url| environment.clone().discover(url)).await;
+            // The data may have grown or shrunk while this member was down.
+            let newer = survey.newest_view(opened.replay.cluster_id(), opened.replay.applied());
+            newer.map_or(&local, |view| &view.requirements).check_restart(self.settings)?;
         }
         Ok(OpenedMember { opened, members: known.members, own_urls })
     }

@@ -66,6 +66,12 @@ impl Survey {
         })
     }
 
+    /// Returns the view of this cluster with the highest commit index, if that is above `index`.
+    pub fn newest_view(&self, cluster_id: Option<ClusterId>, index: u64) -> Option<&ClusterView> {
+        let views = self.views().map(|(_, view)| view);
+        views.filter(|view| view.cluster_id == cluster_id && view.commit > index).max_by_key(|view| view.commit)
+    }
+
     /// Whether `url` has sent a report, or is one of this member's own.
     pub fn is_up(&self, url: &PeerUrl, own_urls: &[PeerUrl]) -> bool {
         own_urls.contains(url) || self.responses.get(url).is_some_and(Result::is_ok)

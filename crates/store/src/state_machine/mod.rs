@@ -111,6 +111,10 @@ impl StateMachine for Store {
         self.state.size_bytes()
     }
 
+    fn history_bytes(&self) -> u64 {
+        self.state.history_memory_bytes()
+    }
+
     fn last_entry_time(&self) -> Timestamp {
         self.state.log_time()
     }

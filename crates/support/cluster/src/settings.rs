@@ -23,6 +23,9 @@ use serde::{Deserialize, Serialize};
 /// enforces. The log keeps a member from joining or voting if its cap is too low for the state.
 pub const QUOTA_BYTES: &str = "quota-bytes";
 
+/// The limit for `StateMachine::history_bytes`, which the service enforces by deleting history.
+pub const HISTORY_BYTES: &str = "history-bytes";
+
 /// The value that stands for "never" or "no limit".
 pub const UNLIMITED: u64 = u64::MAX;
 
@@ -112,8 +115,8 @@ impl SharedSettings {
         self.by_voter(name).filter_map(|(_, setting)| setting.cap).min()
     }
 
-    /// Returns what a new voter needs while the state has this size.
-    pub fn requirements(&self, state_bytes: u64) -> Requirements {
+    /// Returns what a voter needs while the state and its history have these sizes.
+    pub fn requirements(&self, state_bytes: u64, history_bytes: u64) -> Requirements {
         let own_cap = self.own.get(QUOTA_BYTES).and_then(|quota| quota.cap);
         let lowest_cap = self.lowest_cap(QUOTA_BYTES).or(own_cap).unwrap_or(UNLIMITED);
         // A full store may exceed its quota. It must still accept a machine of the same size as its
@@ -121,16 +124,20 @@ impl SharedSettings {
         let required_bytes_max = lowest_cap - lowest_cap / CAP_TOLERANCE_DIVISOR;
         Requirements {
             state_bytes: state_bytes.min(required_bytes_max),
+            history_bytes,
             values: self.own.keys().filter_map(|name| Some((name.clone(), self.value(name)?))).collect(),
         }
     }
 }
 
-/// What a cluster needs from the memory of a new voter.
+/// What a cluster needs from the memory of a voter.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requirements {
     /// The size of the state that the member must be able to hold.
     pub state_bytes: u64,
+    /// The size of the history.
+    #[serde(default)]
+    pub history_bytes: u64,
     /// The settings in effect, which a lower cap would reduce.
     pub values: BTreeMap<String, u64>,
 }
@@ -149,6 +156,29 @@ pub struct TooSmall {
     pub state_bytes: u64,
 }
 
+/// A voter has restarted with less memory, and would lower limits below what the cluster uses.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", Vec::from_iter(.0.iter().map(LowCap::describe)).join(", and "))]
+pub struct LowCaps(pub Vec<LowCap>);
+
+/// A cap that is lower than what the cluster uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LowCap {
+    /// The name of the setting.
+    pub name: &'static str,
+    /// The largest value that the member's memory allows.
+    pub cap_bytes: u64,
+    /// How much of that limit the cluster uses.
+    pub used_bytes: u64,
+}
+
+impl LowCap {
+    fn describe(&self) -> String {
+        let LowCap { name, cap_bytes, used_bytes } = self;
+        format!("it would lower {name} to {} MiB, with {} MiB in use", cap_bytes >> 20, used_bytes.div_ceil(1 << 20))
+    }
+}
+
 impl Requirements {
     /// Checks that a member with these settings can hold the state.
     pub fn check(&self, member: &MemberSettings) -> Result<(), TooSmall> {
@@ -160,17 +190,36 @@ impl Requirements {
         }
     }
 
+    /// Checks that a voter that restarts with these settings stops no writes, and deletes no history.
+    ///
+    /// An operator accepts a lower limit by setting it on that member, to at most its cap.
+    pub fn check_restart(&self, member: &MemberSettings) -> Result<(), LowCaps> {
+        let mut low_caps = Vec::new();
+        for (name, used_bytes) in [(QUOTA_BYTES, self.state_bytes), (HISTORY_BYTES, self.history_bytes)] {
+            let Some(cap_bytes) = self.lower_cap(name, member) else { continue };
+            let is_accepted = !member[name].is_derived && member[name].value <= cap_bytes;
+            if cap_bytes < used_bytes && !is_accepted {
+                low_caps.push(LowCap { name, cap_bytes, used_bytes });
+            }
+        }
+        if low_caps.is_empty() { Ok(()) } else { Err(LowCaps(low_caps)) }
+    }
+
     /// Describes each setting that a voter with these settings would reduce.
     pub fn reductions(&self, member: &MemberSettings) -> Vec<String> {
         let mut reductions = Vec::new();
         for (name, value) in &self.values {
-            if let Some(cap) = member.get(name).and_then(|setting| setting.cap)
-                && cap < value - value / CAP_TOLERANCE_DIVISOR
-            {
+            if let Some(cap) = self.lower_cap(name, member) {
                 reductions.push(format!("{name} from {} MiB to {} MiB", value >> 20, cap >> 20));
             }
         }
         reductions
+    }
+
+    /// Returns a member's cap for a setting, if it is clearly below the value in effect.
+    fn lower_cap(&self, name: &str, member: &MemberSettings) -> Option<u64> {
+        let value = self.values.get(name)?;
+        member.get(name)?.cap.filter(|cap| *cap < value - value / CAP_TOLERANCE_DIVISOR)
     }
 }
 
@@ -214,11 +263,27 @@ mod tests {
     fn new_voter_must_hold_the_data_or_match_the_rest() {
         let settings = cluster([100, 100, 400].map(|cap| quota(cap * MIB, cap * MIB)));
         for (state, cap, fits) in [(50, 50, true), (50, 49, false), (120, 96, true), (120, 94, false)] {
-            let checked = settings.requirements(state * MIB).check(&quota(1, cap * MIB));
+            let checked = settings.requirements(state * MIB, 0).check(&quota(1, cap * MIB));
             assert_eq!(checked.is_ok(), fits, "{state} MiB of data, a cap of {cap} MiB");
         }
-        let reductions = |cap| settings.requirements(0).reductions(&quota(1, cap * MIB));
+        let reductions = |cap| settings.requirements(0, 0).reductions(&quota(1, cap * MIB));
         assert_eq!(reductions(50), ["quota-bytes from 100 MiB to 50 MiB"]);
         assert!(reductions(99).is_empty());
+    }
+
+    #[test]
+    fn restart_must_hold_the_data_or_accept_less() {
+        let settings = cluster([100, 100, 400].map(|cap| quota(cap * MIB, cap * MIB)));
+        for (state, cap, is_derived, may_start) in [
+            (50, 50, true, true),
+            (50, 49, true, false),
+            (50, 49, false, true),
+            (120, 96, true, true),
+            (120, 94, true, false),
+        ] {
+            let own = Setting { value: cap * MIB, cap: Some(cap * MIB), is_derived };
+            let checked = settings.requirements(state * MIB, 0).check_restart(&[(QUOTA_BYTES.to_owned(), own)].into());
+            assert_eq!(checked.is_ok(), may_start, "{state} MiB of data, {own:?}");
+        }
     }
 }

@@ -17,9 +17,9 @@ mod vote_guard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft::eraftpb::{ConfState, Message};
+use raftkv_channels::usage::Usage;
 use raftkv_channels::{Change, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
@@ -59,7 +59,7 @@ pub struct Members {
     /// The settings of the current voters, which the handles read.
     settings: watch::Sender<SharedSettings>,
     /// The size of the state, which the applier keeps current.
-    pub state_bytes: Arc<AtomicU64>,
+    pub usage: Arc<Usage>,
     /// The last rejected directory ID of each member.
     rejected: BTreeMap<u64, u64>,
     /// Peers that this node accepts although its log does not list them yet.
@@ -420,7 +420,7 @@ impl Members {
     }
 
     fn requirements(&self) -> Requirements {
-        self.settings().requirements(self.state_bytes.load(Ordering::Relaxed))
+        self.usage.requirements(&self.settings())
     }
 
     /// Passes the current settings of the voters and of this member on to the handles.
