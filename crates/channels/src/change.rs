@@ -6,6 +6,7 @@
 use std::fmt;
 
 use raftkv_cluster::settings::TooSmall;
+use raftkv_cluster::status::MemberHealth;
 use raftkv_cluster::{Member, PeerUrl};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -156,8 +157,8 @@ pub enum Conflict {
          choose another member"
     )]
     LessFit { member: u64, fitness: Fitness, fitter: u64 },
-    #[error("to {change} would leave no quorum, because {}", describe_unresponsive(silent))]
-    NoQuorum { change: Box<Change>, silent: Vec<u64> },
+    #[error("to {change} would leave no quorum, because {}", describe_unhealthy(unhealthy))]
+    NoQuorum { change: Box<Change>, unhealthy: Vec<(u64, MemberHealth)> },
     #[error(
         "the new member runs a version that is too old for the cluster: its newest command format is {newest}, and the \
          log has {used}; upgrade it"
@@ -199,14 +200,10 @@ impl fmt::Display for Fitness {
     }
 }
 
-fn describe_unresponsive(silent: &[u64]) -> String {
-    match silent {
-        [one] => format!("member {one} does not respond; start it first, or remove it instead"),
-        many => {
-            let many: Vec<String> = many.iter().map(u64::to_string).collect();
-            format!("members {} do not respond; start them first, or remove them instead", many.join(" and "))
-        }
-    }
+fn describe_unhealthy(unhealthy: &[(u64, MemberHealth)]) -> String {
+    let reasons = Vec::from_iter(unhealthy.iter().map(|(id, health)| format!("member {id} {health}")));
+    let them = if reasons.len() == 1 { "it" } else { "them" };
+    format!("{}; repair {them} first, or remove {them} instead", reasons.join(" and "))
 }
 
 impl From<Conflict> for ChangeFailure {
@@ -220,8 +217,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_quorum_names_all_silent_members() {
-        let message = Conflict::NoQuorum { change: Box::new(Change::Remove(1)), silent: vec![4, 5] }.to_string();
-        assert!(message.contains("because members 4 and 5 do not respond"), "{message}");
+    fn lost_quorum_names_all_unhealthy_members() {
+        let unhealthy = vec![(4, MemberHealth::Unreachable), (5, MemberHealth::FullDisk)];
+        let message = Conflict::NoQuorum { change: Box::new(Change::Remove(1)), unhealthy }.to_string();
+        assert!(message.contains("because member 4 does not respond and member 5 has a full disk"), "{message}");
     }
 }

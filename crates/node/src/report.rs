@@ -144,7 +144,7 @@ impl<A: Send + 'static> Node<A> {
         let core = self.core.status();
         let to_leader = self.peers.status().into_iter().find(|peer| peer.id == core.leader);
         let lags = self.lags().unwrap_or_default();
-        let followers = lags.into_iter().filter(|(id, lag)| lag.is_up && *id != core.id);
+        let followers = lags.into_iter().filter(|(id, lag)| lag.is_up() && *id != core.id);
         Position {
             role: self.core.role(),
             term: core.term,
@@ -165,8 +165,8 @@ impl<A: Send + 'static> Node<A> {
         let mut lags = Lags::new();
         for id in self.members.iter().map(|member| member.id) {
             let progress = self.core.progress(id)?;
-            let is_up = self.peer_table.is_up(id, self.now);
-            lags.insert(id, Lag { entries: last.saturating_sub(progress.matched), is_up });
+            let health = self.peer_table.health(id, self.now);
+            lags.insert(id, Lag { entries: last.saturating_sub(progress.matched), health });
         }
         Some(lags)
     }

@@ -238,7 +238,10 @@ impl Node {
             }
             (Request::Describe { reply }, _) => drop(reply.send(Default::default())),
             (Request::Lags { reply }, _) => {
-                channel::respond(reply, Some([(7, Lag { entries: 3, is_up: true })].into()));
+                channel::respond(
+                    reply,
+                    Some([(7, Lag { entries: 3, health: raftkv_log::status::MemberHealth::Healthy })].into()),
+                );
             }
             (Request::Verify { reply }, _) => channel::respond(reply, Default::default()),
             (Request::Positions { reply }, _) => channel::respond(reply, Default::default()),

@@ -461,7 +461,7 @@ async fn members_have_a_path_of_their_own() {
     let mut client = server.client().await;
     let member = json!({
         "id": 7, "name": "seven", "urls": ["http://a:1"], "client_urls": ["http://a:2"], "votes": true, "leads": true,
-        "up": true, "behind": 3,
+        "up": true, "behind": 3, "health": "healthy",
     });
     assert_eq!(client.json("GET", "members", "").await, json!({ "members": [&member] }));
     assert_eq!(client.json("GET", "members/7", "").await, member);

@@ -3,7 +3,7 @@
 //! The table decides nothing. Elections, leadership transfers, membership changes and snapshots
 //! each apply their own policy to it.
 //!
-//! Four terms describe a member:
+//! Five terms describe a member:
 //!
 //! - *Up*, or *live*: its last message is at most an election timeout old, and its connection has
 //!   not failed since.
@@ -12,14 +12,19 @@
 //!   a briefly silent member can still be up.
 //! - *Stalled*: it is up and lacks committed entries, but its log does not advance, and it is not
 //!   receiving a snapshot. Only the leader sees this.
+//! - *Healthy*: it can store new entries. Only the leader can tell, see [`PeerTable::health`].
 
 use std::collections::BTreeMap;
 
 use raft::eraftpb::Message;
+use raftkv_cluster::status::MemberHealth;
 use raftkv_transport::Health;
 
 use super::members::Members;
 use crate::core::{Core, raft_rs};
+
+/// Election timeouts without a new entry after which a member that lacks entries is stuck.
+const STUCK_TIMEOUTS: u64 = 3;
 
 /// One row per member, including this one, which is always up.
 pub struct PeerTable {
@@ -51,6 +56,8 @@ pub struct Peer {
     /// The last tick at which it was up, or else its first tick under the current leader.
     last_up_at: Option<u64>,
     stall: Option<Stall>,
+    /// Like `stall`, but only an entry that the member has stored ends it, and no snapshot transfer.
+    lag: Option<Stall>,
 }
 
 /// The last index of a live member that lacks entries, and the tick at which it got there.
@@ -58,6 +65,13 @@ pub struct Peer {
 struct Stall {
     reached: u64,
     since: u64,
+}
+
+impl Stall {
+    /// Returns the stall of a member at index `reached`, which continues `last` if that is the same.
+    fn at(reached: u64, last: Option<Stall>, now: u64) -> Stall {
+        last.filter(|last| last.reached == reached).unwrap_or(Stall { reached, since: now })
+    }
 }
 
 impl PeerTable {
@@ -82,6 +96,28 @@ impl PeerTable {
     /// Like [`PeerTable::is_up`], for this many election timeouts.
     pub fn was_up_within(&self, timeouts: u64, id: u64, now: u64) -> bool {
         id == self.id || self.get(id).heard_at.is_some_and(|tick| now - tick <= timeouts * self.timeout_ticks)
+    }
+
+    /// Returns whether a member can store new entries. To respond to heartbeats is not enough.
+    pub fn health(&self, id: u64, now: u64) -> MemberHealth {
+        let peer = self.get(id);
+        if !self.is_up(id, now) {
+            MemberHealth::Unreachable
+        } else if peer.health.is_hung {
+            MemberHealth::HungDisk
+        } else if peer.health.is_full {
+            MemberHealth::FullDisk
+        } else if peer.lag.is_some_and(|lag| now - lag.since >= STUCK_TIMEOUTS * self.timeout_ticks) {
+            MemberHealth::Stuck
+        } else {
+            MemberHealth::Healthy
+        }
+    }
+
+    /// Returns those of `ids` that cannot store new entries, each with the reason.
+    pub fn unhealthy(&self, ids: &[u64], now: u64) -> Vec<(u64, MemberHealth)> {
+        let all = ids.iter().map(|id| (*id, self.health(*id, now)));
+        all.filter(|(_, health)| *health != MemberHealth::Healthy).collect()
     }
 
     /// Returns the voters that are up.
@@ -137,14 +173,11 @@ impl PeerTable {
             }
 
             let should_advance = is_up && !core.is_sending_snapshot(id);
-            match core.reached(id) {
-                Some(reached) if should_advance && reached < published => {
-                    if peer.stall.is_none_or(|stall| stall.reached != reached) {
-                        peer.stall = Some(Stall { reached, since: now });
-                    }
-                }
-                Some(_) | None => peer.stall = None,
-            }
+            let reached = core.reached(id).filter(|reached| should_advance && *reached < published);
+            peer.stall = reached.map(|reached| Stall::at(reached, peer.stall, now));
+            let matched = core.progress(id).map(|progress| progress.matched);
+            let matched = matched.filter(|matched| is_up && *matched < published);
+            peer.lag = matched.map(|matched| Stall::at(matched, peer.lag, now));
         }
     }
 
@@ -261,6 +294,24 @@ mod tests {
         tick(&mut table, &[1, 2], 151);
         assert_eq!([150, 151, 152].map(|now| table.silent_ticks(2, now)), [0, 0, 1]);
         assert_eq!(table.down_ticks(2, 152), 52);
+    }
+
+    #[test]
+    fn member_that_stores_nothing_is_unhealthy() {
+        let mut table = PeerTable::new(1, 10);
+        assert_eq!(table.unhealthy(&[1, 2], 0), [(2, MemberHealth::Unreachable)]);
+        for now in 1..=31 {
+            assert!(table.health(3, now - 1) != MemberHealth::Stuck, "at tick {now}");
+            table.note_message(2, now);
+            table.note_message(3, now);
+            tick(&mut table, &[1, 2, 3], now);
+            table.reset_stall(3);
+        }
+        assert_eq!(table.unhealthy(&[1, 2, 3], 31), [(3, MemberHealth::Stuck)]);
+
+        table.note_health(1, Health { is_hung: true, ..Health::default() });
+        table.note_health(2, Health { is_full: true, ..Health::default() });
+        assert_eq!(table.unhealthy(&[1, 2], 31), [(1, MemberHealth::HungDisk), (2, MemberHealth::FullDisk)]);
     }
 
     /// Otherwise a member would get a snapshot as soon as it returns.

@@ -6,6 +6,7 @@
 //! dissertation, 4.2.1).
 
 use std::collections::BTreeMap;
+use std::mem;
 
 use raftkv_cluster::status::{Progress, ProgressState};
 
@@ -28,6 +29,8 @@ struct Round {
     since: u64,
     /// Whether the learner has finished a round in time, and has not fallen behind since.
     has_caught_up: bool,
+    /// Whether the leader has logged that the promotion waits for a repair.
+    is_wait_reported: bool,
 }
 
 impl CatchUp {
@@ -39,7 +42,12 @@ impl CatchUp {
     /// Updates the round of learner `id`. Returns whether the learner has finished it in time.
     pub fn advance(&mut self, id: u64, core: &Core, table: &PeerTable, now: u64) -> bool {
         let commit = core.status().commit;
-        let round = self.rounds.entry(id).or_insert(Round { target: commit, since: now, has_caught_up: false });
+        let round = self.rounds.entry(id).or_insert(Round {
+            target: commit,
+            since: now,
+            has_caught_up: false,
+            is_wait_reported: false,
+        });
 
         // Probing counts too: if no writes arrive, raft may keep probing a learner that has
         // everything.
@@ -66,6 +74,11 @@ impl CatchUp {
     /// Whether learner `id` keeps up with the log, so that an operator may promote it.
     pub fn has_caught_up(&self, id: u64) -> bool {
         self.rounds.get(&id).is_some_and(|round| round.has_caught_up)
+    }
+
+    /// Returns true the first time that the promotion of learner `id` waits.
+    pub fn report_wait(&mut self, id: u64) -> bool {
+        self.rounds.get_mut(&id).is_some_and(|round| !mem::replace(&mut round.is_wait_reported, true))
     }
 
     /// Whether the round of learner `id` has lasted so long that it may never end.

@@ -18,14 +18,15 @@ use raft::eraftpb::ConfState;
 use raftkv_base::blocking;
 use raftkv_channels as channel;
 use raftkv_channels::{Change, ChangeFailure, ChangeReply, Conflict, Failure, JoinRequest, Rejection, RequestId};
+use raftkv_cluster::status::MemberHealth;
 use raftkv_transport::{ForwardError, Peers};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::catch_up::CatchUp;
-use super::decision::{Decision, voters_after};
+use super::decision::{Decision, promotion_must_wait, voters_after};
 use super::liveness_check::{Liveness, LivenessCheck};
 use crate::core::Core;
 use crate::formats::call::{Call, to_json};
@@ -267,9 +268,9 @@ impl Changes {
             match self.check_liveness(&waiting.logged.change, core, table, now) {
                 Liveness::Majority => {}
                 Liveness::Unknown => return Some(waiting),
-                Liveness::Silent(silent) => {
+                Liveness::NoQuorum(unhealthy) => {
                     let change = Box::new(waiting.logged.change.clone());
-                    return waiting.reject(Conflict::NoQuorum { change, silent }.into());
+                    return waiting.reject(Conflict::NoQuorum { change, unhealthy }.into());
                 }
             }
         }
@@ -454,9 +455,10 @@ impl Changes {
 
         let ConfState { voters, learners, .. } = core.conf_state();
         // Only a learner that will soon vote delays the replacement. That excludes one that waits
-        // for an operator, has too little memory, is silent, or is stuck.
+        // for an operator or for a repair, has too little memory, is silent, or is stuck.
         let is_catching_up = |id: &&u64| {
             !members.awaits_operator(**id)
+                && promotion_obstacle(**id, voters, table, now).is_none()
                 && members.check_memory(**id).is_ok()
                 && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
                 && !self.catch_up.is_stuck(**id, table, now)
@@ -467,13 +469,20 @@ impl Changes {
         }
     }
 
-    /// Proposes to promote the first learner that has caught up and does not wait for an operator.
+    /// Proposes to promote the first learner that has caught up, and waits neither for an operator
+    /// nor for a repair.
     fn promote_learner(&mut self, core: &mut Core, members: &Members, table: &PeerTable, now: u64) {
         let learners = core.conf_state().learners.clone();
         self.catch_up.retain(&learners);
         for id in learners {
             let has_caught_up = self.catch_up.advance(id, core, table, now);
             if !has_caught_up || members.awaits_operator(id) {
+                continue;
+            }
+            if let Some((member, health)) = promotion_obstacle(id, &core.conf_state().voters, table, now) {
+                if self.catch_up.report_wait(id) {
+                    warn!(id, "the learner's promotion waits, because member {member} {health}; repair or remove it");
+                }
                 continue;
             }
 
@@ -521,6 +530,16 @@ impl Changes {
             }
         }
     }
+}
+
+/// Returns the unhealthy member for whose repair or removal the automatic promotion of `learner`
+/// waits. That is a voter, or the learner itself if its disk is at fault.
+fn promotion_obstacle(learner: u64, voters: &[u64], table: &PeerTable, now: u64) -> Option<(u64, MemberHealth)> {
+    if let health @ (MemberHealth::FullDisk | MemberHealth::HungDisk) = table.health(learner, now) {
+        return Some((learner, health));
+    }
+    let unhealthy = table.unhealthy(voters, now);
+    unhealthy.first().copied().filter(|_| promotion_must_wait(voters.len(), voters.len() - unhealthy.len()))
 }
 
 /// The last [`APPLIED_MAX`] applied changes, oldest first. With them, a leader recognizes a retry.

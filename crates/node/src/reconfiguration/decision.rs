@@ -204,6 +204,16 @@ fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChang
     logged.to_raft(kind, id)
 }
 
+/// Returns whether one more voter would make a weakened cluster depend on that newcomer.
+///
+/// For example, two of three voters are healthy. A fourth voter raises the quorum to three, so any
+/// mistake in its setup would stop all writes. With four healthy voters of five, the new quorum of
+/// four does not need the newcomer.
+pub fn promotion_must_wait(voters: usize, healthy_voters: usize) -> bool {
+    let quorum = |voters: usize| voters / 2 + 1;
+    healthy_voters < voters && quorum(voters + 1) > quorum(voters) && healthy_voters < quorum(voters + 1)
+}
+
 /// Returns the voters after a change, or `None` if it does not affect them.
 pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>> {
     let mut voters = conf_state.voters.clone();

@@ -3,9 +3,13 @@
 //! The leader's view can be an election timeout old, and a member may have died since. For example,
 //! member 3 of three has just died, and an operator removes member 2. The quorum would then need
 //! member 3, so no write could succeed. The leader therefore sends heartbeats first, and proceeds
-//! only if a majority of the new voters respond.
+//! only if a majority of the new voters respond and are healthy.
+//!
+//! If the current voters have no healthy majority, a response is enough. For example, all disks are
+//! full, and the operator replaces the machines with larger ones.
 
 use raftkv_channels::Change;
+use raftkv_cluster::status::MemberHealth;
 
 use crate::core::Core;
 use crate::membership::peer_table::PeerTable;
@@ -34,8 +38,8 @@ pub enum Liveness {
     Majority,
     /// Poll again after the next event.
     Unknown,
-    /// These members did not respond in time, and there is no quorum without them.
-    Silent(Vec<u64>),
+    /// These members are unhealthy or did not respond in time, and there is no quorum without them.
+    NoQuorum(Vec<(u64, MemberHealth)>),
 }
 
 impl LivenessCheck {
@@ -65,16 +69,24 @@ impl LivenessCheck {
         }
 
         let own = core.status().id;
-        let is_silent = |id: &&u64| **id != own && table.get(**id).last_check != check.number;
-        let silent: Vec<u64> = voters.iter().filter(is_silent).copied().collect();
-        let alive = voters.len() - silent.len();
-        if alive > voters.len() / 2 {
+        let current_voters = &core.conf_state().voters;
+        let has_healthy_majority = 2 * table.unhealthy(current_voters, now).len() < current_voters.len();
+        let mut unhealthy = Vec::new();
+        for &id in voters {
+            let health = table.health(id, now);
+            if id != own && table.get(id).last_check != check.number {
+                unhealthy.push((id, MemberHealth::Unreachable));
+            } else if health != MemberHealth::Healthy && has_healthy_majority {
+                unhealthy.push((id, health));
+            }
+        }
+        if 2 * unhealthy.len() < voters.len() {
             self.current = None;
             return Liveness::Majority;
         }
         if check.deadline <= now {
             self.current = None;
-            return Liveness::Silent(silent);
+            return Liveness::NoQuorum(unhealthy);
         }
 
         // The network may lose a heartbeat, so each tick sends another one.
@@ -94,6 +106,7 @@ impl LivenessCheck {
 #[cfg(test)]
 mod tests {
     use raft::eraftpb::MessageType;
+    use raftkv_transport::Health;
 
     use super::*;
     use crate::fixtures::{agree, new_core, settle};
@@ -117,7 +130,17 @@ mod tests {
         voters: &[u64],
         up: &[u64],
     ) -> Liveness {
-        let mut table = PeerTable::new(1, TIMEOUT);
+        poll_with(PeerTable::new(1, TIMEOUT), liveness_check, core, change, voters, up)
+    }
+
+    fn poll_with(
+        mut table: PeerTable,
+        liveness_check: &mut LivenessCheck,
+        core: &mut Core,
+        change: &Change,
+        voters: &[u64],
+        up: &[u64],
+    ) -> Liveness {
         for now in 1.. {
             let liveness = liveness_check.poll(change, voters, core, &table, now, TIMEOUT);
             if liveness != Liveness::Unknown {
@@ -131,15 +154,34 @@ mod tests {
         unreachable!("the check ends after {TIMEOUT} ticks")
     }
 
+    fn silent(ids: &[u64]) -> Liveness {
+        Liveness::NoQuorum(ids.iter().map(|id| (*id, MemberHealth::Unreachable)).collect())
+    }
+
+    #[test]
+    fn full_voter_counts_only_if_most_are_full() {
+        for (full, expected) in
+            [(&[3][..], Liveness::NoQuorum(vec![(3, MemberHealth::FullDisk)])), (&[2, 3], Liveness::Majority)]
+        {
+            let mut table = PeerTable::new(1, TIMEOUT);
+            for id in [2, 3] {
+                table.note_message(id, 1);
+                table.note_health(id, Health { is_full: full.contains(&id), ..Health::default() });
+            }
+            let mut check = LivenessCheck::default();
+            assert_eq!(poll_with(table, &mut check, &mut leader(), &Change::Remove(2), &[1, 3], &[2, 3]), expected);
+        }
+    }
+
     #[test]
     fn only_responding_members_count() {
         let mut core = leader();
         let mut liveness_check = LivenessCheck::default();
         let without_two = Change::Remove(2);
-        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), Liveness::Silent(vec![3]));
+        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), silent(&[3]));
         assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
         let four = Change::Promote(4);
-        assert_eq!(poll(&mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), Liveness::Silent(vec![3, 4]));
+        assert_eq!(poll(&mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), silent(&[3, 4]));
         assert_eq!(
             poll(&mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
             Liveness::Majority,

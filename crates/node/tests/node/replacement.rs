@@ -2,6 +2,7 @@
 
 use raftkv_channels::{Conflict, Directory, JoinRequest};
 use raftkv_cluster::Process;
+use raftkv_cluster::status::MemberHealth;
 use raftkv_transport::{PeerCheck, PeerRejection};
 
 use super::*;
@@ -80,7 +81,8 @@ async fn replacement_needs_quorum_of_remaining_voters() {
     let node = TestNode::leader().await;
     node.lose(3).await;
     node.others.state().up.remove(&2);
-    let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Join(replacement(3))), silent: vec![2] };
+    let unhealthy = vec![(2, MemberHealth::Unreachable)];
+    let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Join(replacement(3))), unhealthy };
     assert_eq!(node.replace(3).await, Err(no_quorum.into()));
     node.others.state().up.insert(2);
     sleep(5 * TICK).await;
@@ -144,6 +146,52 @@ async fn members_are_replaced_one_at_a_time() {
     node.others.state().up.insert(6);
     sleep(5 * TICK).await;
     assert_eq!(node.replace(5).await, Ok(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn promotion_waits_if_quorum_needs_newcomer() {
+    for (voters, expected_voters) in [(3, 3), (4, 5), (5, 6)] {
+        let node = TestNode::start(&MemoryDisk::new(), voters, Policy::default());
+        node.lead().await;
+        node.lose(3).await;
+        node.join(member(voters + 1)).await.unwrap();
+        sleep(50 * TICK).await;
+        assert_eq!(node.members().await.1.len(), expected_voters, "one of {voters} voters is dead");
+
+        assert_eq!(node.change(Change::Promote(voters + 1)).await, Ok(()), "the operator decides");
+        assert!(node.members().await.1.contains(&(voters + 1)));
+    }
+}
+
+/// Member 3 responds to heartbeats, but has no space for entries.
+#[tokio::test(start_paused = true)]
+async fn stuck_voter_holds_up_removals_and_promotions() {
+    let node = TestNode::leader().await;
+    let last = node.status().await.commit;
+    node.others.state().full.insert(3, last);
+    node.write_up_to(last + 1).await;
+    sleep(35 * TICK).await;
+    let unhealthy = vec![(3, MemberHealth::Stuck)];
+    let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Remove(2)), unhealthy };
+    assert_eq!(node.change(Change::Remove(2)).await, Err(no_quorum.into()));
+
+    node.join(member(4)).await.unwrap();
+    sleep(20 * TICK).await;
+    assert_eq!(node.members().await.1, [1, 2, 3]);
+    assert_eq!(node.change(Change::Remove(3)).await, Ok(()));
+    sleep(20 * TICK).await;
+    assert_eq!(node.members().await.1, [1, 2, 4]);
+}
+
+/// A disk is lost while the cluster grows.
+#[tokio::test(start_paused = true)]
+async fn waiting_learner_delays_no_replacement() {
+    let node = TestNode::leader().await;
+    node.lose(3).await;
+    assert_eq!(node.join(member(4)).await, Ok(4));
+    assert_eq!(node.replace(3).await, Ok(5));
+    sleep(25 * TICK).await;
+    assert_eq!(node.members().await.1, [1, 2, 4, 5]);
 }
 
 #[tokio::test(start_paused = true)]

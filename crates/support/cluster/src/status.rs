@@ -4,6 +4,7 @@
 //! a failed integrity check, such as a corrupt file.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
@@ -183,8 +184,58 @@ pub type Lags = BTreeMap<u64, Lag>;
 pub struct Lag {
     /// Entries of the leader's log that the member is not known to have.
     pub entries: u64,
+    /// Whether the member can store new entries.
+    pub health: MemberHealth,
+}
+
+impl Lag {
     /// Whether the leader has heard from the member within the last election timeout.
-    pub is_up: bool,
+    pub fn is_up(&self) -> bool {
+        self.health != MemberHealth::Unreachable
+    }
+}
+
+/// Whether a member can store new entries, as the leader sees it, or else the reason why not.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberHealth {
+    /// It can store new entries.
+    Healthy,
+    /// The leader has not heard from it within the last election timeout.
+    Unreachable,
+    /// Its disk hangs, while the others commit entries.
+    HungDisk,
+    /// Its disk is full.
+    FullDisk,
+    /// It lacks committed entries, and has stored none for three election timeouts. It may be
+    /// receiving a snapshot.
+    Stuck,
+}
+
+impl MemberHealth {
+    /// Returns the name in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Unreachable => "unreachable",
+            Self::HungDisk => "hung_disk",
+            Self::FullDisk => "full_disk",
+            Self::Stuck => "stuck",
+        }
+    }
+}
+
+/// Completes a sentence whose subject is the member.
+impl fmt::Display for MemberHealth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            MemberHealth::Healthy => "is healthy",
+            MemberHealth::Unreachable => "does not respond",
+            MemberHealth::HungDisk => "has a hung disk",
+            MemberHealth::FullDisk => "has a full disk",
+            MemberHealth::Stuck => "is behind, and stores no new entries",
+        })
+    }
 }
 
 /// The position of each member that has responded, by ID.

@@ -162,6 +162,10 @@ pub struct Member {
     pub up: Option<bool>,
     /// Its lag behind the leader, in log entries. `None` if no leader responds.
     pub behind: Option<u64>,
+    /// `healthy` if the member can store new entries. Otherwise `unreachable`, `hung_disk`,
+    /// `full_disk` or `stuck`. `None` if no leader responds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<String>,
 }
 
 /// A lock that a lease holds. Revoke the lease to release it.

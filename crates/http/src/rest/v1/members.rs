@@ -128,7 +128,7 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
 fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> Value {
     let Profile { name, client_urls, .. } = &status.profile;
     let up = match lag {
-        Some(lag) => Some(lag.is_up),
+        Some(lag) => Some(lag.is_up()),
         // Without the leader's report, this member's own connection to the peer decides.
         None => status.connection.as_ref().map(|peer| peer.stream_in),
     };
@@ -142,6 +142,7 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) 
         leads: *leads,
         up,
         behind: lag.map(|lag| lag.entries),
+        health: lag.map(|lag| lag.health.name().to_owned()),
     })
 }
 

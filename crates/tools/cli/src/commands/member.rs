@@ -3,6 +3,7 @@
 use clap::{Args, Subcommand};
 use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_log::PeerUrl;
+use raftkv_log::status::MemberHealth;
 use serde_json::json;
 
 use super::{Group, Output, Printer, Request, Result};
@@ -105,7 +106,7 @@ async fn list(client: &Client, out: &mut Printer) -> Result<()> {
     // The last column, `secrets`, has only the fingerprints of the cluster secrets.
     let columns = if has_secrets { COLUMNS } else { &COLUMNS[..COLUMNS.len() - 1] };
     for member in members {
-        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind } = &member;
+        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind, health } = &member;
         let role = match (leads, votes) {
             (true, _) => "leader",
             (false, true) => "follower",
@@ -116,7 +117,11 @@ async fn list(client: &Client, out: &mut Printer) -> Result<()> {
             (_, Some(entries)) => format!("{entries} behind"),
             (_, None) => "no leader".to_owned(),
         };
-        let state = if *up == Some(false) { "unreachable" } else { "up" };
+        let state = match health.as_deref() {
+            _ if *up == Some(false) => "unreachable",
+            Some(name) if name != MemberHealth::Healthy.name() => name,
+            _ => "up",
+        };
         let mut plain = format!("{id}\t{name}\t{role}\t{lag}\t{}\t{}", urls.join(" "), client_urls.join(" "));
         let mut json = json!({
             "id": id, "name": name, "role": role, "state": state, "up": up, "behind": behind,

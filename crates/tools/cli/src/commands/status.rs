@@ -10,7 +10,7 @@ use clap::Args;
 use raftkv_backup::{LOG_LACKS_SPACE, Record};
 use raftkv_base::counted;
 use raftkv_client::{Client, Error};
-use raftkv_log::status::Finding;
+use raftkv_log::status::{Finding, MemberHealth};
 use raftkv_store::MemoryStatus;
 use raftkv_store::moment::Time;
 use raftkv_store::settings::{BACKUP_TO, QUOTA_BYTES, SettingStatus};
@@ -36,7 +36,7 @@ const COLUMNS: &[&str] = &[
 /// Print the status of each endpoint, and check the cluster's health
 ///
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
-/// unreachable member, no open finding and no full store. It also exits with 1 if an endpoint has
+/// unhealthy member, no open finding and no full store. It also exits with 1 if an endpoint has
 /// less than 10% of its memory left, or if the backups fail, lack the newest moment, or have a
 /// second writer.
 ///
@@ -62,8 +62,8 @@ impl Request for ShowStatus {
         } else if let Some(newest) = newest(&statuses) {
             report_settings(newest, &mut problems);
             report_upgrade(newest);
-            match unreachable_members(client, &statuses).await {
-                Ok(unreachable) => problems.extend(unreachable),
+            match unhealthy_members(client, &statuses).await {
+                Ok(unhealthy) => problems.extend(unhealthy),
                 Err(error) => problems.push(error.to_string()),
             }
         }
@@ -278,8 +278,9 @@ fn report_backups(statuses: &[Value], problems: &mut Vec<String>) {
     }
 }
 
-/// Names the unreachable members. If there is a leader, this also confirms that it has a quorum.
-async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<String>, Error> {
+/// Names the members that cannot store entries. If there is a leader, this also confirms that it has a
+/// quorum.
+async fn unhealthy_members(client: &Client, statuses: &[Value]) -> Result<Vec<String>, Error> {
     let has_leader = statuses.iter().any(|status| status["leader"] != 0);
     let members = if has_leader { client.members().await? } else { client.members_stale().await? };
     let mut problems = Vec::new();
@@ -294,6 +295,10 @@ async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<
                 problem += &format!("; if it is gone for good, run `raftkv member remove {id}`");
             }
             problems.push(problem);
+        } else if let Ok(health) = MemberHealth::deserialize(json!(member.health))
+            && health != MemberHealth::Healthy
+        {
+            problems.push(format!("member {} ({}) {health}", member.id, member.name));
         }
     }
     Ok(problems)
