@@ -1,4 +1,4 @@
-//! Checks three models of raftkv's own protocols in every state that they can reach.
+//! Checks four models of raftkv's own protocols in every state that they can reach.
 //!
 //! Each model is checked as designed, and then once for each *mutant*: the same model without one
 //! safeguard. The design must have no counterexample, and each mutant must have one.
@@ -6,6 +6,7 @@
 
 mod forks;
 mod members;
+mod promotions;
 mod sectors;
 
 use std::fmt::Debug;
@@ -16,7 +17,8 @@ use std::time::Instant;
 use stateright::{Checker, Expectation, HasDiscoveries, Model};
 
 fn main() -> ExitCode {
-    let results = [check_all(sectors::CASES), check_all(forks::CASES), check_all(members::CASES)];
+    let results =
+        [check_all(sectors::CASES), check_all(forks::CASES), check_all(members::CASES), check_all(promotions::CASES)];
     if results.contains(&false) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
