@@ -149,7 +149,7 @@ async fn removed_member_tells_its_host() {
     try_join_all(servers.iter().map(Server::ready)).await.unwrap();
     let removed = servers.remove(2);
     assert!(removed.stopped().now_or_never().is_none());
-    must_run(&["member", "remove", "3", "--endpoints", &servers[0].addresses().client_url]);
+    must_run(&["member", "remove", "3", "--yes", "--endpoints", &servers[0].addresses().client_url]);
     removed.stopped().await;
     removed.ready().await.unwrap_err();
     removed.shutdown().await.unwrap();

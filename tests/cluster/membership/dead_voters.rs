@@ -26,3 +26,36 @@ fn dead_voter_stays_until_an_operator_removes_it() {
     cluster.nodes[1].kill();
     cluster.nodes[0].put_with_retries("quorum", "two of three");
 }
+
+/// The newcomer turns out to be set up wrongly, and the operator stops it.
+#[test]
+fn newcomer_beside_dead_voter_costs_no_quorum() {
+    let mut cluster = Cluster::new(3);
+    start_with_data(&mut cluster);
+    cluster.must_agree();
+    cluster.nodes[2].kill();
+    cluster.nodes[0].put_with_retries("leader", "elected");
+    let at = cluster.new_machine(0);
+    cluster.nodes[at].start();
+    let reason = "promotion waits, because member 3 does not respond";
+    wait_for("the leader's warning", || cluster.nodes.iter().find(|node| node.log().contains(reason)));
+    cluster.nodes[at].kill();
+    cluster.nodes[0].put_with_retries("quorum", "two of three");
+
+    cluster.nodes[at].start();
+    remove(&cluster.nodes[0], "3");
+    wait_for("the promotion", || (voters(&cluster.nodes[0]) == [1, 2, 4]).then_some(()));
+}
+
+#[test]
+fn removal_of_a_healthy_voter_needs_confirmation() {
+    let mut cluster = Cluster::new(3);
+    start_with_data(&mut cluster);
+    let node = &cluster.nodes[0];
+    wait_for("a healthy cluster", || (run(&["status", "--endpoints", &node.endpoint()]).0 == Some(0)).then_some(()));
+    let (code, _, why) = run(&["member", "remove", "3", "--endpoints", &node.endpoint()]);
+    assert!(code == Some(2) && why.contains("tolerates 1 failure now, but 0 without member 3"), "{why}");
+    assert_eq!(voters(node), [1, 2, 3]);
+    must_run(&["member", "remove", "3", "--yes", "--endpoints", &node.endpoint()]);
+    assert_eq!(voters(node), [1, 2]);
+}

@@ -1,12 +1,14 @@
 //! `raftkv member`.
 
 use clap::{Args, Subcommand};
+use raftkv_base::counted;
 use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_log::PeerUrl;
 use raftkv_log::status::MemberHealth;
 use serde_json::json;
 
 use super::{Group, Output, Printer, Request, Result};
+use crate::confirm::Confirmation;
 use crate::error::warn;
 
 const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "client_urls", "secrets"];
@@ -30,7 +32,14 @@ pub enum Command {
     /// Remove a member permanently
     ///
     /// A member that has lost its disk does not need this: it replaces itself when it restarts.
-    Remove(Id),
+    ///
+    /// The command asks first if the cluster would tolerate fewer failures afterwards.
+    Remove {
+        #[command(flatten)]
+        member: Id,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
     /// Change the peer URL of a member
     Update {
         #[command(flatten)]
@@ -64,7 +73,8 @@ impl Request for Group<Command> {
                 let plain = format!("member {id} added; start it on its machine with: {command}");
                 return out.result(&json!({ "id": id }), &plain);
             }
-            Command::Remove(Id { id }) => {
+            Command::Remove { member: Id { id }, confirmation } => {
+                confirm_removal(id, &confirmation, client).await?;
                 client.remove_member(id).await?;
                 id
             }
@@ -79,6 +89,28 @@ impl Request for Group<Command> {
         };
         out.result(&json!({ "id": id }), "")
     }
+}
+
+/// Asks the operator if the cluster would tolerate fewer failures without member `id`.
+async fn confirm_removal(id: u64, confirmation: &Confirmation, client: &Client) -> Result<()> {
+    let mut members = client.members().await?;
+    let before = tolerated_failures(&members);
+    members.retain(|member| member.id != id);
+    let after = tolerated_failures(&members);
+    if after >= before {
+        return Ok(());
+    }
+    let before = counted(before, "failure");
+    warn(format_args!("the cluster tolerates {before} now, but {after} without member {id}"));
+    confirmation.ask("the removal")
+}
+
+/// Returns how many more voters may fail. Without the leader's report, a voter counts as healthy.
+fn tolerated_failures(members: &[Listed]) -> usize {
+    let voters = Vec::from_iter(members.iter().filter(|member| member.votes));
+    let is_healthy = |member: &Listed| member.health.as_ref().is_none_or(|name| name == MemberHealth::Healthy.name());
+    let healthy = voters.iter().filter(|voter| is_healthy(voter)).count();
+    healthy.saturating_sub(voters.len() / 2 + 1)
 }
 
 /// Returns a client URL that a new member at `peer_url` can reach. It has the scheme of the
