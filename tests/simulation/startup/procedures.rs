@@ -124,9 +124,14 @@ async fn outlast_dead_machine(world: &Shared, host: u64, other: u64) {
     if size < HOSTS_MAX {
         let successor = size as u64 + 1;
         lock(world).add_machine(successor);
-        wait_for(world, "the successor votes", |world| world.hosts[&successor].directory.is_voter()).await;
+        // Beside two of three voters, the new quorum would need the successor.
+        let stays_learner = size == 3;
+        wait_for(world, "the successor runs", |world| world.hosts[&successor].process.is_some()).await;
+        if !stays_learner {
+            wait_for(world, "the successor votes", |world| world.hosts[&successor].directory.is_voter()).await;
+        }
         sleep(OUTAGE).await;
-        expect_voters(size + 1);
+        expect_voters(if stays_learner { size } else { size + 1 });
     }
     lock(world).restart(host);
     wait_until_all_serve(world).await;

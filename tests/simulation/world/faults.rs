@@ -678,12 +678,15 @@ pub fn check_members(world: &World) -> Result<(), String> {
     if let Some(id) = world.removed.intersection(members).next() {
         return Err(format!("member {id} still exists, but the client was told that it is removed"));
     }
-    let mut added = world.added.iter().filter(|id| !world.removals.contains_key(id));
+    let is_healthy = |id: &&u64| world.hosts[*id].process.is_some() && !world.hosts[*id].wiped;
+    let healthy = voters.iter().filter(is_healthy).count();
+    // Beside a dead voter, a learner waits if the quorum would need it.
+    let promotions_wait = healthy < voters.len() && healthy <= voters.len().div_ceil(2);
+    let mut added = world.added.iter().filter(|id| !world.removals.contains_key(id) && !promotions_wait);
     if let Some(id) = added.find(|id| !voters.contains(id) && world.hosts[id].state == State::Healthy) {
         return Err(format!("member {id} was added, but does not vote"));
     }
-    let is_healthy = |id: &&u64| world.hosts[*id].process.is_some() && !world.hosts[*id].wiped;
-    if voters.iter().filter(is_healthy).count() <= voters.len() / 2 {
+    if healthy <= voters.len() / 2 {
         return Err(format!("no majority of the voters {voters:?} is running"));
     }
     Ok(())
