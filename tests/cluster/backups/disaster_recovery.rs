@@ -227,7 +227,7 @@ fn recover_refuses_while_newer_data_is_reachable() {
     cluster.nodes[1].kill();
     wait_for("the quorum is lost", || (cluster.nodes[0].status()?["leader"] == 0).then_some(()));
     let (code, _, why) = run(&args);
-    assert!(code == Some(1) && why.contains("member 1 is running, and has committed entries"), "{why}");
+    assert!(code == Some(1) && why.contains("member 1 is running, and has a newer log"), "{why}");
     must_run(&["recover", "--yes", "--data-dir", text(&cluster.nodes[1].dir)]);
 
     // A second recovery from another old directory would start a second cluster.

@@ -71,8 +71,8 @@ pub enum Error {
     )]
     HasQuorum(u64),
     #[error(
-        "member {0} is running, and has committed entries that this directory lacks. Stop it, and recover from its \
-         directory instead. To discard those entries, stop it and run this command again"
+        "member {0} is running, and has a newer log than this directory. Stop it, and recover from its \
+         directory instead. To discard its entries, stop it and run this command again"
     )]
     NewerMember(u64),
     #[error(
@@ -302,7 +302,7 @@ impl Survivor {
                 return Err(Error::HasQuorum(view.id));
             }
         }
-        if let Some(view) = own.iter().find(|view| view.commit > self.salvaged.position().index) {
+        if let Some(view) = own.iter().find(|view| view.last > self.salvaged.position()) {
             return Err(Error::NewerMember(view.id));
         }
         if let Some(view) = foreign.iter().find(|view| view.leader != 0)

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::settings::Requirements;
-use crate::{ClusterId, Member, PeerUrl, ReplacedMember};
+use crate::{ClusterId, LogPosition, Member, PeerUrl, ReplacedMember};
 
 /// The state of the process at a URL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +60,9 @@ pub struct ClusterView {
     pub leader: u64,
     /// Index of the last committed entry.
     pub commit: u64,
+    /// The last entry of its log, committed or not.
+    #[serde(default)]
+    pub last: LogPosition,
     /// The newest command format in use.
     pub command_format: u32,
     /// The members that bootstrapped the cluster.

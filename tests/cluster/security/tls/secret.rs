@@ -169,8 +169,9 @@ fn recover_with_secret_checks_the_quorum() {
     root.put(&cluster.nodes[0], "key", "kept");
     cluster.nodes[0].kill();
     assert_recovery_is_refused(&cluster.nodes[0]);
+    // This write gives both remaining members the same log.
+    root.put(&cluster.nodes[1], "key", "newer");
     cluster.nodes[1].kill();
-    // The first member's directory may lack the entry of a later leader.
     wait_for("the last member has no leader", || {
         (recover(&cluster.nodes[1], Some(&secret_file(&cluster.nodes[1]))).0 == Some(0)).then_some(())
     });

@@ -256,6 +256,7 @@ fn view(id: u64, leader: u64) -> ClusterView {
         directories: [(1, 11), (2, 22), (3, 33)].into(),
         replaced: Vec::new(),
         is_temporary: false,
+        last: Default::default(),
         requirements: Default::default(),
     }
 }

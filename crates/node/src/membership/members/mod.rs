@@ -23,7 +23,7 @@ use raftkv_channels::usage::Usage;
 use raftkv_channels::{Change, Conflict, Directory, JoinRequest};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::settings::{MemberSettings, Requirements, SharedSettings, TooSmall};
-use raftkv_cluster::{ClusterId, LearnerReason, Member, PeerUrl, Process, Profile, ReplacedMember};
+use raftkv_cluster::{BOOTSTRAP, ClusterId, LearnerReason, Member, PeerUrl, Process, Profile, ReplacedMember};
 use raftkv_wal::snapshot::Meta;
 use tokio::sync::watch;
 
@@ -265,6 +265,7 @@ impl Members {
             cluster_id: self.cluster_id,
             leader,
             commit,
+            last: BOOTSTRAP,
             command_format: self.command_format,
             initial_members: self.initial_members.clone(),
             members: self.list(),
