@@ -481,7 +481,10 @@ impl Changes {
             }
             if let Some((member, health)) = promotion_obstacle(id, &core.conf_state().voters, table, now) {
                 if self.catch_up.report_wait(id) {
-                    warn!(id, "the learner's promotion waits, because member {member} {health}; repair or remove it");
+                    warn!(
+                        "the learner's promotion waits, because member {member} {health}; repair or remove that \
+                         member, or run `raftkv member promote {id}`"
+                    );
                 }
                 continue;
             }

@@ -5,8 +5,8 @@
 //! member 3, so no write could succeed. The leader therefore sends heartbeats first, and proceeds
 //! only if a majority of the new voters respond and are healthy.
 //!
-//! If the current voters have no healthy majority, a response is enough. For example, all disks are
-//! full, and the operator replaces the machines with larger ones.
+//! If the current voters have no healthy majority, a response is enough, unless the change removes a
+//! healthy member. For example, all disks are full, and the operator moves to larger machines.
 
 use raftkv_channels::Change;
 use raftkv_cluster::status::MemberHealth;
@@ -71,12 +71,14 @@ impl LivenessCheck {
         let own = core.status().id;
         let current_voters = &core.conf_state().voters;
         let has_healthy_majority = 2 * table.unhealthy(current_voters, now).len() < current_voters.len();
+        let removes_healthy = change.removed().is_some_and(|id| table.health(id, now) == MemberHealth::Healthy);
+        let needs_health = has_healthy_majority || removes_healthy;
         let mut unhealthy = Vec::new();
         for &id in voters {
             let health = table.health(id, now);
             if id != own && table.get(id).last_check != check.number {
                 unhealthy.push((id, MemberHealth::Unreachable));
-            } else if health != MemberHealth::Healthy && has_healthy_majority {
+            } else if health != MemberHealth::Healthy && needs_health {
                 unhealthy.push((id, health));
             }
         }
@@ -160,11 +162,12 @@ mod tests {
 
     #[test]
     fn full_voter_counts_only_if_most_are_full() {
+        let no_quorum = |ids: &[u64]| Liveness::NoQuorum(ids.iter().map(|id| (*id, MemberHealth::FullDisk)).collect());
         for (full, expected) in
-            [(&[3][..], Liveness::NoQuorum(vec![(3, MemberHealth::FullDisk)])), (&[2, 3], Liveness::Majority)]
+            [(&[3][..], no_quorum(&[3])), (&[2, 3], Liveness::Majority), (&[1, 3], no_quorum(&[1, 3]))]
         {
             let mut table = PeerTable::new(1, TIMEOUT);
-            for id in [2, 3] {
+            for id in [1, 2, 3] {
                 table.note_message(id, 1);
                 table.note_health(id, Health { is_full: full.contains(&id), ..Health::default() });
             }
