@@ -105,10 +105,13 @@ async fn confirm_removal(id: u64, confirmation: &Confirmation, client: &Client) 
     confirmation.ask("the removal")
 }
 
-/// Returns how many more voters may fail. Without the leader's report, a voter counts as healthy.
+/// Returns how many more voters may fail. Without the leader's report, a connection is enough.
 fn tolerated_failures(members: &[Listed]) -> usize {
     let voters = Vec::from_iter(members.iter().filter(|member| member.votes));
-    let is_healthy = |member: &Listed| member.health.as_ref().is_none_or(|name| name == MemberHealth::Healthy.name());
+    let is_healthy = |member: &Listed| match &member.health {
+        Some(name) => name == MemberHealth::Healthy.name(),
+        None => member.up != Some(false),
+    };
     let healthy = voters.iter().filter(|voter| is_healthy(voter)).count();
     healthy.saturating_sub(voters.len() / 2 + 1)
 }
