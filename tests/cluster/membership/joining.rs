@@ -125,9 +125,11 @@ fn machine_joins_while_leaders_die() {
             cluster.nodes[machine].start();
             cluster.nodes[machine].wait_logged("listening for peers", 1);
             cluster.nodes[leader].kill();
-            cluster.wait_joined(&[machine]);
+            // Its promotion may wait for the dead voter.
+            cluster.nodes[machine].wait_logged("joined an existing cluster", 1);
             cluster.nodes[leader].start();
             cluster.nodes[leader].wait_ready();
+            cluster.wait_joined(&[machine]);
         }
         drop(load);
         writer.join().unwrap()
