@@ -29,6 +29,15 @@ pub fn flip(path: &Path, offset: u64) {
     file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
 }
 
+/// Flips a bit where `text` first occurs in a segment. A sector's checksum may interrupt the text.
+pub fn flip_in_text(segment: &Path, text: &str) {
+    const DATA_BYTES: usize = SECTOR_BYTES - 4;
+    let file = fs::read(segment).unwrap();
+    let stream = Vec::from_iter(file.chunks(SECTOR_BYTES).map(|sector| &sector[..DATA_BYTES])).concat();
+    let at = stream.windows(text.len()).position(|found| found == text.as_bytes()).expect("the text is in the log");
+    flip(segment, (at / DATA_BYTES * SECTOR_BYTES + at % DATA_BYTES) as u64);
+}
+
 /// Flips a bit in the last byte of the last frame, and returns the path of its segment.
 pub fn flip_in_last_frame(data_dir: &Path) -> PathBuf {
     let segment = segments(data_dir).pop().unwrap();

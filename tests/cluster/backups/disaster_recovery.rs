@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
+use raftkv_test_support::segments::flip_in_text;
 use serde_json::{Value, json};
 
 use crate::harness::*;
@@ -241,7 +242,7 @@ fn recover_refuses_while_newer_data_is_reachable() {
 /// The readable part of the log ends before the other members joined.
 #[test]
 fn recover_finds_quorum_that_corrupt_log_lacks() {
-    const MARK: &[u8] = b"before the joins";
+    const MARK: &str = "before the joins";
     let mut cluster = Cluster::start(1);
     cluster.nodes[0].must_put("k", MARK);
     let machines = [cluster.new_machine(0), cluster.new_machine(0)];
@@ -250,10 +251,7 @@ fn recover_finds_quorum_that_corrupt_log_lacks() {
     cluster.must_agree();
     cluster.nodes[0].kill();
     let segment = cluster.nodes[0].dir.join("wal/0000000000000001.wal");
-    let mut bytes = fs::read(&segment).unwrap();
-    let at = bytes.windows(MARK.len()).position(|found| found == MARK).unwrap();
-    bytes[at] ^= 1;
-    fs::write(&segment, bytes).unwrap();
+    flip_in_text(&segment, MARK);
     let (code, _, why) = run(&["recover", "--yes", "--data-dir", text(&cluster.nodes[0].dir)]);
     assert!(code == Some(1) && why.contains("still has a quorum"), "{why}");
 }

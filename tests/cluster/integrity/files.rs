@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use raftkv_test_support::segments::flip;
+use raftkv_test_support::segments::{flip, flip_in_text};
 
 use super::*;
 
@@ -96,8 +96,7 @@ fn export_from_corrupt_directory_prints_no_keys() {
     let node = &mut cluster.nodes[0];
     node.kill();
     let segment = node.dir.join(FIRST_SEGMENT);
-    let filler = fs::read(&segment).unwrap().windows(6).position(|bytes| bytes == b"filler").unwrap();
-    flip(&segment, filler as u64);
+    flip_in_text(&segment, "filler");
     let (code, stdout, stderr) = run(&["export", "--from", node.dir.to_str().unwrap()]);
     assert_eq!((code, stdout.as_str()), (Some(3), ""), "{stderr}");
     assert!(stderr.contains("raftkv inspect --keys"), "{stderr}");

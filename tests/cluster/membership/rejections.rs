@@ -7,6 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
+use raftkv_test_support::segments::flip_in_text;
+
 use crate::harness::{Cluster, Node, free_port, raftkv, request, wait_for};
 
 fn run(args: &[&str]) -> Output {
@@ -83,17 +85,7 @@ fn corrupt_log_is_rejected_with_file_and_offset() {
     assert_eq!(node.stop(), Some(0));
     let segment = node.dir.join("wal/0000000000000001.wal");
     let intact = fs::read(&segment).unwrap();
-    let offsets: Vec<usize> = intact[..1 << 20]
-        .windows(19)
-        .enumerate()
-        .filter(|(_, window)| window == b"a value to be found")
-        .map(|(at, _)| at)
-        .collect();
-    assert_eq!(offsets.len(), 20);
-
-    let mut corrupt = intact.clone();
-    corrupt[offsets[10]] ^= 1;
-    fs::write(&segment, &corrupt).unwrap();
+    flip_in_text(&segment, "key-10");
     node.start();
     assert_eq!(node.wait().code(), Some(1));
     let log = node.log();

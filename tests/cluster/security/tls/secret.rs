@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use raftkv_test_support::segments::flip_in_text;
 use raftkv_tls::Secret;
 use serde_json::{Value, json};
 
@@ -196,10 +197,7 @@ fn recover_notices_callers_with_tls() {
     }
     cluster.nodes[0].kill();
     let segment = cluster.nodes[0].dir.join("wal/0000000000000001.wal");
-    let mut bytes = fs::read(&segment).unwrap();
-    let at = bytes.windows(MARK.len()).position(|found| found == MARK.as_bytes()).unwrap();
-    bytes[at] ^= 1;
-    fs::write(&segment, bytes).unwrap();
+    flip_in_text(&segment, MARK);
     assert_recovery_is_refused(&cluster.nodes[0]);
 }
 
