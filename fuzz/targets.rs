@@ -74,10 +74,10 @@ fn api_body(bytes: &[u8]) {
     state::fuzzing::command(bytes);
 }
 
-/// Reads what members send each other outside of raft: proposals, membership changes and
+/// Reads what members send each other outside of raft: forwarded writes, membership changes and
 /// discovery reports.
 fn propose_body(bytes: &[u8]) {
-    transport::fuzzing::proposals(bytes);
+    node::fuzzing::forward(bytes);
     node::fuzzing::foreign_change(bytes);
 }
 
@@ -134,17 +134,17 @@ mod tests {
     /// The file names are hashes, like those of the fuzzer, so each input is stored once.
     #[test]
     fn initial_inputs_pass() {
-        let [admit_step, metas, changes] = node::fuzzing::seeds();
+        let [admit_step, metas, requests] = node::fuzzing::seeds();
         let [wal_frame, wal_recover, files] = wal::fuzzing::seeds();
         let [commands, states] = state::fuzzing::seeds();
-        let [frames, proposals, headers] = transport::fuzzing::seeds();
+        let [frames, headers] = transport::fuzzing::seeds();
         let [http_target, addresses] = rest::fuzzing::seeds();
         let seeds = [
             ("admit_step", admit_step),
             ("api_body", [addresses, commands].concat()),
             ("etcd_request", etcd::fuzzing::seeds()),
             ("http_target", http_target),
-            ("propose_body", [proposals, changes].concat()),
+            ("propose_body", requests),
             ("redis_commands", raftkv_redis::fuzzing::seeds()),
             ("snapshot_file", [files, states, metas].concat()),
             ("tls_handshake", raftkv_tls::fuzzing::seeds()),

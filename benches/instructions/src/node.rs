@@ -8,8 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
-use raftkv_channels as channel;
-use raftkv_channels::{Leadership, RequestId};
+use raftkv_channels::Leadership;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use raftkv_log::StateMachine;
 use raftkv_log::status::PeerStatus;
@@ -147,12 +146,8 @@ impl Peers for NoPeers {
         unreachable!("a single-node cluster has no peers");
     }
 
-    fn propose(
-        &self,
-        _leader: u64,
-        _proposals: Vec<(RequestId, Bytes)>,
-    ) -> ForwardFuture<Vec<Result<(), channel::Rejection>>> {
-        Box::pin(pending())
+    fn has_room(&self, _peer: u64) -> bool {
+        false
     }
 
     fn call(&self, _peer: u64, _body: Bytes) -> ForwardFuture<Bytes> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
-use raftkv_channels::{Change, Directory, JoinRequest, Rejection, RequestId};
+use raftkv_channels::{Change, Directory, JoinRequest};
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Profile, bootstrap_hash};
 use raftkv_node::Policy;
@@ -345,17 +345,6 @@ struct MemoryPeers {
     network: Arc<Mutex<Network>>,
 }
 
-impl MemoryPeers {
-    fn request<T: Send + 'static>(&self, to: u64, event: impl FnOnce(oneshot::Sender<T>) -> Event) -> ForwardFuture<T> {
-        let (reply, response) = oneshot::channel();
-        let is_sent = self.network.lock().deliver(self.id, to, event(reply));
-        Box::pin(async move {
-            let error = if is_sent { ForwardError::Unknown } else { ForwardError::NotSent };
-            response.await.map_err(|_| error(format!("member {to} is unreachable")))
-        })
-    }
-}
-
 impl Peers for MemoryPeers {
     fn send(&self, packets: Vec<Packet>) {
         let network = self.network.lock();
@@ -375,12 +364,17 @@ impl Peers for MemoryPeers {
         network.deliver(self.id, self.id, Event::SnapshotSent { peer, delivered });
     }
 
-    fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
-        self.request(leader, |reply| Event::Propose { from: self.id, proposals, reply })
+    fn has_room(&self, peer: u64) -> bool {
+        self.network.lock().port(self.id, peer).is_some()
     }
 
     fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
-        self.request(peer, |reply| Event::Call { body, reply })
+        let (reply, response) = oneshot::channel();
+        let is_sent = self.network.lock().deliver(self.id, peer, Event::Call { body, reply });
+        Box::pin(async move {
+            let error = if is_sent { ForwardError::Unknown } else { ForwardError::NotSent };
+            response.await.map_err(|_| error(format!("member {peer} is unreachable")))
+        })
     }
 
     fn set_leader(&self, _: u64) {}

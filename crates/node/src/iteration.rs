@@ -61,6 +61,7 @@ impl<A: Send + 'static> Node<A> {
         self.wal.write(writes);
         let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
         let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
+        messages.append(&mut self.proposals.outbox);
         self.send(messages);
         snapshot_messages
     }

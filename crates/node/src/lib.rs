@@ -315,7 +315,6 @@ impl<A: Send + 'static> Node<A> {
                 }
                 Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core)?,
                 Some(event) = self.peer_events.recv() => self.on_peer(event)?,
-                Some(done) = self.proposals.forwards.join_next() => self.proposals.on_forwarded(done, self.now),
                 Some(done) = self.changes.forwards.join_next() => self.changes.on_forwarded(done, self.now),
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done)?,
                 // These timers only wake the loop. The next iteration does the work.
@@ -333,7 +332,6 @@ impl<A: Send + 'static> Node<A> {
         while let Some(event) = self.wal.try_next_event() {
             self.wal.on_event(event, &mut self.core)?;
         }
-        self.proposals.drain_forwards(self.now);
         for _ in 0..EVENTS_PER_ITERATION.get() {
             let Ok(event) = self.peer_events.try_recv() else { break };
             self.on_peer(event)?;
@@ -395,6 +393,7 @@ impl<A: Send + 'static> Node<A> {
     fn expire_requests(&mut self) {
         let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
         self.proposals.expire(self.now, why);
+        self.proposals.forget_forwards_before(self.now.saturating_sub(self.request_ticks));
         let reads = self.reads.expire(self.now);
         if reads > 0 {
             self.metrics.proposals_timed_out.get_or_create(&Reason { reason: "read" }).inc_by(reads);

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
 
 use crate::core::raft_rs::tag_watchers;
+use crate::formats::forward::Forward;
 
 /// The connections to the other members.
 #[derive(Clone)]
@@ -49,14 +50,39 @@ pub struct FakePeersState {
     pub listed: Vec<Member>,
     pub dropped: BTreeSet<u64>,
     pub log: Option<LogSummary>,
-    /// The last message that the node has sent.
+    /// Whether the stream to the leader is closed, so that no writes can be forwarded.
+    pub is_disconnected: bool,
+    /// The rejected writes in the node's last response to a forwarded batch.
+    pub rejected: Option<Vec<(RequestId, Rejection)>>,
+    /// The last raft message that the node has sent.
     pub last_sent: Option<Message>,
 }
 
-/// A request that the node forwards to the leader, and its response channel.
+/// A request that the node forwards to the leader, and the means to respond to it.
 pub enum Forwarded {
-    Writes(Vec<(RequestId, Bytes)>, oneshot::Sender<Result<Vec<Result<(), Rejection>>, ForwardError>>),
+    Writes(Vec<(RequestId, Bytes)>, WritesReply),
     Change(Bytes, oneshot::Sender<Result<Bytes, ForwardError>>),
+}
+
+/// The leader's end of a batch of forwarded writes.
+pub struct WritesReply {
+    peers: FakePeers,
+    leader: u64,
+    batch: u64,
+    requests: Vec<RequestId>,
+}
+
+impl WritesReply {
+    /// Responds with the same result for each write.
+    pub fn send(self, result: Result<(), Rejection>) {
+        let rejected = self.requests.iter().filter_map(|request| Some((*request, result.err()?))).collect();
+        self.peers.deliver(Forward::Response { batch: self.batch, rejected }.into_message(self.leader, 1));
+    }
+
+    /// Breaks the stream instead of responding.
+    pub fn lose(self) {
+        self.peers.emit(Event::Unreachable { peer: self.leader });
+    }
 }
 
 impl FakePeers {
@@ -88,20 +114,25 @@ impl FakePeers {
         self.emit(Event::Message(Packet { header, message }));
     }
 
-    fn forward<T: Send + 'static>(
-        &self,
-        request: impl FnOnce(oneshot::Sender<Result<T, ForwardError>>) -> Forwarded,
-    ) -> ForwardFuture<T> {
-        let (reply, response) = oneshot::channel();
-        // The test may have ended.
-        self.forwarded.send(request(reply)).ok();
-        Box::pin(async { response.await.unwrap_or(Err(ForwardError::Unknown("no response".to_owned()))) })
+    fn on_forward(&self, message: &Message) {
+        match Forward::read(message).unwrap() {
+            Forward::Writes { batch, writes } => {
+                let requests = writes.iter().map(|(request, _)| *request).collect();
+                let reply = WritesReply { peers: self.clone(), leader: message.to, batch, requests };
+                // The test may have ended.
+                self.forwarded.send(Forwarded::Writes(writes, reply)).ok();
+            }
+            Forward::Response { rejected, .. } => self.state().rejected = Some(rejected),
+        }
     }
 }
 
 impl Peers for FakePeers {
     fn send(&self, packets: Vec<Packet>) {
-        let messages: Vec<Message> = packets.into_iter().map(|packet| packet.message).collect();
+        let mut messages: Vec<Message> = packets.into_iter().map(|packet| packet.message).collect();
+        for forward in messages.extract_if(.., |message| message.msg_type == MessageType::MsgPropose) {
+            self.on_forward(&forward);
+        }
         self.state().last_sent = messages.last().cloned();
         for message in messages.into_iter().filter(|message| self.state().up.contains(&message.to)) {
             let mut response = agree(&message);
@@ -171,12 +202,15 @@ impl Peers for FakePeers {
         }
     }
 
-    fn propose(&self, _: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
-        self.forward(|reply| Forwarded::Writes(proposals, reply))
+    fn has_room(&self, _: u64) -> bool {
+        !self.state().is_disconnected
     }
 
     fn call(&self, _: u64, body: Bytes) -> ForwardFuture<Bytes> {
-        self.forward(|reply| Forwarded::Change(body, reply))
+        let (reply, response) = oneshot::channel();
+        // The test may have ended.
+        self.forwarded.send(Forwarded::Change(body, reply)).ok();
+        Box::pin(async { response.await.unwrap_or(Err(ForwardError::Unknown("no response".to_owned()))) })
     }
 
     fn set_leader(&self, _: u64) {}

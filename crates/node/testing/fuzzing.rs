@@ -11,7 +11,7 @@ use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
-use raftkv_channels::{Change, Directory, JoinRequest, RequestId, Writes};
+use raftkv_channels::{Change, Directory, JoinRequest, Rejection, RequestId, Writes};
 use raftkv_cluster::discovery::{ClusterView, EmptyDirectory, Report};
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
 use raftkv_wal::Append;
@@ -19,6 +19,7 @@ use raftkv_wal::snapshot::Meta;
 
 use self::choices::{any_change, any_message};
 use crate::core::{Core, Effects, Start};
+use crate::formats::forward::Forward;
 use crate::formats::logged_change::LoggedChange;
 use crate::formats::notice::Notice;
 use crate::membership::members::Members;
@@ -428,6 +429,12 @@ pub fn start_from_meta(bytes: &[u8]) {
     core.handle_ready();
 }
 
+/// Reads any message as forwarded writes, or as the response to them.
+pub fn forward(bytes: &[u8]) {
+    let Some(forward) = Message::parse_from_bytes(bytes).ok().as_ref().and_then(Forward::read) else { return };
+    assert_eq!(Forward::read(&forward.clone().into_message(2, ID)), Some(forward));
+}
+
 /// Reads a membership change or a discovery report from another member. If the leader proposes the
 /// change, it must be valid.
 pub fn foreign_change(bytes: &[u8]) {
@@ -460,7 +467,7 @@ pub fn foreign_change(bytes: &[u8]) {
 
 /// Returns valid inputs for the seed corpus.
 ///
-/// They are for [`admit_step`], [`start_from_meta`] and [`foreign_change`].
+/// They are for [`admit_step`], [`start_from_meta`], and both [`forward`] and [`foreign_change`].
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let node = TestNode::new(3, 1);
     // Three voters, and this node campaigns.
@@ -501,5 +508,10 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let empty = EmptyDirectory { listed: vec![member(1)], former_peers: member(2).urls, ..EmptyDirectory::default() };
     let reports = [Report::Loading { directory_id: 7, boot: 1 }, Report::Empty(empty), Report::Member(view)];
     changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));
+    let forwards = [
+        Forward::Writes { batch: 1, writes: vec![(request, "command".into())] },
+        Forward::Response { batch: 1, rejected: vec![(request, Rejection::NotUnderstood { member: 3 })] },
+    ];
+    changes.extend(forwards.map(|forward| forward.into_message(2, ID).write_to_bytes().expect("plain data")));
     [vec![events], vec![serde_json::to_vec(&meta).expect("plain data")], changes]
 }

@@ -13,7 +13,7 @@ use std::future;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
-use raftkv_channels::{Change, ChangeReply, Rejection, RequestId};
+use raftkv_channels::{Change, ChangeReply};
 use raftkv_cluster::discovery::ClusterView;
 use raftkv_cluster::{LogSummary, PeerUrl, Process};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -38,10 +38,6 @@ pub enum Event {
     Message(Packet),
     /// A part of a long message has arrived: the link is slow, but the peer is alive.
     PartialMessage { peer: u64 },
-    /// Member `from` forwards writes to the leader.
-    ///
-    /// Dropping `reply` tells the member that their outcome is unknown.
-    Propose { from: u64, proposals: Vec<(RequestId, Bytes)>, reply: oneshot::Sender<Vec<Result<(), Rejection>>> },
     /// A request from another member's node, such as a membership change.
     ///
     /// The transport does not parse the request or the response; each has at most

@@ -1,4 +1,4 @@
-//! Carries raft messages, snapshots and forwarded requests between the members of a cluster.
+//! Carries raft messages, snapshots and calls between the members of a cluster.
 //!
 //! The transport speaks HTTP/1.1, like etcd's rafthttp. `docs/design/peer-protocol.md` describes
 //! the protocol. The node calls a [`Transport`] through the trait [`Peers`], and receives
@@ -16,10 +16,9 @@
 //!   once.
 //! - Messages can be lost and reordered. The transport reports a peer that loses messages as
 //!   [`Event::Unreachable`]. Raft retransmits them.
-//! - Heartbeats, votes and acknowledgements overtake log entries.
+//! - Heartbeats, votes and acknowledgements overtake log entries and forwarded writes.
 //! - A snapshot arrives whole or not at all.
-//! - A forwarded request is sent at most once. An error says whether the leader may have received
-//!   it.
+//! - A call is sent at most once. An error says whether the peer may have received it.
 //! - Two members exchange everything if either of them can dial the other.
 //! - Every queue is bounded, and the node never waits for a peer.
 //!
@@ -32,7 +31,7 @@
 //! 3. `state`: what the tasks share.
 //! 4. `connections`: the tasks for one peer.
 //! 5. `supervisor`, which starts those tasks for each peer.
-//! 6. `requests`: forwarded writes and snapshots, and the listener that serves them.
+//! 6. `requests`: calls and snapshots, and the listener that serves them.
 //!
 //! Each module imports only those that come before it.
 
@@ -57,7 +56,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
-use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::metrics::Metrics;
 use raftkv_cluster::status::PeerStatus;
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl, Process};
@@ -150,10 +148,9 @@ pub trait Peers: Send {
     /// message is not a MsgSnapshot or carries data.
     fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot);
 
-    /// Forwards writes to the leader. Returns the result of each, in order.
-    ///
-    /// Panics if they exceed `PROPOSE_BYTES_MAX`.
-    fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>>;
+    /// Returns whether the stream to a peer is open, and has no large backlog. A follower forwards
+    /// writes only then.
+    fn has_room(&self, peer: u64) -> bool;
 
     /// Sends a request to a peer's node, such as a membership change. Returns the response.
     ///
@@ -162,7 +159,7 @@ pub trait Peers: Send {
 
     /// Sets the leader that this member reports to its peers, 0 for none.
     ///
-    /// If this member is not that leader, its queued appends may be dropped.
+    /// If this member is not that leader, its queued appends and forwarded writes may be dropped.
     fn set_leader(&self, leader: u64);
 
     /// Sets the summary of the log that this member sends in its handshakes.
@@ -198,7 +195,7 @@ pub trait Peers: Send {
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 
-/// A peer's response to forwarded writes or to a call.
+/// A peer's response to a call.
 pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
 
 impl Peers for Transport {
@@ -227,14 +224,13 @@ impl Peers for Transport {
         requests::send_snapshot::send_snapshot(&self.supervisor.shared, peer, message, snapshot);
     }
 
-    fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
-        let supervisor = self.supervisor.clone();
-        Box::pin(async move { requests::forward::propose(&supervisor, leader, &proposals).await })
+    fn has_room(&self, peer: u64) -> bool {
+        self.supervisor.peer(peer).is_some_and(|peer| peer.outbox.has_room())
     }
 
     fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
         let supervisor = self.supervisor.clone();
-        Box::pin(async move { requests::forward::call(&supervisor, peer, body).await })
+        Box::pin(async move { requests::call::call(&supervisor, peer, body).await })
     }
 
     fn set_leader(&self, leader: u64) {

@@ -11,8 +11,7 @@ use raftkv_cluster::Process;
 use crate::protocol::frame;
 use crate::protocol::frame::testing::{FRAME_OVERHEAD_BYTES, decode_one};
 use crate::protocol::frame::{Decoder, Frame, FrameError, KEEP_ALIVE};
-use crate::protocol::handshake::{LocalIdentity, PROPOSE, Requester};
-use crate::protocol::propose::{decode_proposals, decode_results, encode_proposals, encode_results};
+use crate::protocol::handshake::{CALL, LocalIdentity, Requester};
 use crate::protocol::rejection::{PeerRejection, REJECTION};
 
 fn process() -> Process {
@@ -78,16 +77,6 @@ fn frame_with(message: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes any bytes as forwarded proposals, and as their results.
-pub fn proposals(bytes: &[u8]) {
-    if let Some(proposals) = decode_proposals(bytes) {
-        assert_eq!(encode_proposals(&proposals), bytes);
-    }
-    if let Some(results) = decode_results(bytes) {
-        assert_eq!(encode_results(&results), bytes);
-    }
-}
-
 /// Decodes any bytes as the headers of requests and responses.
 ///
 /// Each line is `name: value`.
@@ -107,7 +96,7 @@ pub fn handshake(bytes: &[u8]) {
         if let Ok(process) = sender.process() {
             let again = LocalIdentity::new(*id, 0xc1, &process, urls);
             cluster_id.iter().for_each(|cluster_id| again.set_cluster_id(*cluster_id));
-            let again = again.request(Method::POST, PROPOSE, 1, Bytes::new());
+            let again = again.request(Method::POST, CALL, 1, Bytes::new());
             let again = identity.check_request(again.headers()).expect("the headers of a member are valid");
             assert_eq!((again.id, again.cluster_id, &again.urls), (*id, *cluster_id, urls));
             assert_eq!(again.sender.process(), Ok(process));
@@ -131,11 +120,10 @@ pub fn handshake(bytes: &[u8]) {
     }
 }
 
-/// Returns seed inputs for [`frame()`], [`proposals`] and [`handshake`].
-pub fn seeds() -> [Vec<Vec<u8>>; 3] {
+/// Returns seed inputs for [`frame()`] and [`handshake`].
+pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     use protobuf::Message as _;
     use raft::eraftpb::{Entry, MessageType};
-    use raftkv_channels::{Rejection, RequestId};
     use raftkv_cluster::PeerUrl;
 
     let mut message = Message { from: 2, to: 1, term: 3, index: 4, log_term: 3, commit: 4, ..Message::default() };
@@ -148,13 +136,9 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let snapshot = message.write_to_bytes().expect("plain data");
     let frames = vec![[&[1, 2, 3, 4], &append[..]].concat(), frame_with(&append), snapshot];
 
-    let proposals = [1, 2].map(|counter| (RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"command")));
-    let results = [Ok(()), Err(Rejection::NoLeader), Err(Rejection::NotUnderstood { member: 3 })];
-    let bodies = vec![encode_proposals(&proposals).to_vec(), encode_results(&results).to_vec()];
-
     let urls =
         [PeerUrl::parse("http://a:1").expect("plain data"), PeerUrl::parse("http://[::1]:2").expect("plain data")];
-    let request = LocalIdentity::new(2, 0xc1, &process(), &urls).request(Method::POST, PROPOSE, 1, Bytes::new());
+    let request = LocalIdentity::new(2, 0xc1, &process(), &urls).request(Method::POST, CALL, 1, Bytes::new());
     let mut response = HeaderMap::new();
     LocalIdentity::new(2, 0xc1, &process(), &[]).insert_response_headers(&mut response, 1);
     response.insert(REJECTION, HeaderValue::from_static("removed"));
@@ -163,5 +147,5 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         lines.collect::<String>().into_bytes()
     };
     let headers = vec![text(request.headers()), text(&response)];
-    [frames, bodies, headers]
+    [frames, headers]
 }

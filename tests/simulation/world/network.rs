@@ -1,5 +1,5 @@
 //! The simulated network. It delays, drops, duplicates and reorders messages, and carries
-//! handshakes, forwarded requests and snapshots.
+//! handshakes, calls and snapshots.
 //!
 //! It replaces the log's `transport` module, up to and including deduplication. It also shows every
 //! outgoing message to the oracle, because other nodes may rely on it.
@@ -15,7 +15,6 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_base::window::{Seen, Window};
-use raftkv_channels::{Rejection, RequestId};
 use raftkv_cluster::{ClusterId, LogSummary, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
 use raftkv_transport::{
@@ -34,7 +33,7 @@ use crate::world::{Millis, Shared, World, lock};
 const WINDOW_FRAMES: usize = 8192;
 /// Pause between two attempts to open a stream.
 const DIAL_MILLIS: Millis = 150;
-/// A forwarded request fails after this time without a response, as in the transport.
+/// A call fails after this time without a response, and so does a batch of forwarded writes.
 pub const FORWARD_TIMEOUT_MILLIS: Millis = 5000;
 /// Delay before retrying a full queue.
 const QUEUE_RETRY_MILLIS: Millis = 1;
@@ -54,7 +53,7 @@ pub struct Link {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkFault {
     LosesAll,
-    /// Only small messages arrive, as on a path with a wrong MTU.
+    /// Only small packets arrive, as on a path with a wrong MTU. A large message stalls its stream.
     LosesLarge,
 }
 
@@ -95,6 +94,8 @@ pub struct Network {
     pub slow: BTreeMap<u64, SlowLink>,
     /// Open streams.
     streams: BTreeMap<Link, Generations>,
+    /// The streams that are stuck behind a lost message, until the transport closes them.
+    stalled: BTreeSet<Link>,
     /// When each link last lost a message or failed a snapshot transfer. Members back off for a few
     /// seconds before they retry.
     lost_at: BTreeMap<Link, Millis>,
@@ -115,6 +116,7 @@ impl Default for Network {
             faulty: BTreeMap::new(),
             slow: BTreeMap::new(),
             streams: BTreeMap::new(),
+            stalled: BTreeSet::new(),
             lost_at: BTreeMap::new(),
             snapshots_lost: false,
             snapshots_corrupt: false,
@@ -231,20 +233,15 @@ impl Peers for SimulatedPeers {
         self.with(|world| world.send_snapshot(self.id, self.generation, message, snapshot));
     }
 
-    fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
-        let (from, (reply, response)) = (self.member, oneshot::channel());
-        let size_bytes = proposals.iter().map(|(_, command)| command.len()).sum();
-        let request = move |reply| Event::Propose { from, proposals, reply };
-        self.with(|world| world.observe_forwarding(self.id, leader));
-        self.with(|world| world.forward(self.id, self.generation, leader, size_bytes, request, reply));
-        Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
+    fn has_room(&self, peer: u64) -> bool {
+        let mut is_connected = false;
+        self.with(|world| is_connected = world.connected(self.id, peer).is_some());
+        is_connected
     }
 
     fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
         let (reply, response) = oneshot::channel();
-        let size_bytes = body.len();
-        let request = move |reply| Event::Call { body, reply };
-        self.with(|world| world.forward(self.id, self.generation, peer, size_bytes, request, reply));
+        self.with(|world| world.call(self.id, self.generation, peer, body, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
@@ -455,20 +452,15 @@ impl World {
 
     /// Shows a message to a script, unless its receiver is down.
     fn trace(&mut self, message: &Message, is_lost: bool) {
-        if self.process_id(message.to).is_none() {
+        // The response to forwarded writes is no part of raft, and would only distract.
+        let is_forward = message.msg_type == MessageType::MsgPropose;
+        if self.process_id(message.to).is_none() || (is_forward && message.entries.is_empty()) {
             return;
         }
-        if let Some(trace) = &self.message_rules.trace {
+        if let Some(trace) = self.message_rules.trace.as_ref().filter(|_| !is_forward) {
             trace.record(message, is_lost);
         }
         self.observe(|| Observation::Sent { message: Box::new(message.clone()), is_lost });
-    }
-
-    /// Shows forwarded writes to the observer. They travel outside raft, in place of its `MsgPropose`.
-    fn observe_forwarding(&mut self, from: u64, to: u64) {
-        let is_lost = self.connected(from, to).is_none() || !self.net.reaches(from, to);
-        let message = Message { from, to, msg_type: MessageType::MsgPropose, ..Message::default() };
-        self.observe(|| Observation::Sent { message: Box::new(message), is_lost });
     }
 
     /// Transmits a message, unless a script holds it.
@@ -500,7 +492,11 @@ impl World {
         if self.message_rules.loses_entry(message) {
             return self.trace(message, true);
         }
-        let lost = self.is_lost(from, to, message.compute_size() as usize) || self.message_rules.loses_kind(message);
+        let size_bytes = message.compute_size() as usize;
+        if self.stalls(Link { from, to }, size_bytes) {
+            return self.trace(message, true);
+        }
+        let lost = self.is_lost(from, to, size_bytes) || self.message_rules.loses_kind(message);
         let now = self.now();
         let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(message, now));
         self.trace(message, lost || receiver.is_none() || sends.is_none());
@@ -521,6 +517,29 @@ impl World {
         for copy in if twice { vec![packet.clone(), packet] } else { vec![packet] } {
             let delay = sends + self.delay();
             self.after(delay, move |world| world.deliver(sender, boot, receiver, sequence, copy));
+        }
+    }
+
+    /// Whether a message gets stuck in its stream. TCP delivers nothing after a packet that it
+    /// retransmits in vain, so the receiver hears nothing, and closes the stream.
+    fn stalls(&mut self, link: Link, size_bytes: usize) -> bool {
+        let is_too_large = self.net.carries(link, 0) && !self.net.carries(link, size_bytes);
+        if is_too_large && self.net.stalled.insert(link) {
+            self.after(STALLED_MILLIS, move |world| world.close_stalled(link));
+        }
+        let is_stalled = self.net.stalled.contains(&link);
+        if is_stalled {
+            self.net.lost_at.insert(link, self.now());
+        }
+        is_stalled
+    }
+
+    fn close_stalled(&mut self, link: Link) {
+        self.net.stalled.remove(&link);
+        self.net.streams.remove(&link);
+        if let (Some(sender), Some(receiver)) = (self.process_id(link.from), self.process_id(link.to)) {
+            self.send_event(sender.host, sender.generation, Event::Unreachable { peer: receiver.member });
+            self.send_event(receiver.host, receiver.generation, Event::Unreachable { peer: sender.member });
         }
     }
 
@@ -729,31 +748,30 @@ impl World {
         });
     }
 
-    /// Forwards a request to the leader and returns its response. Either can be lost.
-    fn forward<T: Send + 'static>(
+    /// Sends a call to a peer and returns its response. Either can be lost.
+    fn call(
         &mut self,
         id: u64,
         generation: u64,
-        leader: u64,
-        size_bytes: usize,
-        request: impl FnOnce(oneshot::Sender<T>) -> Event + Send + 'static,
-        reply: oneshot::Sender<Result<T, ForwardError>>,
+        peer: u64,
+        body: Bytes,
+        reply: oneshot::Sender<Result<Bytes, ForwardError>>,
     ) {
-        let Some(ProcessId { host: leader, generation: leader_generation, .. }) = self.connected(id, leader) else {
+        let Some(ProcessId { host: peer, generation: peer_generation, .. }) = self.connected(id, peer) else {
             // The requester may be gone.
             reply.send(Err(ForwardError::NotSent("not connected".to_owned()))).ok();
             return;
         };
-        if self.is_lost(id, leader, size_bytes) {
+        if self.is_lost(id, peer, body.len()) {
             return self.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
         }
         let delay = self.delay();
         self.after(delay, move |world| {
             let (request_reply, response) = oneshot::channel();
             let now = world.now();
-            world.digest_numbers(&[2, id, leader, now]);
+            world.digest_numbers(&[2, id, peer, now]);
             if world.process(id, generation).is_none()
-                || !world.send_event(leader, leader_generation, request(request_reply))
+                || !world.send_event(peer, peer_generation, Event::Call { body, reply: request_reply })
             {
                 return world.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
             }
@@ -761,7 +779,7 @@ impl World {
             tokio::spawn(async move {
                 let response = response.await;
                 let mut world = lock(&shared);
-                let (delay, lost) = (world.delay(), world.is_lost(leader, id, 0));
+                let (delay, lost) = (world.delay(), world.is_lost(peer, id, 0));
                 match response {
                     Ok(response) if !lost => {
                         // The requester may be gone.

@@ -339,6 +339,11 @@ impl Core {
         self.raft.end_lease();
     }
 
+    /// Counts a follower toward this leader's next quorum check. This confirms no read.
+    pub fn mark_active(&mut self, follower: u64) {
+        self.raft.mark_active(follower);
+    }
+
     /// Starts an election, provided that all writes so far are durable.
     pub fn campaign(&mut self) {
         if self.durable_write != self.last_write || !self.log_is_durable() {

@@ -233,6 +233,13 @@ impl RaftRs {
         self.raw.raft.become_follower(self.term(), INVALID_ID);
     }
 
+    /// Counts a follower toward this leader's next quorum check, as a heartbeat response would.
+    pub fn mark_active(&mut self, follower: u64) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(follower) {
+            progress.recent_active = true;
+        }
+    }
+
     /// Limits the unacknowledged appends to a follower. A limit of 0 pauses its replication.
     pub fn limit_appends(&mut self, to: u64, appends_max: usize) {
         self.raw.raft.adjust_max_inflight_msgs(to, appends_max);

@@ -120,7 +120,7 @@ fn check_by_type(message: &Message, core: &Core) -> Result<(), AdmitError> {
         | MessageType::MsgRequestPreVoteResponse
         | MessageType::MsgHeartbeatResponse => Ok(()),
         MessageType::MsgSnapshot => check_snapshot(message, core),
-        // Proposals are forwarded outside raft. The other types are internal to a node.
+        // The node handles forwarded writes itself. The other types are internal to a node.
         MessageType::MsgPropose
         | MessageType::MsgHup
         | MessageType::MsgBeat

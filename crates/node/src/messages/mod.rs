@@ -30,6 +30,7 @@ use self::admit::{AdmitError, admit};
 use crate::core::raft_rs;
 use crate::disk::durable_log::OnDurable;
 use crate::formats::call::{Call, to_json};
+use crate::formats::forward::Forward;
 use crate::integrity::Loss;
 use crate::membership::members::DirectoryCheck;
 use crate::snapshots::Received;
@@ -79,6 +80,9 @@ impl<A: Send + 'static> Node<A> {
 
     pub(crate) fn on_peer(&mut self, event: Event) -> Result<(), Stopped> {
         match event {
+            Event::Message(packet) if packet.message.msg_type == MessageType::MsgPropose => {
+                self.on_forward(&packet.message)
+            }
             Event::Message(packet) => return self.on_packet(packet),
             Event::PartialMessage { peer } => return self.on_partial_message(peer),
             Event::Snapshot { message } => self.snapshotter.open(message),
@@ -105,10 +109,6 @@ impl<A: Send + 'static> Node<A> {
             Event::Displaced { by } => return Err(Stopped::Displaced { by }),
             Event::OtherCluster { at } => return Err(Stopped::OtherCluster { at }),
             Event::PeerVoters { voters } => return self.check_voters(&voters),
-            Event::Propose { from, proposals, reply } => {
-                let outcomes = self.append_forwarded(from, &proposals);
-                channel::respond(reply, outcomes);
-            }
             Event::CheckPeer { peer, process, log, reply } => self.check_peer(peer, process, log, reply),
             Event::Accepted { peer, leader } => {
                 self.members.vote_guard.accepted(peer);
@@ -121,6 +121,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::StreamOpened { peer } => {
                 self.peer_table.note_attached(peer);
+                self.on_messages_lost(peer);
                 // The peer's response resumes its replication without waiting for a tick.
                 self.core.send_heartbeats();
                 self.election.campaign_at_start(&mut self.core, &self.members, &self.peer_table, false);
@@ -128,6 +129,7 @@ impl<A: Send + 'static> Node<A> {
             Event::Unreachable { peer } => {
                 self.peer_table.note_unreachable(peer);
                 self.core.report_unreachable(peer);
+                self.on_messages_lost(peer);
             }
             Event::ConnectionRefused { peer } => {
                 self.peer_table.note_refused(peer);
@@ -138,6 +140,13 @@ impl<A: Send + 'static> Node<A> {
             Event::Rejected { peer, rejection } => return self.on_handshake_rejected(peer, rejection),
         }
         Ok(())
+    }
+
+    /// Handles a stream to or from `peer` that has broken, or that a new one has replaced.
+    fn on_messages_lost(&mut self, peer: u64) {
+        if peer == self.election.leader() {
+            self.proposals.retry_forwards(self.now);
+        }
     }
 
     /// Stops this member if a peer's rejection shows that it must not take part in the cluster.
@@ -198,7 +207,8 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Treats a part of the leader's message as a heartbeat.
+    /// Treats a part of the leader's message as a heartbeat, and a part of a follower's message as
+    /// the response to one.
     ///
     /// On a slow link, heartbeats queue behind a large message for longer than the election
     /// timeout. The follower must not campaign then, and it must respond, or the leader would lose
@@ -206,10 +216,33 @@ impl<A: Send + 'static> Node<A> {
     fn on_partial_message(&mut self, peer: u64) -> Result<(), Stopped> {
         let status = self.core.status();
         if peer != status.leader {
+            self.note_active(peer);
             return Ok(());
         }
         let heartbeat = raft_rs::forge_heartbeat(peer, status.id, status.term);
         self.on_message(heartbeat, None)
+    }
+
+    /// Counts a follower toward this leader's quorum while its forwarded writes keep arriving. On a
+    /// slow link, its heartbeat responses queue behind them.
+    fn note_active(&mut self, follower: u64) {
+        if self.core.is_leader() && self.core.is_member(follower) {
+            self.core.mark_active(follower);
+            self.peer_table.note_message(follower, self.now);
+        }
+    }
+
+    /// Handles forwarded writes, or the leader's response to them.
+    fn on_forward(&mut self, message: &Message) {
+        match Forward::read(message) {
+            Some(Forward::Writes { batch, writes }) => {
+                self.note_active(message.from);
+                let response = Forward::Response { batch, rejected: self.append_forwarded(message.from, &writes) };
+                self.proposals.outbox.push(response.into_message(self.settings.id, message.from));
+            }
+            Some(Forward::Response { batch, rejected }) => self.proposals.on_response(batch, rejected, self.now),
+            None => self.count_rejected("forwarded command"),
+        }
     }
 
     fn on_packet(&mut self, packet: Packet) -> Result<(), Stopped> {
@@ -392,35 +425,37 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Appends forwarded writes if this member is the leader, and returns a result for each. The
-    /// sender sees the accepted ones when they commit.
-    fn append_forwarded(&mut self, from: u64, proposals: &[(RequestId, Bytes)]) -> Vec<Result<(), Rejection>> {
+    /// Appends forwarded writes if this member is the leader, and returns the rejected ones. The
+    /// sender sees the others when they commit.
+    fn append_forwarded(&mut self, from: u64, writes: &[(RequestId, Bytes)]) -> Vec<(RequestId, Rejection)> {
+        let reject_all = |rejection| writes.iter().map(|(request, _)| (*request, rejection)).collect();
+        let not_understood = Rejection::NotUnderstood { member: self.settings.id };
         // Every member must be able to store and apply each command in the log.
         let is_valid =
             |(request, command): &(RequestId, Bytes)| request.node == from && command.len() <= COMMAND_BYTES_MAX;
-        if !proposals.iter().all(is_valid) {
+        if !writes.iter().all(is_valid) {
             warn!(from, "forwarded commands rejected: too large, or with another member's request ID");
             self.count_rejected("forwarded command");
-            return vec![Err(Rejection::NotUnderstood { member: self.settings.id }); proposals.len()];
+            return reject_all(not_understood);
         }
 
-        let mut checked = Vec::with_capacity(proposals.len());
-        let mut commands = Vec::new();
-        for (request, command) in proposals {
+        let mut commands = Vec::with_capacity(writes.len());
+        let mut rejected = Vec::new();
+        for (request, command) in writes {
             let result = if (self.rules.is_valid)(command) {
                 self.rules.check(command, &self.core, &self.members, &self.wal)
             } else {
-                Err(Rejection::NotUnderstood { member: self.settings.id })
+                Err(not_understood)
             };
-            if result.is_ok() {
-                commands.push((*request, command.clone()));
+            match result {
+                Ok(()) => commands.push((*request, command.clone())),
+                Err(rejection) => rejected.push((*request, rejection)),
             }
-            checked.push(result);
         }
 
         match self.append_commands(&commands) {
-            Ok(()) => checked,
-            Err(rejection) => vec![Err(rejection); proposals.len()],
+            Ok(()) => rejected,
+            Err(rejection) => reject_all(rejection),
         }
     }
 

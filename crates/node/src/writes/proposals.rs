@@ -4,22 +4,23 @@
 //! The leader's response only says whether it has appended a write. The client gets its result when
 //! its own member applies the entry.
 
+use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 
-use raftkv_base::blocking;
+use raft::eraftpb::Message;
 use raftkv_base::rare_paths::count_reached;
 use raftkv_channels::clock::Clock;
-use raftkv_channels::{Rejection, Writes};
+use raftkv_channels::{Rejection, RequestId, Writes};
 use raftkv_cluster::metrics::{Metrics, Reason};
-use raftkv_transport::{ForwardError, Peers};
-use tokio::task::{JoinError, JoinSet};
-use tracing::debug;
+use raftkv_transport::Peers;
 
 use super::group_commit::GroupCommit;
 use super::pending::{Expired, Pending, Proposed};
 use crate::Rules;
 use crate::core::Core;
 use crate::disk::durable_log::DurableLog;
+use crate::formats::forward::Forward;
 use crate::membership::members::Members;
 
 /// Maximum number of writes per batch.
@@ -28,11 +29,11 @@ const BATCH_WRITES_MAX: usize = 1024;
 /// Maximum number of forwarded batches in flight. Later writes wait and share the next batch.
 const FORWARDS_MAX: usize = 4;
 
-/// A forwarded batch and the leader's response.
-pub struct Forwarded {
-    batch: Vec<Proposed>,
-    /// For each write, whether the leader has appended it.
-    response: Result<Vec<Result<(), Rejection>>, ForwardError>,
+/// A batch that waits for the leader's response.
+struct Forwarded {
+    writes: Vec<Proposed>,
+    /// The tick at which it left.
+    sent_at: u64,
 }
 
 /// The writes that this member accepted and that have no outcome yet.
@@ -41,8 +42,11 @@ pub struct Proposals<A> {
     pub pending: Pending<A>,
     /// Decides when to flush a batch.
     pub group_commit: GroupCommit,
-    /// Batches in flight to the leader.
-    pub forwards: JoinSet<Forwarded>,
+    /// The messages for this iteration to send: forwarded batches, or the leader's responses.
+    pub outbox: Vec<Message>,
+    /// The batches in flight to the leader, by number.
+    forwards: BTreeMap<u64, Forwarded>,
+    last_batch: u64,
     /// Maximum batch size, unless the first command is larger.
     batch_bytes_max: usize,
     /// Whether the leader's last response reported a hung disk. Writes that time out are then
@@ -60,7 +64,9 @@ impl<A> Proposals<A> {
             id,
             pending: Pending::new(id, boot),
             group_commit: GroupCommit::default(),
-            forwards: JoinSet::new(),
+            outbox: Vec::new(),
+            forwards: BTreeMap::new(),
+            last_batch: 0,
             leader_hangs: false,
             batch_bytes_max,
             not_before: 0,
@@ -80,7 +86,7 @@ impl<A> Proposals<A> {
         now: u64,
     ) {
         let leader = core.status().leader;
-        if !self.may_propose(leader, now) {
+        if !self.may_propose(leader, peers, now) {
             return;
         }
         // Group commit waits for half of the pending writes. If that half exceeds a batch, waiting
@@ -93,14 +99,14 @@ impl<A> Proposals<A> {
         // Rejected writes are handled after the loop. Some return to the front of the queue, where
         // the loop would take them again and again.
         let mut rejected = Vec::new();
-        while self.may_propose(leader, now) {
+        while self.may_propose(leader, peers, now) {
             let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
             let Some(last) = batch.last().map(|(request, _)| request.counter) else {
                 // All waiting writes have timed out.
                 break;
             };
             if leader != self.id {
-                self.forward(batch, leader, peers);
+                self.forward(batch, leader, now);
             } else {
                 batch.retain(|(request, command)| match rules.check(command, core, members, wal) {
                     Ok(()) => true,
@@ -129,14 +135,16 @@ impl<A> Proposals<A> {
         }
     }
 
-    fn may_propose(&self, leader: u64, now: u64) -> bool {
-        let may_send = leader == self.id || self.forwards.len() < FORWARDS_MAX;
-        self.pending.waiting() > 0 && leader != 0 && may_send && self.not_before <= now
+    fn may_propose(&self, leader: u64, peers: &dyn Peers, now: u64) -> bool {
+        let may_send = || leader == self.id || (self.forwards.len() < FORWARDS_MAX && peers.has_room(leader));
+        self.pending.waiting() > 0 && leader != 0 && self.not_before <= now && may_send()
     }
 
-    fn forward(&mut self, batch: Vec<Proposed>, leader: u64, peers: &dyn Peers) {
-        let response = peers.propose(leader, batch.clone());
-        self.forwards.spawn(async move { Forwarded { batch, response: response.await } });
+    fn forward(&mut self, writes: Vec<Proposed>, leader: u64, now: u64) {
+        self.last_batch += 1;
+        let forward = Forward::Writes { batch: self.last_batch, writes: writes.clone() };
+        self.outbox.push(forward.into_message(self.id, leader));
+        self.forwards.insert(self.last_batch, Forwarded { writes, sent_at: now });
     }
 
     /// Appends a batch to the leader's own log. Returns false if the log cannot take it now.
@@ -162,43 +170,32 @@ impl<A> Proposals<A> {
         false
     }
 
-    /// Handles the responses to forwarded batches that have already arrived.
-    pub fn drain_forwards(&mut self, now: u64) {
-        while let Some(done) = self.forwards.try_join_next() {
-            self.on_forwarded(done, now);
+    /// Handles the leader's response to a forwarded batch.
+    pub fn on_response(&mut self, batch: u64, mut rejected: Vec<(RequestId, Rejection)>, now: u64) {
+        let Some(Forwarded { writes, .. }) = self.forwards.remove(&batch) else { return };
+        self.leader_hangs = rejected.iter().any(|(_, rejection)| *rejection == Rejection::DiskHung);
+        // In reverse, because writes are requeued at the front.
+        for proposed in writes.iter().rev() {
+            if let Some((_, rejection)) = rejected.pop_if(|(request, _)| *request == proposed.0) {
+                self.on_rejected_by_leader(proposed, rejection);
+                self.not_before = now + 1;
+            }
         }
     }
 
-    /// Handles the leader's response to a forwarded batch.
-    pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
-        let Some(Forwarded { batch, response }) = blocking::outcome(done) else { return };
-        match response {
-            Ok(outcomes) if outcomes.len() == batch.len() => {
-                // In reverse, because writes are requeued at the front.
-                for (proposed, outcome) in batch.iter().zip(outcomes).rev() {
-                    self.leader_hangs = outcome == Err(Rejection::DiskHung);
-                    if let Err(rejection) = outcome {
-                        self.on_rejected_by_leader(proposed, rejection);
-                        self.not_before = now + 1;
-                    }
-                }
-                return;
-            }
-            Ok(_) => {
-                debug!("the leader returned the wrong number of results");
-                self.pending.lost(&batch);
-            }
-            Err(ForwardError::NotSent(why)) => {
-                debug!(why, "proposals not forwarded");
-                self.pending.not_proposed(&batch);
-            }
-            Err(ForwardError::Unknown(why)) => {
-                count_reached("node: forwarded writes have an unknown outcome");
-                debug!(why, "proposals forwarded with unknown outcome");
-                self.pending.lost(&batch);
-            }
+    /// Retries the batches in flight, because they or their responses may be lost.
+    pub fn retry_forwards(&mut self, now: u64) {
+        for Forwarded { writes, .. } in mem::take(&mut self.forwards).into_values().rev() {
+            count_reached("node: forwarded writes have an unknown outcome");
+            self.pending.lost(&writes);
+            self.not_before = now + 1;
         }
-        self.not_before = now + 1;
+    }
+
+    /// Stops waiting for the responses to batches that left before this tick. All their writes have
+    /// timed out.
+    pub fn forget_forwards_before(&mut self, tick: u64) {
+        self.forwards.retain(|_, forwarded| forwarded.sent_at >= tick);
     }
 
     /// Retries a write if the leader's reason is temporary, and otherwise passes the rejection on.
@@ -223,7 +220,7 @@ impl<A> Proposals<A> {
     /// Retries all pending writes with a new leader, which may lack what the previous one accepted.
     pub fn leader_changed(&mut self, leader: u64) {
         // The previous leader may never respond, so the outcome of its batches is unknown.
-        self.forwards = JoinSet::new();
+        self.forwards.clear();
         // The previous leader's commit latency does not apply to the next.
         self.group_commit = GroupCommit::default();
         self.leader_hangs = false;
@@ -253,9 +250,7 @@ impl<A> Proposals<A> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use raftkv_channels::{Applied, Failure, RequestId, Space};
+    use raftkv_channels::{Applied, Failure, Space};
     use raftkv_wal::FreeSpace;
     use raftkv_wal::snapshot::Meta;
     use raftkv_wal::writer::Event;

@@ -30,7 +30,8 @@ use raftkv_cluster::status::NodeStatus;
 use raftkv_cluster::{BOOTSTRAP, ClusterId, LogPosition, LogSummary, Member, PeerUrl, Profile};
 use raftkv_log::testing::{DataDir, WireOptions, Wired, wire};
 use raftkv_log::{Error, Handle, StateMachine};
-use raftkv_node::fake_peers::{FakePeers, Forwarded, member, response_to};
+use raftkv_node::fake_peers::{FakePeers, Forwarded, WritesReply, member, response_to};
+use raftkv_node::formats::forward::Forward;
 use raftkv_node::formats::notice::Notice;
 use raftkv_node::{Policy, Stopped};
 use raftkv_transport::{Event, ForwardError, Header, Packet};
@@ -182,6 +183,14 @@ impl TestNode {
 
     async fn status(&self) -> NodeStatus {
         self.handle.status().await.unwrap()
+    }
+
+    /// Lets member 2 forward writes, and returns the counters of the rejected ones, with the reason.
+    async fn forward_writes(&self, writes: Vec<(RequestId, Bytes)>) -> Vec<(u64, Rejection)> {
+        self.others.deliver(Forward::Writes { batch: 1, writes }.into_message(2, 1));
+        sleep(TICK / 100).await;
+        let rejected = self.others.state().rejected.take().expect("the node responds");
+        rejected.into_iter().map(|(request, rejection)| (request.counter, rejection)).collect()
     }
 
     /// Writes until the log is committed up to this index.

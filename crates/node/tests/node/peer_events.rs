@@ -80,7 +80,6 @@ async fn call_from_newer_version_is_ignored() {
 async fn undecodable_forwarded_write_is_rejected_alone() {
     let node = TestNode::leader().await;
     let write = |counter, command: &'static str| (RequestId { node: 2, boot: 1, counter }, Bytes::from(command));
-    let (reply, response) = oneshot::channel();
-    node.others.emit(Event::Propose { from: 2, proposals: vec![write(1, "malformed"), write(2, "x")], reply });
-    assert_eq!(response.await.unwrap(), [Err(Rejection::NotUnderstood { member: 1 }), Ok(())]);
+    let rejected = node.forward_writes(vec![write(1, "malformed"), write(2, "x")]).await;
+    assert_eq!(rejected, [(1, Rejection::NotUnderstood { member: 1 })]);
 }

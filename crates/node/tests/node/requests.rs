@@ -1,5 +1,7 @@
 //! Tests of client reads and writes across leader failures.
 
+use std::collections::VecDeque;
+
 use proptest::prelude::*;
 use raftkv_cluster::status::ProgressState;
 use raftkv_log::internal::Memory;
@@ -7,33 +9,40 @@ use tokio::runtime;
 
 use super::*;
 
-type Outcomes = Result<Vec<Result<(), Rejection>>, ForwardError>;
-
-fn lost() -> Outcomes {
-    Err(ForwardError::Unknown("no response".to_owned()))
+/// What becomes of a forwarded batch.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Outcome {
+    Appended,
+    Rejected(Rejection),
+    /// The stream breaks before the response.
+    Lost,
 }
 
-fn not_sent() -> Outcomes {
-    Err(ForwardError::NotSent("no connection".to_owned()))
+impl Outcome {
+    fn send(self, reply: WritesReply) {
+        match self {
+            Outcome::Appended => reply.send(Ok(())),
+            Outcome::Rejected(rejection) => reply.send(Err(rejection)),
+            Outcome::Lost => reply.lose(),
+        }
+    }
 }
 
 /// Checks the result that a follower returns for each leader response.
 #[tokio::test(start_paused = true)]
 async fn forwarded_write_gets_correct_response() {
-    let rejected = |rejection| -> Outcomes { Ok(vec![Err(rejection)]) };
-    let taken = || -> Outcomes { Ok(vec![Ok(())]) };
+    use Outcome::*;
     let failed = |rejection| Err(Failure::Rejected(rejection));
     for (responses, expected) in [
-        (vec![rejected(Rejection::DiskFull)], failed(Rejection::DiskFull)),
-        (vec![rejected(Rejection::NoLeader), not_sent(), rejected(Rejection::Behind)], failed(Rejection::Behind)),
+        (vec![Rejected(Rejection::DiskFull)], failed(Rejection::DiskFull)),
+        (vec![Rejected(Rejection::NoLeader), Rejected(Rejection::Behind)], failed(Rejection::Behind)),
         // The leader prepares its next log file.
-        (vec![rejected(Rejection::Busy), rejected(Rejection::Busy), taken()], Err(Failure::Unknown)),
+        (vec![Rejected(Rejection::Busy), Rejected(Rejection::Busy), Appended], Err(Failure::Unknown)),
         // The leader is up, but the request times out.
-        (vec![rejected(Rejection::Stopping)], failed(Rejection::Busy)),
+        (vec![Rejected(Rejection::Stopping)], failed(Rejection::Busy)),
         // The first attempt may have reached a log.
-        (vec![lost(), rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
-        (vec![Ok(Vec::new()), rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
-        (vec![taken()], Err(Failure::Unknown)),
+        (vec![Lost, Rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
+        (vec![Appended], Err(Failure::Unknown)),
     ] {
         let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
         let leader = Leader::of(&node);
@@ -45,7 +54,8 @@ async fn forwarded_write_gets_correct_response() {
                 biased;
                 outcome = &mut asked => break outcome.unwrap(),
                 Some(Forwarded::Writes(_, reply)) = node.forwarded.recv() => {
-                    reply.send(responses.next().unwrap_or(not_sent())).unwrap();
+                    responses.next().unwrap().send(reply);
+                    node.others.state().is_disconnected = responses.len() == 0;
                 }
                 () = sleep(TICK / 2) => leader.send_heartbeat(),
             }
@@ -69,7 +79,7 @@ async fn next_leader_gets_pending_writes() {
         }
         assert_eq!(batches.len(), 4, "the fifth write waits for a response to the first four");
         if has_rejected && let Some(Forwarded::Writes(_, reply)) = batches.pop() {
-            reply.send(Ok(vec![Err(Rejection::NoLeader)])).unwrap();
+            reply.send(Err(Rejection::NoLeader));
             sleep(TICK / 100).await;
             assert!(node.forwarded.try_recv().is_err(), "the same leader is asked again at the next tick");
         }
@@ -85,25 +95,34 @@ async fn next_leader_gets_pending_writes() {
     }
 }
 
+/// The responses are lost without notice, as when the leader's queue overflows.
+#[tokio::test(start_paused = true)]
+async fn unanswered_batches_block_until_they_time_out() {
+    let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    let leader = Leader::of(&node);
+    let mut forwarded_at = Vec::new();
+    for tick in 0..53 {
+        leader.send_heartbeat();
+        let (reply, _) = oneshot::channel();
+        node.propose_channel.try_send(Request::Write { command: Bytes::from_static(b"x"), reply }).unwrap();
+        sleep(TICK).await;
+        forwarded_at.extend(node.forwarded.try_recv().map(|_| tick));
+    }
+    assert!(matches!(forwarded_at[..], [0, 1, 2, 3, 50 | 51, ..]), "{forwarded_at:?}");
+}
+
 impl Leader {
-    /// Responds to writes that the node has forwarded.
-    fn respond(&mut self, choice: u8, writes: &[(RequestId, Bytes)]) -> Outcomes {
+    fn respond(&mut self, choice: u8, writes: &[(RequestId, Bytes)]) -> Outcome {
         use Rejection::*;
+        if choice >= 7 {
+            self.write(writes);
+        }
         match choice {
-            0..=4 => Ok(vec![
-                Err([NoLeader, Stopping, Busy, DiskFull, NotUnderstood { member: 3 }][usize::from(choice)]);
-                writes.len()
-            ]),
-            5 => not_sent(),
-            6 => lost(),
-            7 => {
-                self.write(writes);
-                lost()
-            }
-            _ => {
-                self.write(writes);
-                Ok(vec![Ok(()); writes.len()])
-            }
+            0..=5 => Outcome::Rejected(
+                [NoLeader, Stopping, Busy, DiskFull, DiskHung, NotUnderstood { member: 3 }][usize::from(choice)],
+            ),
+            6 | 7 => Outcome::Lost,
+            _ => Outcome::Appended,
         }
     }
 }
@@ -114,8 +133,10 @@ async fn run(steps: Vec<(u8, u8)>) {
     let (mut writes, mut reads) = (BTreeMap::new(), Vec::new());
     // Writes with an attempt that may have succeeded.
     let mut doubtful = BTreeSet::new();
+    let mut in_flight: VecDeque<(Vec<(RequestId, Bytes)>, WritesReply)> = VecDeque::new();
     for (step, choice) in steps {
         leader.send_heartbeat();
+        let mut is_disrupted = step == 8;
         match step {
             0..=2 => {
                 let ((reply, response), command) = (oneshot::channel(), Bytes::from(writes.len().to_string()));
@@ -128,20 +149,29 @@ async fn run(steps: Vec<(u8, u8)>) {
                 node.propose_channel.try_send(Request::Read { reply }).unwrap();
             }
             4..=6 => {
-                if let Ok(Forwarded::Writes(writes, reply)) = node.forwarded.try_recv() {
-                    // After a leader change, the node no longer waits for the response.
-                    let is_heard = reply.send(leader.respond(choice, &writes)).is_ok();
-                    if !is_heard || choice > 5 {
+                if let Some((writes, reply)) = in_flight.pop_front() {
+                    let outcome = leader.respond(choice, &writes);
+                    outcome.send(reply);
+                    if !matches!(outcome, Outcome::Rejected(_)) {
                         doubtful.extend(writes.into_iter().map(|(_, command)| command));
                     }
+                    is_disrupted = outcome == Outcome::Lost;
                 }
             }
             7 => leader.commit(),
             _ => leader.replace(choice % 2 == 0),
         }
+        // After a broken stream or a leader change, the node no longer waits for the responses.
+        if is_disrupted {
+            doubtful.extend(in_flight.iter().flat_map(|(writes, _)| writes).map(|(_, command)| command.clone()));
+        }
         // Time for a group commit, and sometimes for a tick.
         sleep(TICK / 8 + TICK * u32::from(choice / 9)).await;
+        while let Ok(Forwarded::Writes(writes, reply)) = node.forwarded.try_recv() {
+            in_flight.push_back((writes, reply));
+        }
     }
+    doubtful.extend(in_flight.into_iter().flat_map(|(writes, _)| writes).map(|(_, command)| command));
     sleep(REQUEST_TIMEOUT + 3 * TICK).await;
     while let Ok(Forwarded::Writes(writes, _)) = node.forwarded.try_recv() {
         doubtful.extend(writes.into_iter().map(|(_, command)| command));
@@ -190,16 +220,6 @@ async fn invalid_command_is_rejected() {
     assert_eq!((rejected, accepted.is_ok()), (Err(Failure::Rejected(Rejection::NotUnderstood { member: 1 })), true));
 }
 
-impl TestNode {
-    /// Returns the responses to writes that member 2 forwards.
-    async fn forwarded_writes(&self, proposals: Vec<(RequestId, Bytes)>) -> Vec<Result<(), Rejection>> {
-        let (reply, response) = oneshot::channel();
-        self.others.emit(Event::Propose { from: 2, proposals, reply });
-        response.await.unwrap()
-    }
-}
-
-/// Results are in request order, whichever writes the leader rejects.
 #[tokio::test(start_paused = true)]
 async fn leader_responds_to_each_forwarded_write() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
@@ -207,20 +227,20 @@ async fn leader_responds_to_each_forwarded_write() {
     let commit = node.status().await.commit;
     let request = |node, counter| RequestId { node, boot: 1, counter };
     let command = Bytes::from_static(b"x");
-    let outcomes = node.forwarded_writes(vec![
+    let rejected = node.forward_writes(vec![
         (request(2, 1), command.clone()),
         (request(2, 2), Bytes::from_static(b"invalid")),
         (request(2, 3), vec![7; 5000].into()),
         (request(2, 4), command.clone()),
     ]);
-    let not_understood = Err(Rejection::NotUnderstood { member: 1 });
-    assert_eq!(outcomes.await, [Ok(()), not_understood, Ok(()), Ok(())]);
-    let in_other_name = node.forwarded_writes(vec![(request(2, 5), command.clone()), (request(3, 1), command)]);
-    assert_eq!(in_other_name.await, [not_understood; 2]);
+    let not_understood = Rejection::NotUnderstood { member: 1 };
+    assert_eq!(rejected.await, [(2, not_understood)]);
+    let in_other_name = node.forward_writes(vec![(request(2, 5), command.clone()), (request(3, 1), command)]);
+    assert_eq!(in_other_name.await, [(5, not_understood), (1, not_understood)]);
     sleep(TICK).await;
     assert_eq!((node.status().await.commit, node.handle.read_stale(|state| state.count)), (commit + 3, 3));
-    let too_large = node.forwarded_writes(vec![(request(2, 5), vec![7; 64 << 10].into())]);
-    assert_eq!(too_large.await, [Err(Rejection::Busy)], "the log has no space for it now");
+    let too_large = node.forward_writes(vec![(request(2, 5), vec![7; 64 << 10].into())]);
+    assert_eq!(too_large.await, [(5, Rejection::Busy)], "the log has no space for it now");
 }
 
 /// Another member may have free space. Clients are told why their writes fail.
@@ -255,8 +275,8 @@ async fn waiting_writes_are_rejected_on_full_disk() {
     assert_eq!(write().await, Err(Failure::Rejected(Rejection::DiskFull)));
     assert!(start.elapsed() < 10 * TICK, "{:?}", start.elapsed());
     let request = RequestId { node: 2, boot: 1, counter: 1 };
-    let forwarded = node.forwarded_writes(vec![(request, Bytes::from_static(b"x"))]);
-    assert_eq!(forwarded.await, [Err(Rejection::DiskFull)]);
+    let forwarded = node.forward_writes(vec![(request, Bytes::from_static(b"x"))]);
+    assert_eq!(forwarded.await, [(1, Rejection::DiskFull)]);
 }
 
 /// Another follower's exit says nothing about the leader.

@@ -1,4 +1,4 @@
-//! Tests of a follower that receives one message for longer than the election timeout.
+//! Tests of a member that receives one message for longer than the election timeout.
 
 use super::*;
 
@@ -40,4 +40,24 @@ async fn long_message_from_follower_delays_no_election() {
         assert_ne!(receive_part(&node, other).await, Some(MessageType::MsgHeartbeatResponse));
     }
     assert_eq!(node.status().await.leader, 0);
+}
+
+/// The follower's heartbeat responses wait behind its writes.
+#[tokio::test(start_paused = true)]
+async fn leader_stays_while_forwarded_writes_arrive() {
+    for is_partial in [true, false] {
+        let node = TestNode::leader().await;
+        node.others.state().up.clear();
+        for counter in 1..50 {
+            if is_partial {
+                node.others.emit(Event::PartialMessage { peer: 2 });
+            } else {
+                node.forward_writes(vec![(RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"x"))]).await;
+            }
+            sleep(TICK).await;
+            assert_eq!(node.status().await.leader, 1);
+        }
+        sleep(20 * TICK).await;
+        assert_eq!(node.status().await.leader, 0, "the link has stalled");
+    }
 }

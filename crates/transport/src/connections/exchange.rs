@@ -1,7 +1,7 @@
 //! Sends single requests to a peer and checks that the response comes from that peer.
 //!
 //! A [`ForwardError`] says whether the peer may have received the request. If it has not, a
-//! forwarded write is safe to retry. Otherwise the outcome of the write is unknown.
+//! forwarded membership change has had no effect. Otherwise its outcome is unknown.
 
 use std::time::{Duration, Instant};
 
@@ -21,8 +21,8 @@ use crate::state::shared::Shared;
 
 /// The maximum number of idle connections per peer.
 const IDLE_MAX: usize = 4;
-/// The response size limit. It leaves space for the results of the largest batch of proposals.
-const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// The response size limit.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The maximum length of response text quoted in an error message.
 const ERROR_TEXT_BYTES_MAX: usize = 200;
 

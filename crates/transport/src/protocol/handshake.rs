@@ -34,7 +34,6 @@ pub const VERSION_OF_0_2: u64 = 6;
 
 pub const STREAM: &str = "/raft/stream/message";
 pub const REVERSE: &str = "/raft/reverse";
-pub const PROPOSE: &str = "/raft/propose";
 pub const SNAPSHOT: &str = "/raft/snapshot";
 pub const CALL: &str = "/raft/call";
 pub const DISCOVERY: &str = "/v1/discovery";

@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::forward::CALL_BYTES_MAX;
+use super::call::CALL_BYTES_MAX;
 use super::receive_snapshot::receive_snapshot;
 use crate::IO_TIMEOUT;
 use crate::connections::discover::{discover, verify_joiner};
@@ -30,10 +30,7 @@ use crate::connections::probe::Probe;
 use crate::connections::reverse;
 use crate::connections::stream::send::MessageStream;
 use crate::events::Event;
-use crate::protocol::handshake::{
-    CALL, DISCOVERY, JOIN, PROBING, PROPOSE, REVERSE, SNAPSHOT, STREAM, check_host_and_version,
-};
-use crate::protocol::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
+use crate::protocol::handshake::{CALL, DISCOVERY, JOIN, PROBING, REVERSE, SNAPSHOT, STREAM, check_host_and_version};
 use crate::protocol::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
 use crate::protocol::versioned_report::VersionedReport;
 use crate::state::peer::Peer;
@@ -152,7 +149,7 @@ async fn route(
     let shared = &supervisor.shared;
     let path = request.uri().path();
     let allowed = match path {
-        PROPOSE | SNAPSHOT | CALL | JOIN => Method::POST,
+        SNAPSHOT | CALL | JOIN => Method::POST,
         STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
         _ => return Err(RequestError::NotFound),
     };
@@ -180,7 +177,6 @@ async fn route(
     let peer = supervisor.accept_peer(requester).await?;
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
-        PROPOSE => propose(shared, &peer, request.into_body()).await,
         CALL => call(shared, request.into_body()).await,
         SNAPSHOT => {
             receive_snapshot(shared, &peer, request).await?;
@@ -203,15 +199,6 @@ async fn open_stream(shared: &Arc<Shared>, peer: Arc<Peer>, connection: Cancella
     let stream = MessageStream::attach(shared.clone(), peer, connection);
     shared.events.send(Event::StreamOpened { peer: id }).await;
     Response::new(Either::Right(stream))
-}
-
-async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
-    let body = read_body(shared, body, PROPOSE_BYTES_MAX).await?;
-    let proposals = decode_proposals(&body).ok_or(RequestError::Malformed("the proposals"))?;
-    drop(body);
-    let results = shared.events.ask(|reply| Event::Propose { from: peer.id, proposals, reply }).await;
-    let results = results.ok_or(RequestError::Timeout)?;
-    Ok(Response::new(Either::Left(Full::new(encode_results(&results)))))
 }
 
 /// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.

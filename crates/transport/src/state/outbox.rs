@@ -4,8 +4,8 @@
 //! peer, dequeues them. An outbox that is full or has no stream drops new messages, and raft
 //! retransmits those that still matter.
 //!
-//! Heartbeats, votes and acknowledgements overtake log entries. Otherwise a leader that sends many
-//! entries could lose its leadership.
+//! Heartbeats, votes and acknowledgements overtake log entries and forwarded writes. Otherwise a
+//! busy leader could lose its leadership.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -22,6 +22,8 @@ use crate::protocol::header::Packet;
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
 /// The size limit of all queued messages. The connection holds up to one more batch.
 pub const QUEUED_BYTES_MAX: usize = 32 << 20;
+/// With this backlog, further writes wait in the follower's node, where they can time out unsent.
+const BACKLOG_BYTES: usize = 4 << 20;
 /// A stream dequeues messages until its batch reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
 
@@ -81,6 +83,7 @@ impl Outbox {
             queues.bytes += size;
             match packet.message.msg_type {
                 MessageType::MsgAppend | MessageType::MsgSnapshot => queues.bulk.push_back(packet),
+                MessageType::MsgPropose if !packet.message.entries.is_empty() => queues.bulk.push_back(packet),
                 _ => queues.urgent.push_back(packet),
             }
         }
@@ -200,6 +203,12 @@ impl Outbox {
         self.queues.lock().stream.is_some()
     }
 
+    /// Returns whether the peer has a stream open, and less than [`BACKLOG_BYTES`] are queued.
+    pub fn has_room(&self) -> bool {
+        let queues = self.queues.lock();
+        queues.stream.is_some() && queues.bytes < BACKLOG_BYTES
+    }
+
     /// Returns the number of queued messages and their size in bytes.
     pub fn queued(&self) -> (usize, usize) {
         let queues = self.queues.lock();
@@ -281,6 +290,21 @@ mod tests {
             [MessageType::MsgHeartbeat, MessageType::MsgAppend],
             "the heartbeat overtakes two appends"
         );
+    }
+
+    #[test]
+    fn forwarded_writes_wait_and_have_a_limit() {
+        let outbox = Outbox::default();
+        assert!(!outbox.has_room(), "there is no stream");
+        let stream = outbox.attach(CancellationToken::new());
+        for _ in 0..4 {
+            assert!(outbox.has_room());
+            outbox.push([message(MessageType::MsgPropose, BACKLOG_BYTES / 4)].into_iter());
+        }
+        assert!(!outbox.has_room());
+        outbox.push([message(MessageType::MsgHeartbeatResponse, 0)].into_iter());
+        let expected = [MessageType::MsgHeartbeatResponse, MessageType::MsgPropose];
+        assert_eq!(types(outbox.take(stream, Waker::noop())), expected);
     }
 
     /// An empty append announces the commit of the entries before it.

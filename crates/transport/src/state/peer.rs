@@ -33,8 +33,8 @@ use crate::snapshot::progress::Transfers;
 /// The size of the deduplication window. Frames on different connections may be reordered by this
 /// many.
 const WINDOW_FRAMES: usize = 8192;
-/// The maximum number of concurrent forwarded requests per peer. Further ones wait.
-const FORWARDED_MAX: usize = 8;
+/// The maximum number of concurrent calls per peer. Further ones wait.
+const CALLS_MAX: usize = 8;
 /// After a failed connection attempt, requests fail fast for this long. The stream has its own
 /// backoff. Together they dial a dead peer at most 10 times per second.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
@@ -50,10 +50,7 @@ pub struct Peer {
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
     pub reverse_slot: ReverseSlot,
-    /// Limits the batches of forwarded writes in flight to this peer.
-    pub forwarding: Semaphore,
-    /// Limits the *calls* in flight: other requests to the peer's node, such as membership changes.
-    /// They have their own permits, so that they do not delay forwarded writes.
+    /// Limits the *calls* in flight: requests to the peer's node, such as membership changes.
     pub calling: Semaphore,
     pub snapshots: Transfers,
     // These counters are looked up once, because they change with every message.
@@ -152,8 +149,7 @@ impl Peer {
             probe_now: Notify::new(),
             idle: Mutex::default(),
             reverse_slot: ReverseSlot::default(),
-            forwarding: Semaphore::new(FORWARDED_MAX),
-            calling: Semaphore::new(FORWARDED_MAX),
+            calling: Semaphore::new(CALLS_MAX),
             snapshots: Transfers::new(id, metrics),
             sent_bytes: metrics.peer_sent_bytes.get_or_create(&label).clone(),
             received_bytes: metrics.peer_received_bytes.get_or_create(&label).clone(),

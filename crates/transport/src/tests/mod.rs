@@ -1,7 +1,7 @@
 //! Transport tests over real sockets. This file has the fixtures: a transport with a fake node, and
 //! hand-built peer requests and responses.
 
-mod forwarding;
+mod calls;
 mod joining;
 mod messages;
 mod peers;
@@ -25,8 +25,8 @@ use tokio::time::timeout;
 
 use super::*;
 use crate::protocol::frame::{Decoder, encode};
-use crate::protocol::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, SNAPSHOT, STREAM};
-use crate::requests::forward::CALL_BYTES_MAX;
+use crate::protocol::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, SNAPSHOT, STREAM};
+use crate::requests::call::CALL_BYTES_MAX;
 
 const BOOTSTRAP_HASH: u64 = 0xc0ffee;
 const DEADLINE: Duration = Duration::from_secs(20);

@@ -38,7 +38,7 @@ async fn rejected_request_gets_status_and_token() {
         (post(DISCOVERY, Bytes::new()), 405, "method"),
         (post(CALL, Bytes::from(vec![0; CALL_BYTES_MAX + 1])), 413, "too-large"),
         (post("/raft/snapshots", Bytes::new()), 404, "not-found"),
-        (post(PROPOSE, Bytes::from_static(b"\x02")), 400, "malformed"),
+        (post(JOIN, Bytes::from_static(b"\x02")), 400, "malformed"),
     ] {
         let before = one.rejected_total(token);
         let response = call(&one.url, request).await;
@@ -274,10 +274,10 @@ async fn chunked_body_too_large_or_broken_is_rejected() {
 async fn unlisted_peers_are_limited_and_expire() {
     let one = Node::alone(1);
     one.set_peers(vec![member(2, &dead_url())]);
-    // The transport accepts the sender before it reads the malformed body.
-    let request = |id| identity(id, &dead_url()).request(Method::POST, PROPOSE, 1, Bytes::from_static(b"\x02"));
+    // The transport accepts the sender before it finds the body too large.
+    let request = |id| identity(id, &dead_url()).request(Method::POST, CALL, 1, vec![0; CALL_BYTES_MAX + 1].into());
     for id in 100..164 {
-        assert_eq!(rejection(call(&one.url, request(id)).await.headers()), "malformed");
+        assert_eq!(rejection(call(&one.url, request(id)).await.headers()), "too-large");
     }
     assert_eq!(rejection(call(&one.url, request(164)).await.headers()), "busy");
 
@@ -286,5 +286,5 @@ async fn unlisted_peers_are_limited_and_expire() {
     tokio::time::resume();
     one.until("the removal of the unlisted peers", |one| one.transport.status().len() == 1).await;
     assert_eq!(one.transport.status()[0].id, 2);
-    assert_eq!(rejection(call(&one.url, request(164)).await.headers()), "malformed");
+    assert_eq!(rejection(call(&one.url, request(164)).await.headers()), "too-large");
 }

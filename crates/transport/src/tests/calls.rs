@@ -1,53 +1,25 @@
-//! Tests of writes and membership changes that a follower forwards to the leader.
+//! Tests of calls, such as the membership changes that a follower forwards to the leader.
 
 use super::*;
 
+/// A leader that rejects this member has not accepted the call either.
 #[tokio::test]
-async fn proposals_return_the_leaders_results() {
-    let (one, mut two) = pair().await;
-    let id = |counter| RequestId { node: 1, boot: 1, counter };
-    let sent = vec![(id(1), Bytes::from_static(b"a")), (id(2), Bytes::from(vec![1; 100_000]))];
-    let asked = tokio::spawn(one.transport.propose(2, sent.clone()));
-    let wanted = |event| match event {
-        Event::Propose { from: 1, proposals, reply } => Some((proposals, reply)),
-        _ => None,
-    };
-    let (proposals, reply) = two.event("proposals", wanted).await;
-    assert_eq!(proposals, sent);
-    let results = vec![Ok(()), Err(Rejection::DiskFull)];
-    reply.send(results.clone()).unwrap();
-    assert_eq!(asked.await.unwrap(), Ok(results));
-    // The leader accepts the proposals and drops the reply.
-    let asked = tokio::spawn(one.transport.propose(2, sent));
-    drop(two.event("proposals", wanted).await);
-    assert!(matches!(asked.await.unwrap(), Err(ForwardError::Unknown(_))));
-}
-
-#[tokio::test]
-async fn proposal_to_unreachable_leader_is_not_sent() {
-    let (listener, url) = listen();
-    let one = Node::start(1, 1, listener, &url, vec![member(2, &dead_url())]);
-    let proposals = || vec![(RequestId { node: 1, boot: 1, counter: 1 }, Bytes::new())];
-    for leader in [2, 3] {
-        let outcome = one.transport.propose(leader, proposals()).await;
-        assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "leader {leader}: {outcome:?}");
-    }
-    // A leader that rejects this member has not accepted the proposal either.
+async fn call_from_a_rejected_member_is_not_sent() {
+    let one = Node::alone(1);
     let two = Node::alone(2);
     two.peer_checks.lock().unwrap().insert(1, Err(PeerRejection::NotAMember));
     one.set_peers(vec![member(2, &two.url)]);
-    let outcome = one.transport.propose(2, proposals()).await;
+    let outcome = one.transport.call(2, Bytes::new()).await;
     assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "{outcome:?}");
 }
 
-/// The leader stops after it has received the proposal. It may have appended it.
+/// The leader stops after it has received a membership change. It may have appended it.
 #[tokio::test]
-async fn proposal_without_a_response_is_unknown() {
+async fn call_without_a_response_is_unknown() {
     let (one, mut two) = pair().await;
-    let proposals = vec![(RequestId { node: 1, boot: 1, counter: 1 }, Bytes::new())];
-    let asked = tokio::spawn(one.transport.propose(2, proposals));
-    let wanted = |event| if let Event::Propose { reply, .. } = event { Some(reply) } else { None };
-    let _reply = two.event("proposals", wanted).await;
+    let asked = tokio::spawn(one.transport.call(2, Bytes::new()));
+    let wanted = |event| if let Event::Call { reply, .. } = event { Some(reply) } else { None };
+    let _reply = two.event("a call", wanted).await;
     two.transport.close().await;
     assert!(matches!(asked.await.unwrap(), Err(ForwardError::Unknown(_))));
 }
