@@ -1,6 +1,6 @@
 //! Decides when the leader transfers leadership, and to which voter.
 //!
-//! There is one rule: a leader transfers leadership to a fitter voter that has caught up. Each
+//! The main rule is that a leader transfers leadership to a fitter voter that has caught up. Each
 //! message reports its sender's health, from which the leader derives the sender's [`Fitness`].
 //! Elections ignore fitness, because the least fit voter may have the only up-to-date log.
 //!
@@ -11,6 +11,10 @@
 //! unreachable, and to the target of a failed transfer.
 //!
 //! Each member keeps its own record of the others, because a member that crashes forgets it.
+//!
+//! A leader that commits nothing also transfers leadership if another voter may reach more members.
+//! For example, its disk hangs, and its link to member 3 is broken. Member 2 responds to its
+//! heartbeats, so it keeps its quorum, but only members 2 and 3 together can store entries.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -21,7 +25,7 @@ use raftkv_transport::Health;
 use tracing::{info, warn};
 
 use super::failure_detector::SILENCE_TICKS_MIN;
-use crate::core::Core;
+use crate::core::{Core, CoreStatus};
 use crate::membership::peer_table::PeerTable;
 
 /// A disk is slow if its median append takes this many times as long as the slowest appends of a
@@ -33,6 +37,9 @@ const SLOW_MILLIS_MIN: u32 = 50;
 /// time. An election pauses writes for several fsyncs, and may never end if one exceeds its
 /// timeout.
 const ELECTABLE_MILLIS_MAX: u32 = 250;
+
+/// A leader has stalled if its entries wait this many election timeouts without any commit.
+const STALLED_TIMEOUTS: u64 = 5;
 
 /// The length of a backoff, in election timeouts.
 const BACKOFF_TIMEOUTS_MIN: u64 = 60;
@@ -51,6 +58,12 @@ pub struct Succession {
     outranked_since: Option<u64>,
     /// When this leader may follow a failed transfer with another one.
     retry_at: u64,
+    /// The commit index at the last tick.
+    last_commit: u64,
+    /// The last tick at which this member committed an entry, had none to commit, or did not lead.
+    advanced_at: u64,
+    /// When this member may next transfer leadership because it has stalled.
+    stalled_retry_at: u64,
     /// The fitter voter to which this member is transferring leadership.
     successor: Option<u64>,
     /// The last known leader, or 0.
@@ -76,12 +89,38 @@ impl Succession {
         }
         self.is_slow = has_slow_disk(status.id, core, table, now);
 
+        if status.commit != self.last_commit || status.commit == status.last || !core.is_leader() {
+            self.last_commit = status.commit;
+            self.advanced_at = now;
+        }
+
         if !core.is_leader() {
             self.outranked_since = None;
             self.retry_at = 0;
         } else if !core.is_transferring() {
             self.end_transfer(core, table, now);
             self.transfer_if_outranked(core, table, now);
+            self.transfer_if_stalled(core, table, now);
+        }
+    }
+
+    /// Lets a voter try that has stored the waiting entries, if this leader misses another voter.
+    /// That one may well be dead, so each member does this only once per minimum backoff.
+    fn transfer_if_stalled(&mut self, core: &mut Core, table: &PeerTable, now: u64) {
+        let due_at = self.advanced_at + STALLED_TIMEOUTS * table.timeout_ticks();
+        if now < due_at.max(self.stalled_retry_at) || core.is_transferring() {
+            return;
+        }
+        let CoreStatus { id, commit, .. } = core.status();
+        let mut voters = table.live_voters(core, now);
+        let misses_voter = voters.len() < core.conf_state().voters.len();
+        voters.retain(|&voter| {
+            let has_stored = core.progress(voter).is_some_and(|progress| progress.matched > commit);
+            voter != id && has_stored && would_win_quickly(voter, core, table, now)
+        });
+        if misses_voter && let Some(successor) = self.transfer_among(&voters, core, table, now) {
+            warn!(successor, "transferring leadership, because this member commits nothing and misses a voter");
+            self.stalled_retry_at = now + BACKOFF_TIMEOUTS_MIN * table.timeout_ticks();
         }
     }
 
@@ -273,6 +312,7 @@ mod tests {
 
     use super::*;
     use crate::fixtures::{agree, new_core, settle};
+    use crate::formats::notice::Notice;
 
     const ALL: [u64; 3] = [1, 2, 3];
 
@@ -320,10 +360,14 @@ mod tests {
 
         /// Returns the tick and the target of each transfer. No target takes over.
         fn transfers(&mut self, ticks: Range<u64>) -> Vec<(u64, u64)> {
+            self.transfers_among(&ALL, ticks)
+        }
+
+        fn transfers_among(&mut self, up: &[u64], ticks: Range<u64>) -> Vec<(u64, u64)> {
             let mut transfers = Vec::new();
             for now in ticks {
                 self.core.tick();
-                ALL.into_iter().for_each(|id| self.table.note_message(id, now));
+                up.iter().for_each(|id| self.table.note_message(*id, now));
                 self.succession.tick(&mut self.core, &self.table, now);
                 transfers.extend(self.targets().into_iter().map(|to| (now, to)));
             }
@@ -389,6 +433,18 @@ mod tests {
             let mut cluster = Cluster::new(health, &ALL);
             assert_eq!(cluster.transfers(0..60).len(), usize::from(is_slow), "{health:?}");
             assert_eq!(cluster.succession.is_slow(), is_slow, "{health:?}");
+        }
+    }
+
+    /// Member 2 has stored an entry, but the leader's own disk hangs.
+    #[test]
+    fn stalled_leader_gives_way_if_it_misses_a_voter() {
+        for (up, expected) in [(&ALL[..], vec![]), (&[1, 2], vec![(50, 2), (650, 2)])] {
+            let mut cluster = Cluster::new([FIT; 3], &ALL);
+            cluster.core.propose_notice(&Notice::Probe).unwrap();
+            let append = cluster.core.handle_ready().messages.into_iter().find(|message| message.to == 2).unwrap();
+            cluster.core.step(agree(&append).unwrap());
+            assert_eq!(cluster.transfers_among(up, 0..700), expected);
         }
     }
 
